@@ -23,6 +23,7 @@ from typing import Any
 
 from torch import Tensor
 from torch.distributed import Store
+from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_choice, check_integer
 from lightning_gossip.exchange.flat import FlatLayout
@@ -33,7 +34,7 @@ from lightning_gossip.parameter_server import requests as requests
 from lightning_gossip.parameter_server import snapshot
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.pending_requests import Answered, DownpourStats, PendingRequests
-from lightning_gossip.parameter_server.server_parameters import server_parameters
+from lightning_gossip.parameter_server.server_parameters import ServerParameters
 from lightning_gossip.parameter_server.shard_links import ShardLinks, check_addresses, connect_store
 from lightning_gossip.parameter_server.updates import Partition
 
@@ -63,6 +64,7 @@ class DownpourClient:
             keywords. It gets the negative update as the gradient. None adds the update.
         nonfinite: reaction to NaN or infinite parameters, which are never pushed. ``"heal"`` replaces them by the
             server's parameters, ``"error"`` raises :class:`NotFinite`.
+        optimizers: returns the optimizers of this worker; see :class:`ServerParameters`.
         connect: function that returns a connection to the store at an address.
         on_answer: called after each acknowledged push and each applied pull.
 
@@ -75,6 +77,8 @@ class DownpourClient:
         ValueError: if an argument is invalid; the message names it, its value and the allowed values.
     """
 
+    _held: ServerParameters  # from the first `start` on
+
     def __init__(
         self,
         addresses: Sequence[str],
@@ -86,6 +90,7 @@ class DownpourClient:
         warmup_steps: int = 0,
         server_optimizer: Any = None,
         nonfinite: NonFinite = "error",
+        optimizers: Callable[[], Sequence[Optimizer]] = tuple,
         connect: Callable[[str, timedelta], Store] = connect_store,
         on_answer: Callable[[Answered], None] = lambda answered: None,
     ) -> None:
@@ -100,6 +105,7 @@ class DownpourClient:
         self._heals = check_choice("nonfinite", nonfinite, NONFINITE) == "heal"
         self.on_heal: Callable[[], None] = lambda: None  # called after this replica took the server's parameters
         self._coordinator = coordinator
+        self._optimizers = optimizers
         self._connect = connect
         self._on_answer = on_answer
         self._links: ShardLinks | None = None
@@ -170,7 +176,8 @@ class DownpourClient:
             ValueError: if a state belongs to other parameters.
         """
         loaded, self._loaded = self._loaded, None
-        travelling, layout = server_parameters(parameters, loaded)
+        averaged = self._partition.averaged if self._partition is not None and self.connected else None
+        self._held = held = ServerParameters(parameters, self._optimizers, loaded, averaged)
         own = None if loaded is None or "training" in loaded else loaded
         if (
             own is not None
@@ -178,11 +185,11 @@ class DownpourClient:
             and (rank := self._coordinator.rank) == self._coordinator.members[0]
         ):
             raise ValueError(f"worker {rank} cannot resume from its own state alone. Pass `server_state` as well.")
-        links, partition = self._meet_shards(layout)
+        links, partition = self._meet_shards(held.layout, held.averaged)
         self._restore_counts({} if loaded is None else loaded)
-        device = next(iter(travelling.values())).device
+        device = parameters[next(iter(held.layout.shapes))].device
         pending = PendingRequests(links, partition, device, self._trainings, self.stats, self._on_answer)
-        first = pending.update.begin(travelling)
+        first = pending.update.begin(parameters)
         warms_up = server_state is None and loaded is None and self.step == 0 < self._warmup_steps
         job = None if loaded is not None else requests.initialise(partition, first, self._trainings, not warms_up)
         if server_state is not None:
@@ -192,7 +199,7 @@ class DownpourClient:
         if own is not None:
             pending.load_state_dict(own)
         elif not begins or server_state is not None:
-            pending.take_over(travelling, self.step)
+            pending.take_over(parameters, self.step)
         self._pending = pending
 
     def end_step(self, parameters: Mapping[str, Tensor]) -> None:
@@ -213,7 +220,7 @@ class DownpourClient:
         self.step += 1
         self._coordinator.check()
         self._links_in_use().check()
-        pending.refuse_new_parameters(parameters)
+        self._held.check(parameters)
         pending.collect(parameters, self.step)
         self._push_due |= self.step % self._n_push == 0
         self._pull_due |= self.step % self._n_pull == 0
@@ -305,14 +312,20 @@ class DownpourClient:
         pending = self._running()
         pull_due = self._pull_due or not pending.can_pull
         dues = {"push_due": self._push_due, "pull_due": pull_due, "pushed_at": self._pushed_at}
-        return {"step": self.step, **dues, "stats": asdict(self.stats), **pending.layout_state, **pending.state_dict()}
+        return {
+            "step": self.step,
+            **dues,
+            "stats": asdict(self.stats),
+            **self._held.state_dict(),
+            **pending.state_dict(),
+        }
 
     def state_to_join(self) -> dict[str, Any]:
         """Return the state for :meth:`load_state_dict` of a joining worker (numbers and strings), without waiting.
 
         It contains no pending requests and no parameters: the joining worker takes the server's parameters.
         """
-        return {"step": self.step, "training": self._running().training, **self._running().layout_state}
+        return {"step": self.step, "training": self._running().training, **self._held.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let the next :meth:`start` resume from ``state``, with the parameters saved with it, or join with it."""
@@ -345,7 +358,7 @@ class DownpourClient:
         self._links.drop_lost()
         return self._links
 
-    def _meet_shards(self, layout: FlatLayout) -> tuple[ShardLinks, Partition]:
+    def _meet_shards(self, layout: FlatLayout, averaged: Collection[str]) -> tuple[ShardLinks, Partition]:
         if self._links is not None and self._partition is not None:
             if self._partition.layout.fingerprint != layout.fingerprint:
                 raise ValueError(
@@ -353,7 +366,9 @@ class DownpourClient:
                 )
             return self._links, self._partition
         survives = isinstance(self._coordinator, ElasticCoordinator)
-        partition = Partition(layout, len(self.addresses), self._coordinator.world_size, self._optimizer, survives)
+        partition = Partition(
+            layout, len(self.addresses), self._coordinator.world_size, self._optimizer, survives, averaged
+        )
         self._links = ShardLinks(self.addresses, self._coordinator, self._connect, clock=lambda: self.step)
         self._links.greet(partition.setups)
         self._partition = partition

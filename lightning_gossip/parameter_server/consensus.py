@@ -60,7 +60,7 @@ class ServerConsensus(Consensus):
     """Consensus model with the server's parameters, and with buffers combined as under gossip.
 
     Rank 0 pulls the parameters once for all ranks, after all pushes are on the server. Parameters that the server does
-    not hold, such as those of a momentum encoder, are averaged. All parameters are averaged, as under gossip, if there
+    not hold, such as a frozen momentum encoder's, are averaged. All parameters are averaged, as under gossip, if there
     is no server, or if a worker's module no longer contains its replica but, for example, its own moving average.
 
     Args:

@@ -21,7 +21,7 @@ from lightning_gossip.parameter_server.snapshot import renumbered
 
 
 class DownpourExchange(Exchange):
-    """Pushes the updates of this replica's optimizers to the server, and pulls the server's parameters.
+    """Pushes the updates of this replica to the server, and pulls the server's parameters.
 
     Args:
         client: connection of this worker to the server.
@@ -37,7 +37,6 @@ class DownpourExchange(Exchange):
         self.processes = processes
         self._replica = replica
         self._membership = membership
-        self._owned: tuple[int, set[int]] = (-1, set())  # number and ids of the optimizers' parameters
 
     @property
     def step(self) -> int:  # type: ignore[override]
@@ -48,20 +47,6 @@ class DownpourExchange(Exchange):
     def stats(self) -> DownpourStats:
         """Counts and times of this worker's pushes and pulls."""
         return self.client.stats
-
-    def _trained(self) -> Mapping[str, Tensor]:
-        """Return the parameters that optimizers own, or all parameters if no optimizer is known.
-
-        Changes of other parameters, such as a momentum encoder's, are no updates that the server could add up.
-        """
-        groups = [group["params"] for optimizer in self._replica.optimizers() for group in optimizer.param_groups]
-        parameters = self._replica.parameters()
-        if not groups:
-            return parameters
-        count = sum(map(len, groups))
-        if count != self._owned[0]:  # true at the start and after a parameter group was added
-            self._owned = count, {id(p) for group in groups for p in group}
-        return {name: p for name, p in parameters.items() if id(p) in self._owned[1]}
 
     # -- training -----------------------------------------------------------------------------------------------------
 
@@ -77,7 +62,7 @@ class DownpourExchange(Exchange):
         Do nothing if it runs already: after a state was loaded, or if training starts a second time in one ``fit``.
         """
         if not self.client.running:
-            self.client.start(self._trained())
+            self.client.start(self._replica.parameters())
 
     @override
     def begin_step(self) -> None:
@@ -85,12 +70,12 @@ class DownpourExchange(Exchange):
 
     @override
     def end_step(self) -> None:
-        self.client.end_step(self._trained())
+        self.client.end_step(self._replica.parameters())
 
     @override
     def pause(self) -> None:
         if self.client.running:
-            self.client.end_warmup(self._trained())
+            self.client.end_warmup(self._replica.parameters())
 
     @override
     def discard(self) -> None:
@@ -100,11 +85,11 @@ class DownpourExchange(Exchange):
     @override
     def restart(self) -> None:
         if self.client.running:
-            self.client.start_again(self._trained())
+            self.client.start_again(self._replica.parameters())
 
     @override
     def finish(self) -> None:
-        self.client.finish(self._trained())
+        self.client.finish(self._replica.parameters())
 
     @override
     def continue_from(self, step: int) -> None:
@@ -115,7 +100,7 @@ class DownpourExchange(Exchange):
         """Join a running training, with the server's current parameters."""
         self.client.continue_from(max(self.client.step, step))
         try:
-            self.client.start(self._trained())
+            self.client.start(self._replica.parameters())
         except ShardLost as lost:
             lost.ends_run = False  # only this rank ends: the others notice themselves whether the shard is lost
             raise
@@ -151,7 +136,7 @@ class DownpourExchange(Exchange):
 
     def flush(self) -> None:
         """Push all updates of this worker and wait until they are on the server."""
-        self.client.push_rest(self._trained())
+        self.client.push_rest(self._replica.parameters())
 
     def pull_now(self, into: Mapping[str, Tensor]) -> None:
         """Copy the server's parameters into tensors of the same names."""
@@ -192,7 +177,7 @@ class DownpourExchange(Exchange):
                 # only the first rank has it, and could be lost before the shards have received it
                 server = self._membership.collective("the server's state", partial(first_ranks, server))
             ranks = dict(zip(state.get("ranks", ()), self._membership.members, strict=False))
-            client.start(self._trained(), renumbered(server, ranks))
+            client.start(self._replica.parameters(), renumbered(server, ranks))
         else:
             client.continue_from(state["step"])
 

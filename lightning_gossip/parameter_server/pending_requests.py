@@ -11,10 +11,8 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.flat_mixing import is_finite
-from lightning_gossip.exchange.trained import Trained
 from lightning_gossip.parameter_server import requests as requests
 from lightning_gossip.parameter_server.protocol import Position
-from lightning_gossip.parameter_server.server_parameters import refuse_new_parameters
 from lightning_gossip.parameter_server.shard_links import Request, ShardLinks
 from lightning_gossip.parameter_server.updates import Partition, Push, WorkerUpdate
 
@@ -100,8 +98,6 @@ class PendingRequests:
         self._known = self.seen
         self._links = links
         self._partition = partition
-        self._trained = Trained()
-        self._trained.load_state_dict({"trained": partition.layout.shapes})
         self._stats = stats
         self._on_answer = on_answer
         self._push: _Asked | None = None
@@ -118,12 +114,6 @@ class PendingRequests:
         """True if no pull is pending."""
         return self._pull is None
 
-    @property
-    def layout_state(self) -> dict[str, Any]:
-        """Names of the parameters on the server, and a fingerprint of their names, shapes and dtypes."""
-        layout = self._partition.layout
-        return {"layout": layout.fingerprint, "names": list(layout.shapes)}
-
     def state_dict(self) -> dict[str, Any]:
         """Return the base parameters and the counts of seen updates. No request may be pending."""
         base = self._partition.whole(self.update.base_parameters())
@@ -134,10 +124,6 @@ class PendingRequests:
         self.update.begin_from(state["reference"])
         seen = state["seen"]  # with another number of shards, the lowest count is the only safe one for all
         self.seen = tuple(seen) if len(seen) == self._partition.shards else (min(seen),) * self._partition.shards
-
-    def refuse_new_parameters(self, parameters: Mapping[str, Tensor]) -> None:
-        """Raise ``RuntimeError`` if some of ``parameters`` are trained but are not on the server."""
-        refuse_new_parameters(self._partition.layout.shapes, parameters, self._trained.among(parameters))
 
     def count_in(self, stats: DownpourStats) -> None:
         """Continue to count in ``stats``."""

@@ -151,6 +151,8 @@ class Setup:
         layout: fingerprint of all flat parameters.
         optimizer: optimizer that the shard runs; None adds the updates.
         survives: whether the run continues without lost workers.
+        averaged: for each segment, the number of last elements whose changes the shard averages over the workers,
+            without its optimizer; empty if the model has none.
     """
 
     workers: int
@@ -161,6 +163,7 @@ class Setup:
     layout: int
     optimizer: ServerOptimizer | None = None
     survives: bool = False
+    averaged: tuple[int, ...] = ()
 
     @property
     def nbytes(self) -> int:
@@ -207,6 +210,7 @@ class Setup:
             "layout": self.layout,
             "optimizer": optimizer,
             "survives": self.survives,
+            "averaged": list(self.averaged),
         }
 
     @classmethod
@@ -217,7 +221,7 @@ class Setup:
             ProtocolError: if it is invalid.
         """
         types = {"workers": int, "shard": int, "shards": int, "dtypes": list, "numels": list, "layout": int}
-        data = fields(value, {**types, "optimizer": object, "survives": bool})
+        data = fields(value, {**types, "optimizer": object, "survives": bool, "averaged": list})
         dtypes, numels, optimizer = data["dtypes"], data["numels"], data["optimizer"]
         require(1 <= data["workers"] <= 1 << 20, "invalid number of workers")
         require(0 <= data["shard"] < data["shards"] <= 1 << 16, "invalid number of shards")
@@ -225,6 +229,9 @@ class Setup:
         known = all(type(dtype) is str and dtype in DTYPES for dtype in dtypes)
         require(known and len(set(dtypes)) == len(dtypes) == len(numels), "invalid dtypes")
         require(all(type(numel) is int and 0 <= numel < 1 << 48 for numel in numels), "invalid sizes")
+        averaged = tuple(data["averaged"])
+        within = all(type(n) is int and 0 <= n <= numel for n, numel in zip(averaged, numels, strict=False))
+        require(within and len(averaged) in (0, len(numels)), "invalid numbers of averaged elements")
         made = None
         if optimizer is not None:
             pair = isinstance(optimizer, list) and [type(part) for part in optimizer] == [str, dict]
@@ -234,7 +241,7 @@ class Setup:
             except ValueError as error:
                 raise ProtocolError(str(error)) from None
         partition = data["shard"], data["shards"], tuple(dtypes), tuple(numels), data["layout"]
-        return cls(data["workers"], *partition, made, data["survives"])
+        return cls(data["workers"], *partition, made, data["survives"], averaged)
 
 
 @dataclass(frozen=True)

@@ -94,6 +94,7 @@ class Downpour:
                 warmup_steps=self.warmup_steps,
                 server_optimizer=self.server_optimizer,
                 nonfinite=replica.nonfinite,
+                optimizers=replica.optimizers,
             )
         except BaseException:
             for process in processes:

@@ -2,59 +2,95 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_gossip.exchange.flat import FlatLayout
+from lightning_gossip.exchange.trained import Trained
+
+log = logging.getLogger(__name__)
 
 
-def server_parameters(
-    parameters: Mapping[str, Tensor], loaded: Mapping[str, Any] | None
-) -> tuple[dict[str, Tensor], FlatLayout]:
-    """Return the parameters that the server holds from the start of a training, and their layout.
+class ServerParameters:
+    """The parameters that the server holds in a training: those that require a gradient at its start.
+
+    The server adds up the updates of optimizers. Of other changes it adds the mean over the workers: each worker makes
+    the whole step of a line search or of a moving average, so their sum would overshoot.
 
     Args:
         parameters: parameters of a replica, by name.
-        loaded: state from which the worker resumes, or None. The server then holds the same parameters as before.
+        optimizers: returns the optimizers of the replica.
+        loaded: state with the entries of :meth:`state_dict`, or None. The server then holds the same as before.
+        averaged: :attr:`averaged` of an earlier training on the same shards, or None.
+
+    Attributes:
+        averaged: names of the parameters in no optimizer. They come last in each segment.
+        layout: layout of all parameters on the server.
 
     Raises:
         ValueError: if the state belongs to other parameters, or no parameter requires a gradient.
     """
-    trainable = [name for name, p in parameters.items() if p.requires_grad]
-    names = set(trainable if loaded is None else loaded.get("names", trainable))
-    held = {name: p for name, p in parameters.items() if name in names}
-    layout = FlatLayout(held)
-    if loaded is not None and loaded["layout"] != layout.fingerprint:
-        raise ValueError("the worker's state belongs to other parameters: names, shapes or dtypes differ")
-    if not held:
-        raise ValueError("`parameters` must have at least one that requires a gradient")
-    return held, layout
 
+    def __init__(
+        self,
+        parameters: Mapping[str, Tensor],
+        optimizers: Callable[[], Sequence[Optimizer]],
+        loaded: Mapping[str, Any] | None,
+        averaged: Collection[str] | None,
+    ) -> None:
+        self._optimizers = optimizers
+        trainable = {name for name, p in parameters.items() if p.requires_grad}
+        names = trainable & self._owned(parameters)
+        if loaded is not None:
+            names, averaged = set(loaded.get("names", names)), loaded.get("averaged", ())
+        self.averaged = frozenset(trainable - names if averaged is None else averaged)
+        order = sorted(parameters, key=self.averaged.__contains__)
+        self.layout = FlatLayout({name: parameters[name] for name in order if name in names or name in self.averaged})
+        if loaded is not None and loaded["layout"] != self.layout.fingerprint:
+            raise ValueError("the worker's state belongs to other parameters: names, shapes or dtypes differ")
+        if not self.layout.shapes:
+            raise ValueError("`parameters` must have at least one that requires a gradient")
+        self._trained = Trained()
+        self._trained.load_state_dict({"trained": self.layout.shapes})
+        self._warned: set[str] = set()
 
-def refuse_new_parameters(
-    known: Collection[str], parameters: Mapping[str, Tensor], trained: Mapping[str, Tensor]
-) -> None:
-    """Raise an error if some of the ``trained`` parameters are not on the server.
+    def state_dict(self) -> dict[str, Any]:
+        """Return the names, and a fingerprint of names, shapes and dtypes."""
+        return {"layout": self.layout.fingerprint, "names": list(self.layout.shapes), "averaged": sorted(self.averaged)}
 
-    Args:
-        known: names of the parameters on the server.
-        parameters: all parameters of the replica, by name.
-        trained: those that are trained now.
+    def check(self, parameters: Mapping[str, Tensor]) -> None:
+        """Check that the trained ones among ``parameters`` are on the server; for those in no optimizer, only warn.
 
-    Raises:
-        RuntimeError: if there is such a parameter; the message names one.
-    """
-    new = [name for name in trained if name not in known]
-    gone = [name for name in known if name not in parameters]
-    if new and gone:
-        raise RuntimeError(
-            f"parameter '{gone[0]}' was renamed during training, probably to '{new[0]}', which is not on the server."
-            " Prune or parametrize it before the training starts, or use gossip."
-        )
-    if new:
-        raise RuntimeError(
-            f"parameter '{new[0]}' is trained now, but was not when the training started, and is not on the server."
-            " Train it from the start or in a separate `fit`, or use gossip."
-        )
+        Raises:
+            RuntimeError: if one is not, or one of the server's is missing; the message names it.
+        """
+        known = self.layout.shapes
+        new = [name for name in self._trained.among(parameters) if name not in known]
+        if gone := [name for name in known if name not in parameters]:
+            raise RuntimeError(
+                f"parameter '{gone[0]}' was renamed during training, probably to '{new[0]}', which is not on the"
+                " server. Prune or parametrize it before the training starts, or use gossip."
+                if new
+                else f"parameter '{gone[0]}' was removed during training. Freeze it before `fit`, or use gossip."
+            )
+        if new and (owned := list(filter(self._owned(parameters).__contains__, new))):
+            raise RuntimeError(
+                f"parameter '{owned[0]}' is trained now, but was not when the training started, and is not on the"
+                " server. Train it from the start or in a separate `fit`, or use gossip."
+            )
+        if unnamed := [name for name in new if name not in self._warned]:
+            self._warned.update(unnamed)
+            log.warning(
+                "parameter '%s' requires a gradient, but is not on the server: each worker keeps its own. To exchange"
+                " it, start a new `fit` in which it is not frozen.",
+                unnamed[0],
+            )
+
+    def _owned(self, parameters: Mapping[str, Tensor]) -> set[str]:
+        """Return the names of the optimizers' parameters; all names without optimizers, or if they train copies."""
+        tensors = {id(p) for each in self._optimizers() for group in each.param_groups for p in group["params"]}
+        return {name for name, p in parameters.items() if id(p) in tensors} or set(parameters)

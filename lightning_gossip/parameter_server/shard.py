@@ -125,7 +125,7 @@ class Shard:
         Args:
             worker: number of the worker that made it.
             training: number of the training to which it belongs.
-            delta: a 1-D tensor per segment. It is overwritten if the server has an optimizer.
+            delta: a 1-D tensor per segment. It may be overwritten.
 
         Returns:
             The version that results, and the number of updates by other workers so far.
@@ -133,7 +133,6 @@ class Shard:
         Raises:
             ProtocolError: if the shard is not initialised, another worker warms up, or ``worker`` was dropped.
         """
-        self._negate(delta)
         with self.lock:
             self._update(worker, training, delta)
             return self._position(worker)
@@ -151,7 +150,6 @@ class Shard:
 
     def push_pull(self, worker: int, training: int, delta: Sequence[Tensor]) -> Position:
         """Apply an update, and copy the resulting parameters to ``delta``; see :meth:`push`."""
-        self._negate(delta)
         with self.lock:
             self._update(worker, training, delta)
             self._read(delta)
@@ -177,7 +175,7 @@ class Shard:
                 optimizer = [{name: state[name].clone() for name in sorted(state)} for state in states]
             return ShardState(self.version, dict(self.pushes), parameters, optimizer)
 
-    # -- internals; callers hold the lock, except for _negate -----------------------------------------------------
+    # -- internals; callers hold the lock -------------------------------------------------------------------------
 
     def _register(self, worker: int) -> None:
         rank = worker % self.setup.workers
@@ -199,29 +197,31 @@ class Shard:
     def _position(self, worker: int) -> Position:
         return Position(self.version, self.version - self.pushes[worker])
 
-    def _negate(self, delta: Sequence[Tensor]) -> None:
-        if self.setup.optimizer is not None:  # optimizers subtract the gradient, so it is the negative update
-            for part in delta:
-                part.neg_()
-
     def _update(self, worker: int, training: int, delta: Sequence[Tensor]) -> None:
         self._check(training)
         if worker in self.dropped:
             raise ProtocolError(f"{self._name(worker)} was dropped: the run continues without it")
         if not self.ready and worker != (lead := self.lead):
             raise ProtocolError(f"{self._name(worker)} sent a push during the warm-up of {self._name(lead)}")
-        with torch.no_grad():
-            if self._optimizer is None:
-                for parameter, part in zip(self._parameters, delta, strict=True):
-                    parameter.add_(part)
-            else:
-                for parameter, part in zip(self._parameters, delta, strict=True):
-                    parameter.grad = part
-                self._optimizer.step()
-                self._optimizer.zero_grad(set_to_none=True)
-                self._stepped = True
+        parameters = [parameter.detach() for parameter in self._parameters]
+        for change in self._averaged(delta):
+            change.div_(len(self.workers) if self.ready else 1)
+        if self._optimizer is None:
+            torch._foreach_add_(parameters, list(delta))
+        else:
+            means = list(map(torch.add, self._averaged(parameters), self._averaged(delta)))
+            for parameter, part in zip(self._parameters, delta, strict=True):
+                parameter.grad = part.neg_()  # optimizers subtract the gradient
+            self._optimizer.step()
+            self._optimizer.zero_grad(set_to_none=True)
+            self._stepped = True
+            for part, mean in zip(self._averaged(parameters), means, strict=True):
+                part.copy_(mean)
         self.version += 1
         self.pushes[worker] += 1
+
+    def _averaged(self, parts: Sequence[Tensor]) -> list[Tensor]:
+        return [part[len(part) - count :] for part, count in zip(parts, self.setup.averaged, strict=False)]
 
     def _read(self, out: Sequence[Tensor]) -> None:
         with torch.no_grad():

@@ -12,7 +12,7 @@ The training thread copies parameters and applies M. The threads of the links co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -39,6 +39,7 @@ class Partition:
         workers: number of ranks.
         optimizer: optimizer that the shards run; None adds the updates.
         survives: whether the run continues without lost workers.
+        averaged: names of the parameters whose changes are averaged; they come last in each segment.
 
     Attributes:
         setups: configuration of each shard.
@@ -48,22 +49,31 @@ class Partition:
     """
 
     def __init__(
-        self, layout: FlatLayout, shards: int, workers: int, optimizer: ServerOptimizer | None, survives: bool = False
+        self,
+        layout: FlatLayout,
+        shards: int,
+        workers: int,
+        optimizer: ServerOptimizer | None,
+        survives: bool,
+        averaged: Collection[str],
     ) -> None:
         self.layout = layout
         self.shards = shards
         self.optimizer = optimizer
+        self.averaged = averaged
         names = [str(segment.dtype).removeprefix("torch.") for segment in layout.segments]
         for name, segment in zip(names, layout.segments, strict=True):
             if name not in DTYPES:
                 allowed = ", ".join(DTYPES)
                 raise ValueError(f"the server cannot hold '{segment.names[0]}' of dtype {name}. Use one of {allowed}.")
+        summed = [sum(layout.shapes[name].numel() for name in s.names if name not in averaged) for s in layout.segments]
         self.setups: list[Setup] = []
         for shard in range(shards):
             bounds = [self.bounds(segment.numel, shard) for segment in layout.segments]
             numels = tuple(end - begin for begin, end in bounds)
+            tails = tuple(max(0, end - max(begin, n)) for (begin, end), n in zip(bounds, summed, strict=True))
             pieces = tuple(names), numels, layout.fingerprint
-            self.setups.append(Setup(workers, shard, shards, *pieces, optimizer, survives))
+            self.setups.append(Setup(workers, shard, shards, *pieces, optimizer, survives, tails if averaged else ()))
 
     def bounds(self, numel: int, shard: int) -> tuple[int, int]:
         """Return the first and the last element (exclusive) of ``shard``'s part of a segment."""

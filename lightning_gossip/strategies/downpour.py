@@ -35,10 +35,10 @@ class DownpourStrategy(ReplicaStrategy):
     learning-rate schedule. Shards accept commands from every host that reaches their port: use them in trusted networks
     only.
 
-    The server holds the optimizers' parameters that are trainable when ``fit`` starts; unfreezing others later raises
-    an error (gossip strategies support it). Any change to a worker's parameters counts as an update, and the updates of
-    all workers are added up. To replace the weights during training, change them on rank 0 only and call
-    :meth:`adopt_rank_zero` on all ranks.
+    The server holds the parameters that require a gradient when ``fit`` starts; training others later raises an error
+    (gossip strategies support it). Any change to a worker's parameters counts as an update. The updates of all workers
+    are added up; for parameters in no optimizer, they are averaged. To replace the weights during training, change them
+    on rank 0 only and call :meth:`adopt_rank_zero` on all ranks.
 
     Args:
         n_push: steps from one push to the next, at least 1.

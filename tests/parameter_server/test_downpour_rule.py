@@ -403,6 +403,25 @@ def test_a_parameter_that_is_unfrozen_later_is_refused_at_once() -> None:
         run_ranks(1, body)
 
 
+def test_a_parameter_in_no_optimizer_that_the_server_lacks_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+    with Shards(1) as server:
+
+        def body(rank: Rank) -> None:
+            parameters = {"a": nn.Parameter(torch.zeros(2)), "late": nn.Parameter(torch.zeros(2), requires_grad=False)}
+            client = server.client(rank, optimizers=lambda: [torch.optim.SGD([parameters["a"]])])
+            client.start(parameters)
+            parameters["late"].requires_grad_()
+            client.start_again(parameters)
+            for _ in range(3):
+                client.end_step(parameters)
+            with pytest.raises(RuntimeError, match="'a' was removed during training"):
+                client.end_step({})
+            client.close()
+
+        run_ranks(1, body)
+    assert caplog.text.count("'late' requires a gradient, but is not on the server") == 1
+
+
 def test_another_training_starts_fresh_on_the_same_shards() -> None:
     with Shards(2) as server:
 

@@ -305,12 +305,12 @@ def test_thousands_of_malformed_messages_change_nothing(logged: Counter[str], me
     assert logged["rejected"] == messages, logged
 
 
-def use_the_attacks_fingerprint(client: Any) -> Callable[[Any], Any]:
+def use_the_attacks_fingerprint(client: Any) -> Callable[..., Any]:
     """Give the well-behaved worker's parameters the fingerprint that the malformed messages use."""
     meet_shards = client._meet_shards
 
-    def patched(layout: Any) -> Any:
+    def patched(layout: Any, averaged: Any) -> Any:
         layout.fingerprint = SETUP.layout
-        return meet_shards(layout)
+        return meet_shards(layout, averaged)
 
     return patched

@@ -1,8 +1,9 @@
-"""Changes that count as a worker's update (those of the optimizers' parameters), and `adopt_rank_zero()`."""
+"""Changes that count as a worker's update, and `adopt_rank_zero()`."""
 
 from __future__ import annotations
 
 import copy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ def strategies() -> dict[str, Any]:
 
 
 class Momentum(Linear):
-    """Keep an average of a layer as a submodule whose parameters require a gradient but belong to no optimizer."""
+    """Keep an average of a layer as a submodule whose parameters belong to no optimizer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,14 +58,15 @@ class RecordAverages(Recorder):
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
-@pytest.mark.parametrize("evaluate", ["consensus", "replica"])
-def test_parameters_without_an_optimizer_are_not_summed_over_workers(tmp_path: Path, evaluate: Any) -> None:
+@pytest.mark.parametrize(("evaluate", "frozen"), [("consensus", True), ("replica", True), ("consensus", False)])
+def test_parameters_without_an_optimizer_are_not_summed_over_workers(
+    tmp_path: Path, evaluate: Any, frozen: bool
+) -> None:
+    module = Momentum()
+    module.average.requires_grad_(not frozen)
     strategy = DownpourStrategy(n_push=1, n_pull=1, evaluate=evaluate, start_method="fork")
     train = DataLoader(regression(96), 4)
-    results = fit(
-        tmp_path, Momentum(), strategy, devices=4, recorder=RecordAverages(tmp_path), train=train, max_epochs=40
-    )
+    results = fit(tmp_path, module, strategy, devices=4, recorder=RecordAverages(tmp_path), train=train, max_epochs=40)
     largest = max(result["largest"] for result in results)
     means = [torch.stack(values).mean(0) for values in zip(*(result["own"] for result in results), strict=True)]
     for rank, result in enumerate(results):
@@ -73,22 +75,60 @@ def test_parameters_without_an_optimizer_are_not_summed_over_workers(tmp_path: P
         )
         expected = means if evaluate == "consensus" else results[rank]["own"]
         for name, value in zip(("average.weight", "average.bias"), expected, strict=True):
-            torch.testing.assert_close(result["state"][name], value)
+            torch.testing.assert_close(result["state"][name], value, rtol=0, atol=1e-12 if frozen else 1e-3)
+
+
+class Searched(Linear):
+    """A layer that Lightning's optimizer trains, and a policy that the program moves itself, as a line search does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+        self.policy = nn.Parameter(torch.zeros(3, dtype=torch.float64))
+
+    def training_step(self, batch: Any, batch_idx: int) -> None:
+        self.zero_grad()
+        self.manual_backward(self.layer(batch[0]).sum() + (self.policy * batch[0]).sum())
+        self.optimizers().step()
+        if self.current_epoch < 2:
+            self.policy.data -= 0.1 * self.policy.grad
+
+    def on_train_epoch_end(self) -> None:
+        self.trainer.save_checkpoint(Path(self.trainer.default_root_dir) / f"{self.current_epoch}.ckpt")
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.layer.parameters(), lr=0.01)
+
+
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize("server_lr", [0.5, None])
+def test_parameters_that_the_program_sets_itself_move_as_under_ddp(tmp_path: Path, server_lr: float | None) -> None:
+    """The policy rests in the last epoch, in which each worker pulls. A shard's boundary lies within it."""
+    module = Searched()
+    optimizer = server_lr and partial(torch.optim.SGD, lr=server_lr)
+    options = {"shards": 4, "server_optimizer": optimizer, "evaluate": "replica", "dealt": False}
+    expected = fit(tmp_path, copy.deepcopy(module), "ddp_fork", max_epochs=3)[0]["state"]
+    for path in (None, tmp_path / "0.ckpt"):
+        strategy = DownpourStrategy(2, 2, start_method="fork", **options)
+        for rank in fit(tmp_path, copy.deepcopy(module), strategy, max_epochs=3, ckpt_path=path):
+            torch.testing.assert_close(rank["state"]["policy"], expected["policy"], rtol=0, atol=1e-12)
+        moved = torch.load(tmp_path / "2.ckpt")["state_dict"]["layer.bias"] - module.layer.bias
+        torch.testing.assert_close(moved, 2 * (server_lr or 1) * (expected["layer.bias"] - module.layer.bias))
 
 
 class Unused(Linear):
-    """A head that is trainable from the start, and is added to an optimizer during training."""
+    """A head that is frozen at the start, and is added to an optimizer during training."""
 
     def __init__(self, when: str) -> None:
         super().__init__()
-        self.head = nn.Linear(3, 1, dtype=torch.float64)
+        self.head = nn.Linear(3, 1, dtype=torch.float64).requires_grad_(False)
         self.when = when
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         if batch_idx == 2 and self.when == "added":
             optimizer = self.optimizers()
             assert isinstance(optimizer, LightningOptimizer)
-            optimizer.add_param_group({"params": self.head.parameters()})
+            optimizer.add_param_group({"params": self.head.requires_grad_().parameters()})
         if batch_idx == 2 and self.when == "unfrozen":
             self.layer.bias.requires_grad_(True)
 
