@@ -26,7 +26,7 @@ from torch.distributed import Store
 from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_choice, check_integer
-from lightning_gossip.exchange.flat import FlatLayout
+from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.stats import NONFINITE, NonFinite, NotFinite
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
@@ -44,8 +44,8 @@ log = logging.getLogger(__name__)
 class DownpourClient:
     """One worker of a Downpour training.
 
-    If a push or pull is due while the previous one is pending, it is sent at the end of the first step at which the
-    previous one has been answered. Updates accumulate until then, and none is lost.
+    A push waits for a pending push or pull, and a pull for a pending pull: it is sent at the end of the first step at
+    which these have been answered. Updates accumulate until then, and none is lost.
 
     With an :class:`~.elastic_coordinator.ElasticCoordinator` the run continues without lost workers. Their pushes stay
     on the server; of an interrupted push, each shard applies its part if it received that part completely. The first
@@ -189,7 +189,8 @@ class DownpourClient:
         self._restore_counts({} if loaded is None else loaded)
         device = parameters[next(iter(held.layout.shapes))].device
         pending = PendingRequests(links, partition, device, self._trainings, self.stats, self._on_answer)
-        first = pending.update.begin(parameters)
+        first = pending.update.base
+        first.pack(parameters)
         warms_up = server_state is None and loaded is None and self.step == 0 < self._warmup_steps
         job = None if loaded is not None else requests.initialise(partition, first, self._trainings, not warms_up)
         if server_state is not None:
@@ -274,12 +275,16 @@ class DownpourClient:
         Raises:
             ShardLost, RunStopped: as :meth:`end_step`.
         """
+        self.pulled().copy_to(into)
+
+    def pulled(self) -> FlatBuffer:
+        """Return the server's parameters, as :meth:`pull_now` does, in a buffer that the next push or pull reuses."""
         pending = self._running()
-        update = pending.update
-        storage = update.free()
-        job = requests.pull(update.partition, self.step, pending.training, storage)
+        spare = pending.update.spare
+        buffer = spare if pending.can_pull else FlatBuffer.empty(spare.layout, spare.storage.device)
+        job = requests.pull(pending.update.partition, self.step, pending.training, buffer)
         pending.wait(self._links_in_use().ask(job))
-        update.copies.write(storage, into)
+        return buffer
 
     def abandon(self) -> None:
         """Discard the running training, if any, with all updates that were not pushed. The step counter stays.

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from typing_extensions import override
 
 from lightning_gossip.exchange.interface import Exchange, Replica
 from lightning_gossip.membership.collectives import first_ranks
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.parameter_server.client import DownpourClient
-from lightning_gossip.parameter_server.consensus import KeptParameters, ServerConsensus
+from lightning_gossip.parameter_server.consensus import ServerConsensus
 from lightning_gossip.parameter_server.pending_requests import DownpourStats
 from lightning_gossip.parameter_server.process import ShardProcess
 from lightning_gossip.parameter_server.shard_links import ShardLost
@@ -109,38 +108,15 @@ class DownpourExchange(Exchange):
 
     @override
     def consensus(self, module: nn.Module) -> ServerConsensus:
-        return ServerConsensus(module, lambda: self if self.client.running else None, self._membership.barrier)
+        return ServerConsensus(module, self.client, self._membership.barrier)
 
     @override
     def consensus_after(self) -> ServerConsensus:
         """Pull the server's parameters now, because the shards end with the training."""
         self._membership.barrier("the last pushes are on the server")
-        own = {name: p.detach().clone() for name, p in self._replica.parameters().items()}
-        held: dict[str, Tensor] = {}
-        if self._membership.elastic or self._is_first:
-            held = dict(own)
-            self.client.pull_now(held)
-        kept = KeptParameters(tuple(self.names), held)
-        consensus = ServerConsensus(self._replica.module, lambda: kept, lambda reason: None)
-        consensus.note()
+        consensus = self.consensus(self._replica.module)
+        consensus.keep(pulls=self._membership.elastic or self._is_first)
         return consensus
-
-    @property
-    def names(self) -> Collection[str]:
-        """Names of the parameters on the server."""
-        return self.client.names
-
-    def drain(self) -> None:
-        """Wait until the pending pushes of this worker are on the server."""
-        self.client.drain()
-
-    def flush(self) -> None:
-        """Push all updates of this worker and wait until they are on the server."""
-        self.client.push_rest(self._replica.parameters())
-
-    def pull_now(self, into: Mapping[str, Tensor]) -> None:
-        """Copy the server's parameters into tensors of the same names."""
-        self.client.pull_now(into)
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 

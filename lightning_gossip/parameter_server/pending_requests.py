@@ -14,7 +14,7 @@ from lightning_gossip.exchange.flat_mixing import is_finite
 from lightning_gossip.parameter_server import requests as requests
 from lightning_gossip.parameter_server.protocol import Position
 from lightning_gossip.parameter_server.shard_links import Request, ShardLinks
-from lightning_gossip.parameter_server.updates import Partition, Push, WorkerUpdate
+from lightning_gossip.parameter_server.updates import Partition, WorkerUpdate
 
 T = TypeVar("T")
 
@@ -106,8 +106,8 @@ class PendingRequests:
 
     @property
     def can_push(self) -> bool:
-        """True if no push is pending."""
-        return self._push is None
+        """True if neither a push nor a pull is pending."""
+        return self._push is None and self._pull is None
 
     @property
     def can_pull(self) -> bool:
@@ -116,8 +116,7 @@ class PendingRequests:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the base parameters and the counts of seen updates. No request may be pending."""
-        base = self._partition.whole(self.update.base_parameters())
-        return {"seen": list(self.seen), "reference": [part.clone() for part in base]}
+        return {"seen": list(self.seen), "reference": [part.clone() for part in self.update.base.segments]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the result of :meth:`state_dict`, also with another number of shards."""
@@ -165,24 +164,19 @@ class PendingRequests:
             ShardLost: if a shard failed.
             RunStopped: if another rank stopped.
         """
-        storage = self.update.free()
-        positions = self.wait(self._links.ask(requests.pull(self._partition, step, self.training, storage)))
-        self.update.copies.write(storage, parameters)
-        self.update.begin(parameters)
+        positions = self.wait(self._links.ask(requests.pull(self._partition, step, self.training, self.update.spare)))
+        self.update.take_over(parameters)
         self._pulled(positions, step, step)
 
     def restart(self, parameters: Mapping[str, Tensor], step: int) -> None:
-        """Discard all updates since the last push and continue from the server's parameters. No push may be pending.
+        """Discard all updates since the last push and continue from the server's parameters. Nothing may be pending.
 
         Raises:
             ShardLost, RunStopped: as :meth:`take_over`.
             RuntimeError: if the server's parameters are not finite.
         """
-        if self._pull is not None:
-            self.wait(self._pull.request)
-            self._pull = None
         self.take_over(parameters, step)
-        if not is_finite(self.update.base_parameters(), self._partition.layout):
+        if not is_finite(self.update.base.storage, self._partition.layout):
             raise RuntimeError(f"the server's parameters are not finite at step {step}, like those of this worker")
         self._stats.healed += 1
 
@@ -194,28 +188,17 @@ class PendingRequests:
             step: value of the step counter.
             pull: whether to request the server's parameters in the same round trip.
         """
-        under_way = self.update.start_push(parameters)
-        if under_way is None:
+        if not self.update.start_push(parameters):
             return False
-        if pull:
-            self._push_pull(under_way, step)
-            return True
-        job = requests.push(self._partition, step, self.training, under_way)
-        self._push = _Asked(step, self._links.ask(job), self.seen)
+        self._push = _Asked(step, self._links.ask(requests.push(self.update, step, self.training, pull)), self.seen)
+        self._pull = self._push if pull else None
         self._stats.bytes_sent += sum(setup.nbytes for setup in self._partition.setups)
         return True
 
     def pull(self, step: int) -> None:
         """Request the server's parameters."""
-        under_way = self.update.start_pull()
-        job = requests.pull(self._partition, step, self.training, under_way.received, under_way)
+        job = requests.pull(self._partition, step, self.training, self.update.spare)
         self._pull = _Asked(step, self._links.ask(job), self.seen)
-
-    def _push_pull(self, push: Push, step: int) -> None:
-        pull = self.update.start_pull(after=push)
-        job = requests.push_pull(self._partition, step, self.training, push, pull)
-        self._push = self._pull = _Asked(step, self._links.ask(job), self.seen)
-        self._stats.bytes_sent += sum(setup.nbytes for setup in self._partition.setups)
 
     def collect(self, parameters: Mapping[str, Tensor], step: int) -> None:
         """Handle an acknowledged push, and apply a pull that all shards have answered.
@@ -240,7 +223,6 @@ class PendingRequests:
         if self._push is None or not self._push.request.settled.is_set():
             return
         asked, positions = self._push, self._links.wait(self._push.request)
-        self.update.end_push()
         self._push = None
         self.learn(positions)
         staleness = max(p.others - seen for p, seen in zip(positions, asked.seen, strict=True))
@@ -266,7 +248,7 @@ class PendingRequests:
             if self._pull is not None:
                 self.wait(self._pull.request)
             self.collect(parameters, step)
-        if self._push is None and self._pull is None and self._ping is None:
+        if self.can_push and self._ping is None:
             self._ping = self._links.ask(requests.ping(step))
 
     def drain(self, step: int) -> None:

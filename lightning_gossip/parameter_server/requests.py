@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from torch import Tensor
 
+from lightning_gossip.exchange.flat import FlatBuffer
 from lightning_gossip.parameter_server.protocol import (
     Message,
     Position,
@@ -17,7 +18,7 @@ from lightning_gossip.parameter_server.protocol import (
     receive_tensors,
     require,
 )
-from lightning_gossip.parameter_server.updates import Partition, Pull, Push
+from lightning_gossip.parameter_server.updates import Partition, WorkerUpdate
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.link import Link
 
@@ -87,13 +88,13 @@ def ready(step: int, training: int) -> Job:
     return lambda link, shard: ask(link, Header(Message.READY, step, 0, number=training))
 
 
-def initialise(partition: Partition, storage: Tensor, training: int, all_begin: bool) -> Job:
-    """Start a training from ``storage``. If ``all_begin`` is False, the other workers wait for :func:`ready`."""
+def initialise(partition: Partition, buffer: FlatBuffer, training: int, all_begin: bool) -> Job:
+    """Start a training from ``buffer``. If ``all_begin`` is False, the other workers wait for :func:`ready`."""
 
     def job(link: Link, shard: int) -> Position:
         setup = partition.setups[shard]
         header = Header(Message.INITIALISE, 0, setup.nbytes, setup.fingerprint, training, int(all_begin))
-        return ask(link, header, partition.parts(storage, shard))
+        return ask(link, header, partition.parts(buffer, shard))
 
     return job
 
@@ -104,42 +105,28 @@ def status(link: Link, shard: int) -> Status:
     return Status(**fields(receive_json(link, answer), {"training": int, "ready": bool, "lead": str}))
 
 
-def push(partition: Partition, step: int, training: int, under_way: Push) -> Job:
-    """Send an update."""
+def push(update: WorkerUpdate, step: int, training: int, pulls: bool) -> Job:
+    """Send an update. If ``pulls``, get the parameters that result from it in the same round trip."""
 
     def job(link: Link, shard: int) -> Position:
-        setup = partition.setups[shard]
-        delta = partition.subtract(shard, under_way.copy, under_way.since, out=under_way.delta)
-        return ask(link, Header(Message.PUSH, step, setup.nbytes, setup.fingerprint, training), delta)
-
-    return job
-
-
-def push_pull(partition: Partition, step: int, training: int, under_way: Push, pull: Pull) -> Job:
-    """Send an update, and get the parameters that result from it, in one round trip."""
-
-    def job(link: Link, shard: int) -> Position:
-        setup = partition.setups[shard]
-        delta = partition.subtract(shard, under_way.copy, under_way.since, out=under_way.delta)
-        header = Header(Message.PUSH_PULL, step, setup.nbytes, setup.fingerprint, training)
-        position = ask(link, header, delta, setup.nbytes, setup.fingerprint)
-        receive_tensors(link, partition.parts(pull.received, shard))
-        partition.subtract(shard, pull.received, pull.since, out=pull.move)
+        setup, parts = update.partition.setups[shard], update.delta(shard)
+        header = Header(Message.PUSH_PULL if pulls else Message.PUSH, step, setup.nbytes, setup.fingerprint, training)
+        if not pulls:
+            return ask(link, header, parts)
+        position = ask(link, header, parts, setup.nbytes, setup.fingerprint)
+        receive_tensors(link, parts)
         return position
 
     return job
 
 
-def pull(partition: Partition, step: int, training: int, into: Tensor, under_way: Pull | None = None) -> Job:
-    """Copy the parameters to the storage ``into``, and compute the change that the replica needs."""
+def pull(partition: Partition, step: int, training: int, into: FlatBuffer) -> Job:
+    """Copy the parameters to ``into``."""
 
     def job(link: Link, shard: int) -> Position:
         setup = partition.setups[shard]
-        header = Header(Message.PULL, step, 0, number=training)
-        position = ask(link, header, (), setup.nbytes, setup.fingerprint)
+        position = ask(link, Header(Message.PULL, step, 0, number=training), (), setup.nbytes, setup.fingerprint)
         receive_tensors(link, partition.parts(into, shard))
-        if under_way is not None:
-            partition.subtract(shard, into, under_way.since, out=under_way.move)
         return position
 
     return job

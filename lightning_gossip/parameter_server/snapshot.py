@@ -61,14 +61,14 @@ def gather(partition: Partition, states: Sequence[ShardState], numbers: Mapping[
             parts = [state.optimizer[segment] for state in states if state.optimizer is not None]
             # scalars (step counts) are equal on all shards, unless a lost worker's push reached only some of them
             optimizer.append(
-                {k: v if not v.dim() else torch.cat([part[k] for part in parts]) for k, v in parts[0].items()}
+                {k: v if not v.dim() else _joined([part[k] for part in parts]) for k, v in parts[0].items()}
             )
     newest = max(states, key=lambda state: state.version)
     return {
         "layout": partition.layout.fingerprint,
         "version": newest.version,
         "pushes": {str(ranks[worker]): count for worker, count in newest.pushes.items() if worker in ranks},
-        "parameters": [torch.cat(parts) for parts in zip(*(state.parameters for state in states), strict=True)],
+        "parameters": [_joined(parts) for parts in zip(*(state.parameters for state in states), strict=True)],
         "optimizer_path": None if partition.optimizer is None else partition.optimizer.path,
         "optimizer": optimizer,
     }
@@ -123,6 +123,10 @@ def load(
         return ask(link, header, tensors, answered_as=Message.LOAD)
 
     return job
+
+
+def _joined(parts: Sequence[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(list(parts))
 
 
 def _part(partition: Partition, shard: int, whole: Tensor) -> Tensor:

@@ -3,28 +3,24 @@
 The *base parameters* R are the parameters from which the next update is measured: the update not yet sent is θ − R.
 
 * A push copies θ to X and sends X − R. Then X is the new base.
-* A pull that is requested while the base is Q returns the server's parameters θ̃. The replica and the base both change
-  by M = θ̃ − Q. So θ becomes θ̃ + (θ − Q): the server's parameters plus all changes since the last push before the
-  request, regardless of pushes in between.
+* A pull returns the server's parameters θ̃. The replica changes by θ̃ − R, and θ̃ is the new base. So θ becomes the
+  server's parameters plus all changes since the last push.
 
-The training thread copies parameters and applies M. The threads of the links compute the differences.
+Two buffers suffice, because no push starts while a pull is pending, and a link serves its requests in order: the spare
+buffer holds X − R until it is sent, and then receives θ̃. The threads of the links compute X − R.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
-from lightning_gossip.exchange.flat_mixing import is_finite
+from lightning_gossip.exchange.flat_mixing import Scratch, is_finite, mix_segments
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.protocol import DTYPES, Setup
-
-Base = tuple[Tensor, ...]
-"""Flat storages whose sum is the base: a copy of the parameters, and possibly an M that is not added to it yet."""
 
 
 class Partition:
@@ -79,189 +75,75 @@ class Partition:
         """Return the first and the last element (exclusive) of ``shard``'s part of a segment."""
         return shard * numel // self.shards, (shard + 1) * numel // self.shards
 
-    def parts(self, storage: Tensor, shard: int) -> list[Tensor]:
-        """Return the views of ``storage`` (1-D, uint8) that belong to ``shard``, one per segment."""
-        return [s.of(storage)[slice(*self.bounds(s.numel, shard))] for s in self.layout.segments]
-
-    def whole(self, storage: Tensor) -> list[Tensor]:
-        """Return the views of ``storage`` for all shards together, one per segment."""
-        return [segment.of(storage) for segment in self.layout.segments]
-
-    def subtract(self, shard: int, minuend: Tensor, since: Base, out: Tensor) -> list[Tensor]:
-        """Set ``shard``'s part of ``out`` to ``minuend`` − Σ ``since``, and return its views."""
-        parts = self.parts(out, shard)
-        for difference, whole, first, *moves in zip(
-            parts, self.parts(minuend, shard), *(self.parts(storage, shard) for storage in since), strict=True
-        ):
-            torch.sub(whole, first, out=difference)
-            for move in moves:
-                difference.sub_(move)
-        return parts
-
-
-class Copies:
-    """Flat copies of the parameters in host memory. The memory is pinned if the parameters are on a GPU.
-
-    Args:
-        layout: layout of the parameters.
-        device: device of the parameters.
-    """
-
-    def __init__(self, layout: FlatLayout, device: torch.device) -> None:
-        self._layout = layout
-        self._staging = None if device.type == "cpu" else FlatBuffer.empty(layout, device)
-        self._storages: list[Tensor] = []
-        self._views: dict[int, list[list[Tensor]]] = {}
-
-    def take(self, in_use: Iterable[Tensor]) -> Tensor:
-        """Return a storage (1-D, uint8) that is not in ``in_use``."""
-        busy = {id(storage) for storage in in_use}
-        for storage in self._storages:
-            if id(storage) not in busy:
-                return storage
-        storage = torch.zeros(self._layout.nbytes, dtype=torch.uint8, pin_memory=self._staging is not None)
-        self._storages.append(storage)
-        return storage
-
-    @torch.no_grad()
-    def read(self, parameters: Mapping[str, Tensor], storage: Tensor) -> None:
-        """Copy ``parameters`` to ``storage``."""
-        if self._staging is not None:
-            self._staging.pack(parameters)
-            storage.copy_(self._staging.storage)
-            return
-        for segment, views in zip(self._layout.segments, self._shaped(storage), strict=True):
-            torch._foreach_copy_(views, [parameters[name].detach() for name in segment.names])
-
-    @torch.no_grad()
-    def write(self, storage: Tensor, parameters: Mapping[str, Tensor], add: bool = False) -> None:
-        """Copy ``storage`` to ``parameters``, or add it to them if ``add`` is set."""
-        operation = torch._foreach_add_ if add else torch._foreach_copy_
-        for segment, views in zip(self._layout.segments, self._shaped(storage), strict=True):
-            operation([parameters[name] for name in segment.names], views)
-
-    def _shaped(self, storage: Tensor) -> list[list[Tensor]]:
-        if self._staging is not None:
-            self._staging.storage.copy_(storage)
-            return [
-                self._layout.views(s, f) for s, f in zip(self._layout.segments, self._staging.segments, strict=True)
-            ]
-        if id(storage) not in self._views:
-            self._views[id(storage)] = [self._layout.views(s, s.of(storage)) for s in self._layout.segments]
-        return self._views[id(storage)]
-
-
-@dataclass(frozen=True, eq=False)
-class Push:
-    """A pending push: ``delta`` = ``copy`` − ``since``."""
-
-    copy: Tensor
-    since: Base
-    delta: Tensor
-
-
-@dataclass(frozen=True, eq=False)
-class Pull:
-    """A pending pull: ``move`` = ``received`` − ``since``."""
-
-    since: Base
-    received: Tensor
-    move: Tensor
+    def parts(self, buffer: FlatBuffer, shard: int) -> list[Tensor]:
+        """Return the views of ``buffer`` that belong to ``shard``, one per segment."""
+        return [flat[slice(*self.bounds(len(flat), shard))] for flat in buffer.segments]
 
 
 class WorkerUpdate:
-    """Base parameters of one worker, and the buffers of its pending push and pull (at most one each).
+    """The two flat copies of the parameters that a worker needs. They are in host memory, pinned for a GPU.
 
     Args:
         partition: partition of the parameters.
         device: device of the parameters.
+
+    Attributes:
+        base: the base parameters.
+        spare: buffer of the pending push and pull; free without them.
     """
 
     def __init__(self, partition: Partition, device: torch.device) -> None:
         self.partition = partition
-        self.copies = Copies(partition.layout, device)
-        self.push: Push | None = None
-        self.pull: Pull | None = None
-        self._base: Base = ()
+        self._layout = layout = partition.layout
+        self._on_host = device.type == "cpu"
+        self.base, self.spare = (
+            FlatBuffer(layout, torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=not self._on_host))
+            for _ in range(2)
+        )
+        self._scratch = Scratch()
         self._pulled = False  # whether a pull has changed the base since the last push
-
-    def begin(self, parameters: Mapping[str, Tensor]) -> Tensor:
-        """Make ``parameters`` the base, so that the update is zero. Return the copy of them."""
-        self.push = self.pull = None
-        copy = self.copies.take(())
-        self.copies.read(parameters, copy)
-        self._base = (copy,)
-        self._pulled = False
-        return copy
 
     def begin_from(self, base: Sequence[Tensor]) -> None:
         """Make ``base`` (a 1-D tensor per segment) the base; the update is the difference of the parameters."""
-        self.push = self.pull = None
-        copy = self.copies.take(())
-        for part, saved in zip(self.partition.whole(copy), base, strict=True):
+        for part, saved in zip(self.base.segments, base, strict=True):
             part.copy_(saved)
-        self._base = (copy,)
         self._pulled = True  # unknown after loading, and True is the safe value
 
-    def start_push(self, parameters: Mapping[str, Tensor]) -> Push | None:
-        """Copy ``parameters`` and make the copy the base. If it is not finite, return None and change nothing."""
-        copy = self.free()
-        self.copies.read(parameters, copy)
-        if not is_finite(copy, self.partition.layout):
-            return None
-        since = self._base
-        # ``delta`` overwrites ``since``. A pending pull may need it too, but each link finishes the pull first
-        self.push = Push(copy, since, delta=since[0])
-        self._base = (copy,)
-        self._pulled = False
-        return self.push
+    def start_push(self, parameters: Mapping[str, Tensor]) -> bool:
+        """Make a copy of ``parameters`` the base. If it is not finite, return False and keep the base."""
+        self.spare.pack(parameters)
+        if finite := is_finite(self.spare.storage, self._layout):
+            self._swap(pulled=False)
+        return finite
 
-    def start_pull(self, after: Push | None = None) -> Pull:
-        """Prepare a pull. ``after`` is a push in the same round trip, whose buffer is free when the answer arrives."""
-        received = self.free() if after is None else after.delta
-        self.pull = Pull(self._base, received, self.free(received))
-        return self.pull
+    def delta(self, shard: int) -> list[Tensor]:
+        """Compute and return ``shard``'s part of the update; once after :meth:`start_push`."""
+        pairs = zip(self.partition.parts(self.base, shard), self.partition.parts(self.spare, shard), strict=True)
+        return [torch.sub(now, before, out=before) for now, before in pairs]
 
-    def end_push(self) -> None:
-        """Release the buffers of an acknowledged push."""
-        self.push = None
-
+    @torch.no_grad()
     def end_pull(self, parameters: Mapping[str, Tensor]) -> None:
-        """Apply an answered pull: change ``parameters`` and the base by M."""
-        if self.pull is None:
-            raise RuntimeError("no pull is pending")
-        pull, self.pull = self.pull, None
-        self.copies.write(pull.move, parameters, add=True)
-        # without a push since the request, the base is exactly θ̃; using it avoids accumulated rounding errors
-        nothing_pushed = self._base is pull.since
-        self._base = (pull.received,) if nothing_pushed else (*self._base, pull.move)
-        self._pulled = True
+        """Apply an answered pull: change ``parameters`` by θ̃ − R."""
+        storages = self.base.storage, [self.spare.storage]
+        # `mix_segments` declines values that are not finite; the next push has to find them in the replica
+        if not (self._on_host and mix_segments(self._layout, parameters, *storages, 1.0, self._scratch)):
+            for (name, pulled), before in zip(self.spare.views.items(), self.base.views.values(), strict=True):
+                own = parameters[name]
+                own.add_(pulled.to(own.device) - before.to(own.device))
+        self._swap(pulled=True)
+
+    def take_over(self, parameters: Mapping[str, Tensor]) -> None:
+        """Replace ``parameters`` and the base by the answer to a pull."""
+        self.spare.copy_to(parameters)
+        self._swap(pulled=False)
 
     def changed(self, parameters: Mapping[str, Tensor]) -> bool:
         """Return whether ``parameters`` have changed since the last push copied them.
 
         After a pull, return False: a difference from the base can be a rounding error.
         """
-        if self._pulled:
-            return False
-        now = self.free()
-        self.copies.read(parameters, now)
-        pairs = zip(self.partition.whole(now), self.partition.whole(self._base[0]), strict=True)
-        return any(not torch.equal(own.view(torch.uint8), copied.view(torch.uint8)) for own, copied in pairs)
+        views = self.base.views.items()
+        return not self._pulled and any(not torch.equal(parameters[name].cpu(), copy) for name, copy in views)
 
-    def base_parameters(self) -> Tensor:
-        """Return the base as one storage. No push or pull may be running in a thread."""
-        if len(self._base) == 1:
-            return self._base[0]
-        merged = self.free()
-        copies, moves = (self.partition.whole(storage) for storage in self._base)
-        for out, copy, move in zip(self.partition.whole(merged), copies, moves, strict=True):
-            torch.add(copy, move, out=out)
-        self._base = (merged,)
-        return merged
-
-    def free(self, *also: Tensor) -> Tensor:
-        """Return a storage that is neither in use here nor in ``also``."""
-        push = () if self.push is None else (self.push.copy, *self.push.since, self.push.delta)
-        pull = () if self.pull is None else (*self.pull.since, self.pull.received, self.pull.move)
-        return self.copies.take((*self._base, *push, *pull, *also))
+    def _swap(self, pulled: bool) -> None:
+        self.base, self.spare, self._pulled = self.spare, self.base, pulled

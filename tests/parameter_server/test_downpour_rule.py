@@ -313,6 +313,46 @@ def test_updates_are_merged_while_a_push_is_pending() -> None:
         run_ranks(1, body)
 
 
+@pytest.mark.parametrize(("n_push", "n_pull"), [(2, 3), (1, 1)])
+def test_a_worker_allocates_two_copies_of_the_parameters(n_push: int, n_pull: int) -> None:
+    parameters = {"theta": nn.Parameter(torch.zeros(2**21))}
+    size = parameters["theta"].nbytes
+    with Shards(2) as server:
+
+        def body(rank: Rank) -> int:
+            client = server.client(rank, n_push=n_push, n_pull=n_pull)
+            with torch.autograd.profiler.profile(profile_memory=True) as profile:
+                client.start(parameters)
+                for _ in range(12):
+                    parameters["theta"].data += 1
+                    client.end_step(parameters)
+                    client.drain()
+                client.finish(parameters)
+                client.pull_now(parameters)
+            client.close()
+            return sum(max(0, event.self_cpu_memory_usage) for event in profile.function_events)
+
+        assert run_ranks(1, body)[0] // size == 2
+    assert (parameters["theta"] == 12).all()
+
+
+def test_a_worker_ends_if_the_servers_parameters_are_not_finite() -> None:
+    with Shards(1) as server:
+
+        def body(rank: Rank) -> None:
+            parameters = {"theta": nn.Parameter(torch.zeros(2))}
+            client = server.client(rank, n_push=2, n_pull=1, nonfinite="heal")
+            client.start(parameters)
+            server.shard().push(0, 1, [torch.tensor([1, torch.inf])])
+            client.end_step(parameters)
+            client.drain()
+            with pytest.raises(RuntimeError, match="the server's parameters are not finite"):
+                client.end_step(parameters)
+            client.close()
+
+        run_ranks(1, body)
+
+
 def test_readers_never_see_half_an_update() -> None:
     size, pushes = 300_000, 150
     with Shards(2) as server:
