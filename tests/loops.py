@@ -129,7 +129,7 @@ class Loops:
         self._decided: dict[int, bool] = {}
         let_all_come_soon(monkeypatch, link_transport)
         # torch has a single hook for all threads
-        monkeypatch.setattr(common, "before_updates", lambda _: lambda: None)
+        monkeypatch.setattr("lightning_gossip.exchange.run.before_updates", lambda _: lambda: None)
         monkeypatch.setattr(common, "FaultTolerance", self._fault_tolerance_of)
         monkeypatch.setattr(custom_loop, "StateTransfer", self._donor)
         monkeypatch.setattr(consensus, "all_reduce_", self._dying(consensus.all_reduce_, "within the collective"))
@@ -200,7 +200,7 @@ class Loops:
         run.coordinator._closing.set()
         run.coordinator._pause.set()
         run.coordinator._thread.join()
-        gossip._exchange.close()
+        gossip._run.exchange.close()
         run.transfer.close()
         run._group.spoil()
         run._group.destroy()
@@ -247,7 +247,7 @@ class Loops:
         stay.ends_with = model.theta.detach().numpy().copy()
 
     def _arm(self, stay: Stay, gossip: Any) -> None:
-        coordinator, exchange = gossip._membership.coordinator, gossip._exchange
+        coordinator, exchange = gossip._membership.coordinator, gossip._run.exchange
         announce, agree = coordinator._announce, coordinator.agree
 
         def announcing(*args: Any) -> None:

@@ -2,6 +2,7 @@
 
 This subpackage may import ``rules``, ``transport`` and ``membership``. Suggested reading order:
 
+* ``run``: what every training loop does with an exchange, from the start to the end.
 * ``interface``: the methods of an exchange, and the order in which they are called; ``schemes``: the algorithms.
 * ``flat`` (many tensors in one buffer) and ``pairwise`` (synchronous gossip), with ``in_flight``, ``mixer``,
   ``flat_mixing``, ``stats`` and, for a GPU, ``staging``.

@@ -21,6 +21,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import torch
+from torch import nn
+
 from lightning_gossip.exchange.consensus import Consensus
 
 
@@ -39,7 +42,7 @@ class ConsensusContext:
         self,
         consensus: Consensus,
         mean: Consensus,
-        build: Callable[[Consensus, str], None],
+        build: Callable[[Consensus, str], object],
         gather: Callable[[Any], list[Any]],
         swaps: bool,
     ) -> None:
@@ -134,3 +137,14 @@ class ConsensusContext:
             finally:
                 self._consensus.leave()
                 self._consensus.forget()
+
+
+@contextmanager
+def on_device(module: nn.Module, device: torch.device) -> Iterator[None]:
+    """Move the module temporarily to ``device`` for collectives: after ``fit`` Lightning moves it to the CPU."""
+    before = next((tensor.device for tensor in (*module.parameters(), *module.buffers())), device)
+    module.to(device)
+    try:
+        yield
+    finally:
+        module.to(before)

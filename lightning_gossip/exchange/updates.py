@@ -34,6 +34,17 @@ def before_updates(method: Method) -> Callable[[], None]:
     return lambda: _remove(reference)
 
 
+def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:
+    """Return an optimizer's closure that calls ``function`` at its end."""
+
+    def closing() -> Any:
+        result = closure()
+        function()
+        return result
+
+    return closing
+
+
 def _remove(reference: WeakMethod[Method]) -> None:
     global _called
     with _lock:
@@ -47,12 +58,7 @@ def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any])
     if not callable(closure):
         _tell(optimizer)
         return None
-
-    def closing() -> Any:
-        result = closure()
-        _tell(optimizer)
-        return result
-
+    closing = followed_by(closure, lambda: _tell(optimizer))
     if "closure" in kwargs:
         return args, {**kwargs, "closure": closing}
     return (args[0], closing, *args[2:]), kwargs

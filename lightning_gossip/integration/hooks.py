@@ -20,6 +20,7 @@ from torch.distributed import Store, distributed_c10d
 from torch.distributed.constants import default_pg_timeout
 
 from lightning_gossip.exchange.consensus_context import ConsensusContext
+from lightning_gossip.exchange.updates import followed_by
 from lightning_gossip.integration.names import (
     AsyncCheckpointIO,
     CheckpointIO,
@@ -65,8 +66,15 @@ def run_store() -> Store:
     return distributed_c10d._get_default_store()
 
 
-def stop_broadcasting_before_batches(trainer: pl.Trainer, check: Callable[[], None]) -> None:
-    """Replace Lightning's broadcast from rank 0 before every training batch by a call of ``check``."""
+def check_before_batches(trainer: pl.Trainer, should_stop: Callable[[], bool], then: Callable[[], None] | None) -> None:
+    """Replace Lightning's broadcast from rank 0 before every training batch by calls of the two functions."""
+
+    def check() -> None:
+        if should_stop():
+            trainer.should_stop = True
+        if then is not None:
+            then()
+
     patch(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", check)
 
 
@@ -158,6 +166,20 @@ def run_steps_between(trainer: pl.Trainer, begin: Callable[[], None], end: Calla
             return output
 
         patch(optimization, "run", run)
+
+
+def before_optimizers_update(strategy: DDPStrategy, function: Callable[[], None]) -> None:
+    """Call ``function`` before each update that Lightning starts, also by optimizers that lack torch's hooks."""
+    step = strategy.optimizer_step
+
+    def optimizer_step(optimizer: Any, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
+        if strategy.lightning_module is not None and strategy.lightning_module.automatic_optimization:
+            closure = followed_by(closure, function)
+        else:
+            function()
+        return step(optimizer, closure, *args, **kwargs)
+
+    patch(strategy, "optimizer_step", optimizer_step)
 
 
 def allow_skipped_steps(trainer: pl.Trainer) -> None:

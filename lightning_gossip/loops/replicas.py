@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -11,21 +11,17 @@ from typing import Any, Self, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed import Store
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_choice, check_integer, check_timeout
 from lightning_gossip.exchange.consensus import Consensus
-from lightning_gossip.exchange.first_step import FROM_DATA, FirstStep
-from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
-from lightning_gossip.exchange.models import check_models_agree, manifest, rank_zeros, take
-from lightning_gossip.exchange.shared_replica import make_exchange
+from lightning_gossip.exchange.interface import Replica, Scheme
+from lightning_gossip.exchange.models import check_models_agree, manifest
+from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
-from lightning_gossip.exchange.updates import before_updates
 from lightning_gossip.membership.elastic_coordinator import LOST_AFTER, FaultTolerance, check_lost_after
-from lightning_gossip.membership.stop import RunStopped
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaSize, check_replica_size
@@ -85,33 +81,33 @@ class Replicas:
         self.replica_group: dist.ProcessGroup | None = None
         """Process group of the ranks that train this rank's replica, with ``replica_size``."""
         self._module, self._scheme, self._state = module, scheme, state
-        self._exchange: Exchange | None = None
-        self._closed = self._has_begun = False
+        self._closed = False
         self.given: dict[str, Any] | None = None
         """Result of ``state`` on the donor, on the CPU; None in a process that did not join later."""
         fault_tolerance = None if min_replicas is None else FaultTolerance(min_replicas, lost_after, replica_size=size)
-        self._membership = make_membership(place, fault_tolerance, size, timeout, self._current_step, process_group)
+        self._membership = make_membership(place, fault_tolerance, size, timeout, lambda: self.steps, process_group)
+        self._run = run = Run(scheme, self._membership)
         with self._reporting_errors():
             joining = self._membership.joining
             given = self._membership.come(timeout.total_seconds())
-            ranks = None if size == 1 else join_replica(self._membership, size, timeout)
-            self.replica_group = None if ranks is None else ranks.group
+            if size > 1:
+                run.ranks = join_replica(self._membership, size, timeout)
+                self.replica_group = run.ranks.group
+            if not joining:
+                self._membership.collective("the start", partial(check_models_agree, module))
+                run.copy_first(module)
             replica = Replica(module, device, nonfinite or ("heal" if elastic else "error"), on_heal=on_heal)
-            self._exchange = self._membership.exchange = make_exchange(scheme, replica, self._membership, ranks)
-            self._membership.offer_state(self._state_to_join, together=self._exchange.joins_together)
+            run.begin(replica, self._activate)
+            self._membership.offer_state(self._state_to_join, together=run.exchange.joins_together)
             if joining:
                 self.given = self._take_over(given)
-            else:
-                take(module, self._membership.collective("the start", lambda: _rank_zeros(module)))
-            self._first_step = FirstStep(module)
-            self._membership.actions[FROM_DATA] = self._take_first_state
 
     # -- in training --------------------------------------------------------------------------------------------------
 
     @property
     def steps(self) -> int:
         """Number of steps begun in the whole training, by the exchange's step counter."""
-        return self._exchange.step if self._exchange is not None else 0
+        return self._run.exchange.step if hasattr(self, "_run") else 0  # the membership asks while it is created
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -125,7 +121,7 @@ class Replicas:
     @property
     def stats(self) -> ExchangeStats:
         """Counts and times of this rank's exchanges; an ``AsynchronousStats`` with ``asynchronous=True``."""
-        return self._running.stats
+        return self._running.exchange.stats
 
     @contextmanager
     def step(self) -> Iterator[None]:
@@ -144,32 +140,21 @@ class Replicas:
             DeclaredLost: if the other ranks declared this rank lost and continued. A new object on the same store
                 rejoins them.
         """
-        exchange = self._running
+        run = self._running
         self._membership.check()
-        if self._has_begun:
-            self._membership.after_batch(exchange)
-        else:
-            self._begin_first_step(exchange)
-        self._first_step.begin(exchange.step)
-        exchange.begin_step()
-        with ExitStack() as stack:
-            if exchange.read_by_partners:
-                stack.callback(before_updates(self._before_update))
-            try:
-                yield
-            except Exception as error:
-                self._membership.check_replica(reason_of(error))
-                raise
-        if self._first_step.end():
-            self._take_first_state()
+        if run.has_begun:
+            self._membership.after_batch(run.exchange)
+        run.begin_step()
+        try:
+            yield
+        except Exception as error:
+            self._membership.check_replica(reason_of(error))
+            raise
         self._running.end_step()
 
     def shut(self) -> None:
         """Block copies of the parameters by partners until the step ends; call it before you change parameters."""
-        self._running.before_update()
-
-    def _before_update(self, optimizer: Optimizer) -> None:
-        self.shut()
+        self._running.exchange.before_update()
 
     def check(self) -> None:
         """Raise :class:`RunStopped` with the cause if another rank has stopped.
@@ -186,7 +171,7 @@ class Replicas:
 
         Ranks that still train skip exchanges with a rank that waits here.
         """
-        self._barrier("an epoch's end")
+        self._running.membership.barrier("an epoch's end")
 
     @contextmanager
     def consensus(self) -> Iterator[float]:
@@ -197,7 +182,7 @@ class Replicas:
         Returns:
             sqrt(mean over ranks of ‖θ_i − θ̄‖²) / ‖θ̄‖, the consensus distance.
         """
-        consensus, distance = self._build("a consensus")
+        consensus, distance = self._build("an evaluation")
         consensus.enter()
         try:
             yield distance
@@ -210,9 +195,9 @@ class Replicas:
 
         Training may continue afterwards.
         """
-        self._barrier("finishing exchanges")
+        self._running.membership.barrier("finishing exchanges")
         self._running.finish()
-        consensus, distance = self._build("adopting the consensus model")
+        consensus, distance = self._build("adopt_consensus")
         consensus.adopt()
         return distance
 
@@ -221,7 +206,7 @@ class Replicas:
 
         Exchanges in flight are discarded. Training may continue afterwards.
         """
-        self._take_first("adopting the first member's model")
+        self._running.restart_from_first("adopting the first member's model")
 
     def gather(self, value: T) -> list[T]:
         """Return the value of every member, in the order of :attr:`members`. The values must be picklable.
@@ -249,7 +234,7 @@ class Replicas:
         Raises:
             ValueError: if the exchange in flight does not fit the module's parameters.
         """
-        self._running.load_state_dict(dict(state))
+        self._running.load_state_dict(state)
 
     # -- the end ------------------------------------------------------------------------------------------------------
 
@@ -262,7 +247,7 @@ class Replicas:
             return
         with self._reporting_errors():
             self._running.finish()
-            self._barrier("the end")
+            self._running.membership.barrier("the end")
             self._membership.announce_end(f"it ended at step {self.steps:,}")
         self._release()
 
@@ -288,55 +273,31 @@ class Replicas:
 
     def _fail(self, error: BaseException) -> None:
         if not self._closed:
-            self._membership.failed = True
-            if not isinstance(error, RunStopped):
-                interrupts = isinstance(error, KeyboardInterrupt) and self._membership.elastic
-                cause = "it received SIGINT" if interrupts else f"{type(error).__name__}: {error}"
-                self._membership.fail("SIGINT" if interrupts else "error", cause, getattr(error, "partner", -1))
+            interrupts = isinstance(error, KeyboardInterrupt) and self._membership.elastic
+            self._run.fail(error, "SIGINT" if interrupts else None)
             self._release()
 
     def _release(self) -> None:
         self._closed = True
-        if self._exchange is not None:
-            self._exchange.close()
-        self._membership.close()
+        self._run.closing.close()
 
     # -- parts --------------------------------------------------------------------------------------------------------
 
     @property
-    def _running(self) -> Exchange:
-        if self._exchange is None or self._closed:
-            raise RuntimeError(f"This `{type(self).__name__}` is closed. Create a new one.")
-        return self._exchange
-
-    def _current_step(self) -> int:
-        return self.steps
-
-    def _begin_first_step(self, exchange: Exchange) -> None:
-        if self._membership.elastic:
-            check_travels("state", self._state())
-        self._has_begun = True
-        # the other ranks may have ended their current step already, and may be about to wait at a barrier after it
-        self._membership.begin_first_step(lambda step: exchange.join(step - 1))
-
-    def _take_first_state(self) -> None:
-        """Copy the state that rank 0's module derived from its first batch."""
-        self._first_step.close()
-        self._take_first(FROM_DATA)
-
-    def _take_first(self, reason: str) -> None:
-        first = self._membership.collective(reason, partial(rank_zeros, self._module))
-        self._running.discard()
-        take(self._module, first)
-
-    def _barrier(self, reason: str) -> None:
+    def _running(self) -> Run:
         if self._closed:
             raise RuntimeError(f"This `{type(self).__name__}` is closed. Create a new one.")
-        self._membership.barrier(reason)
+        return self._run
+
+    def _activate(self) -> None:
+        if self._membership.elastic:
+            check_travels("state", self._state())
+        # the other ranks may have ended their current step already, and may be about to wait at a barrier after it
+        self._membership.begin_first_step(lambda step: self._run.exchange.join(step - 1))
 
     def _build(self, reason: str) -> tuple[Consensus, float]:
-        consensus = self._running.consensus(self._module)
-        return consensus, self._membership.collective(reason, consensus.build)
+        consensus = self._running.exchange.consensus(self._module)
+        return consensus, self._run.build(consensus, reason)
 
     def _identity(self) -> dict[str, str]:
         """Return by name the model and the arguments, which a joining process must have in common with the others."""
@@ -364,8 +325,3 @@ class Replicas:
         self._running.load_state_dict(given["exchange"])
         own: dict[str, Any] = given["state"]
         return own
-
-
-def _rank_zeros(module: nn.Module) -> dict[str, Tensor]:
-    check_models_agree(module)
-    return rank_zeros(module)

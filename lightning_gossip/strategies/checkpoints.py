@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Protocol, TypeVar
-
-import torch
+from typing import Any
 
 from lightning_gossip.exchange.consensus import Consensus, average_state
-from lightning_gossip.exchange.consensus_context import ConsensusContext
-from lightning_gossip.exchange.interface import Exchange
+from lightning_gossip.exchange.consensus_context import ConsensusContext, on_device
 from lightning_gossip.exchange.models import agree, averaged_buffers, shared_parameters
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
-from lightning_gossip.integration.names import _PATH, CheckpointIO, pl, rank_zero_warn
+from lightning_gossip.integration.names import _PATH, pl, rank_zero_warn
 from lightning_gossip.strategies import checkpoint_files as files
 from lightning_gossip.strategies.batches import BatchDistribution
-from lightning_gossip.strategies.evaluation import ConsensusEvaluation, on_device
-from lightning_gossip.strategies.options import CommonOptions
+from lightning_gossip.strategies.run_strategy import RunStrategy
 from lightning_gossip.strategies.saved_state import (
     CURRENT_STATE,
     Dumped,
@@ -31,53 +27,6 @@ from lightning_gossip.strategies.saved_state import (
     without,
 )
 
-T = TypeVar("T")
-
-
-class SavingStrategy(Protocol):
-    """Interface of a strategy for its checkpoints, during and after a call of the Trainer."""
-
-    options: CommonOptions
-
-    @property
-    def checkpoint_io(self) -> CheckpointIO: ...  # noqa: D102
-    @property
-    def module(self) -> pl.LightningModule: ...  # noqa: D102
-    @property
-    def trainer(self) -> pl.Trainer | None: ...  # noqa: D102
-    @property
-    def root_device(self) -> torch.device: ...  # noqa: D102
-    @property
-    def global_rank(self) -> int: ...  # noqa: D102
-    @property
-    def local_rank(self) -> int: ...  # noqa: D102
-    @property
-    def ranks_per_replica(self) -> int: ...  # noqa: D102
-    @property
-    def is_global_zero(self) -> bool: ...  # noqa: D102
-    @property
-    def is_alone(self) -> bool: ...  # noqa: D102
-    @property
-    def reaches_others(self) -> bool: ...  # noqa: D102
-    @property
-    def members(self) -> tuple[int, ...]: ...  # noqa: D102
-    @property
-    def step(self) -> int: ...  # noqa: D102
-    @property
-    def running_exchange(self) -> Exchange: ...  # noqa: D102
-    @property
-    def evaluation(self) -> ConsensusEvaluation | None: ...  # noqa: D102
-    @property
-    def batches(self) -> BatchDistribution | None: ...  # noqa: D102
-    def wait(self, reason: str) -> None: ...  # noqa: D102
-    def collective(self, reason: str, function: Callable[[], T]) -> T: ...  # noqa: D102
-    def gather(self, value: T) -> list[T]: ...  # noqa: D102
-    def broadcast(self, obj: T) -> T: ...  # noqa: D102
-    def make_consensus(self) -> Consensus: ...  # noqa: D102
-    def build(self, consensus: Consensus, reason: str) -> None: ...  # noqa: D102
-    def load_training_state(self, entry: Mapping[str, Any]) -> None: ...  # noqa: D102
-    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None: ...  # noqa: D102
-
 
 class Checkpoints:
     """Saves and loads the checkpoints of one strategy, also after ``fit``.
@@ -86,7 +35,7 @@ class Checkpoints:
         strategy: the strategy.
     """
 
-    def __init__(self, strategy: SavingStrategy) -> None:
+    def __init__(self, strategy: RunStrategy) -> None:
         self._strategy = strategy
         self.saved: dict[str, str] = {}
         """Id of the last save to each path; the latest save is the last entry."""
@@ -139,7 +88,7 @@ class Checkpoints:
         self._dumped = {}
         return {
             "checkpoint": checkpoint,
-            "training": self._strategy.running_exchange.state_to_join(),
+            "training": self._strategy.running.state_to_join(),
             "saved": dict(self.saved),
         }
 
@@ -186,7 +135,13 @@ class Checkpoints:
             self._dumped = copied(self._strategy.module.state_dict(), changed_storages)
         return dict(self._dumped)
 
-    def save(self, checkpoint: dict[str, Any], filepath: _PATH, storage_options: Any | None = None) -> None:
+    def save(
+        self,
+        checkpoint: dict[str, Any],
+        filepath: _PATH,
+        storage_options: Any | None = None,
+        batches: BatchDistribution | None = None,
+    ) -> None:
         """Save the consensus model at ``filepath``, and during ``fit`` every replica beside it; a collective."""
         if self._strategy.is_alone or not self._strategy.reaches_others:
             self._write_file(checkpoint, filepath, storage_options)
@@ -197,7 +152,6 @@ class Checkpoints:
         replicas = whole and self._consensus is not None  # after `fit`, only the step counter is left of the training
         if replicas:
             replica = self._without_copies(self._without_shared(replica, consensus))
-        batches = self._strategy.batches
         common = batches.state() if replicas and batches is not None else {}
         while True:
             lowest = self._strategy.members[0]
@@ -261,7 +215,7 @@ class Checkpoints:
             "save_id": save_id,
             "rank": self._strategy.global_rank,
             "strategy": type(self._strategy).__name__,
-            "state": self._strategy.running_exchange.state_dict(),
+            "state": self._strategy.running.state_dict(),
             "rng": files.rng_state(),
         }
         file = files.replica_path(path, save_id, self._strategy.global_rank)
@@ -381,13 +335,11 @@ class Checkpoints:
 
     @property
     def _consensus(self) -> Consensus | None:
-        evaluation = self._strategy.evaluation
-        return None if evaluation is None else evaluation.consensus
+        return None if (run := self._strategy.current_run) is None else run.consensus
 
     @property
     def _context(self) -> ConsensusContext | None:
-        evaluation = self._strategy.evaluation
-        return None if evaluation is None else evaluation.context
+        return None if (run := self._strategy.current_run) is None else run.context
 
     def _read(self, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
         return self._strategy.checkpoint_io.load_checkpoint(path, weights_only=weights_only)

@@ -262,7 +262,7 @@ def test_asynchronous_gossip_equals_its_replay_at_unequal_speeds(tmp_path: Path,
         optimizer = torch.optim.SGD(model.parameters(), LR)
         updates = torch.zeros(5, dtype=torch.float64)
         with Gossip(model, variant, alpha=0.4, peers="uniform", period=2, asynchronous=True) as gossip:
-            exchange: Any = gossip._running
+            exchange: Any = gossip._run.exchange
             exchange.records = []
             for step in range(1, steps[rank] + 1):
                 with gossip.step():

@@ -138,7 +138,7 @@ def test_a_killed_rank_rejoins_the_rounds(monkeypatch: pytest.MonkeyPatch, repli
     assert_given_as_served(loops)
     assert {stay.members for stay in stays} == {(0, 2, 1)}
     assert len({stay.steps for stay in stays}) == 1
-    first, *others = [stay.gossip._exchange.global_parameters["theta"] for stay in stays]
+    first, *others = [stay.gossip._run.exchange.global_parameters["theta"] for stay in stays]
     assert all(torch.equal(first, other) for other in others)
     last = [stay.replicas[stay.steps] for stay in stays]
     np.testing.assert_allclose(stays[0].seen[stays[0].steps][1], np.mean(last, axis=0), rtol=0, atol=1e-12)

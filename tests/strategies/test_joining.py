@@ -111,15 +111,15 @@ class Snapshots(History):
         strategy: Any = trainer.strategy
         if strategy.coordinator.incarnation:
             self.seen["began"] = snapshot(trainer)
-            self.seen["donor"] = strategy._parts.membership._donor
+            self.seen["donor"] = strategy.current_run.membership._donor
             return
-        served = strategy._parts.membership.transfer.serve
+        served = strategy.current_run.membership.transfer.serve
 
         def serve(joining: Any, step: int, state: Any) -> None:
             self.seen["sent"] = snapshot(trainer)
             served(joining, step, state)
 
-        strategy._parts.membership.transfer.serve = serve
+        strategy.current_run.membership.transfer.serve = serve
 
 
 CASES: dict[str, Any] = {

@@ -61,7 +61,7 @@ class Witnessed(DiLoCoStrategy):
         return state
 
     def _begin_first_step(self) -> None:
-        donor = self._running.membership._donor  # type: ignore[attr-defined]
+        donor = self.running.membership._donor  # type: ignore[attr-defined]
         super()._begin_first_step()
         if donor >= 0:
             torch.save(self._full_state() | {"donor": donor}, self.folder / f"joiner_{self.global_rank}.pt")

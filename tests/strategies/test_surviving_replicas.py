@@ -39,7 +39,7 @@ class Synchronous(Linear):
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         strategy: Any = self.trainer.strategy
-        weights = strategy._parts.membership.replica.together(lambda: self.layer.weight.detach().clone())
+        weights = strategy.current_run.membership.replica.together(lambda: self.layer.weight.detach().clone())
         assert torch.equal(weights, self.layer.weight), f"differs at step {self.global_step}"
         return super().training_step(batch, batch_idx)
 
