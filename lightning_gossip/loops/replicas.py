@@ -301,7 +301,8 @@ class Replicas:
 
     def _identity(self) -> dict[str, str]:
         """Return by name the model and the arguments, which a joining process must have in common with the others."""
-        arguments = {"class": type(self).__name__, **self._scheme.as_json()}
+        arguments = {"class": type(self).__name__, "variant": getattr(self._scheme, "variant", None)}
+        arguments |= self._scheme.as_json()
         return manifest(self._module) | {f"`{name}`": repr(value) for name, value in arguments.items()}
 
     def _state_to_join(self) -> dict[str, Any]:
