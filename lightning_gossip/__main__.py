@@ -9,6 +9,8 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
+from lightning_gossip.membership.addresses import add_public_flag
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command.
@@ -50,9 +52,22 @@ def main(argv: Sequence[str] | None = None) -> int:
     store.add_argument(
         "--wait", metavar="SECONDS", type=float, default=600, help="for the first connection; default: %(default)g"
     )
+    store.add_argument(
+        "--host",
+        help="address to listen at; default: by MASTER_ADDR, else that of GLOO_SOCKET_IFNAME, else 127.0.0.1;"
+        " all interfaces if public addresses are allowed",
+    )
+    store.add_argument(
+        "--timeout",
+        metavar="SECONDS",
+        type=float,
+        default=300,
+        help="until a silent machine is disconnected; use the ranks' `timeout`; default: %(default)g",
+    )
+    add_public_flag(store)
     arguments = parser.parse_args(argv)
     if arguments.command == "store":
-        return _store(arguments.port, arguments.wait)
+        return _store(arguments.host, arguments.port, arguments.wait, arguments.timeout)
     if arguments.command == "plan":
         return _plan(plan, arguments)
     return _report(arguments.runs, arguments.out, arguments.accuracy_tag, arguments.loss_tag)
@@ -118,13 +133,18 @@ def _plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int
     return 0
 
 
-def _store(port: int, wait: float) -> int:
+def _store(host: str | None, port: int, wait: float, timeout: float) -> int:
     from lightning_gossip.arguments import check_integer, check_number
-    from lightning_gossip.membership.store import serve_store
+    from lightning_gossip.membership.store import default_host, serve_store
 
     try:
         check_integer("port", port, low=0, high=(1 << 16) - 1)
-        serve_store(port, timedelta(seconds=check_number("wait", wait, low=0, open_low=True)))
+        first = timedelta(seconds=check_number("wait", wait, low=0, open_low=True))
+        silence = timedelta(seconds=check_number("timeout", timeout, low=0, open_low=True))
+        if host is None:
+            host = default_host()
+            print(f"lightning-gossip store: listens at {host}; `--host` sets another address", file=sys.stderr)
+        serve_store(port, first, host, silence)
     except (OSError, ValueError, RuntimeError) as error:
         print(f"lightning-gossip store: {error}", file=sys.stderr)
         return 1

@@ -14,6 +14,7 @@ They are removed however the run ends; if it was killed, the next run removes th
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import re
 import shutil
@@ -131,6 +132,18 @@ class Network:
         process = subprocess.Popen(wrapped, env=dict(env), start_new_session=True, **popen)
         self._processes.append(process)
         return process
+
+    def run(self, rank: int, script: str, folder: Path | None = None) -> str:
+        """Run a shell script in the namespace of ``rank``, up to its first failing command; return its output."""
+        return _run("ip", "netns", "exec", self._of(rank), "env", "-C", str(folder or "."), "bash", "-ec", script)
+
+    def enter(self, rank: int) -> None:
+        """Move this process, a fork of the network's owner, into the namespace of ``rank``."""
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+        with open(f"/run/netns/{self._of(rank)}") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                raise NetworkUnavailable(f"cannot enter a namespace: {os.strerror(ctypes.get_errno())}")
 
     def stop(self, grace: float = 10.0) -> None:
         """End all started processes: SIGTERM, and after ``grace`` seconds SIGKILL."""

@@ -17,20 +17,15 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from torch.distributed import Store, distributed_c10d
-from torch.distributed.constants import default_pg_timeout
 
 from lightning_gossip.exchange.consensus_context import ConsensusContext
 from lightning_gossip.exchange.updates import followed_by
 from lightning_gossip.integration.names import (
     AsyncCheckpointIO,
     CheckpointIO,
-    DDPStrategy,
-    FabricDDPStrategy,
     MisconfigurationException,
     ModelCheckpoint,
-    TorchElasticEnvironment,
     _get_sigkill_signal,
-    _init_dist_connection,
     _optimizers_to_device,
     _set_sampler_epoch,
     call,
@@ -38,7 +33,6 @@ from lightning_gossip.integration.names import (
     pl,
 )
 from lightning_gossip.integration.patches import patch, unpatch
-from lightning_gossip.membership.attempts import store_of_group
 
 log = logging.getLogger(__name__)
 
@@ -48,17 +42,6 @@ SIGKILL = _get_sigkill_signal()
 
 optimizers_to_device = _optimizers_to_device
 """Moves the state of optimizers to a device."""
-
-
-def connect_ranks(strategy: DDPStrategy | FabricDDPStrategy) -> None:
-    """Create the default process group with store keys of this attempt, before Lightning uses those of the last one."""
-    environment, timeout = strategy.cluster_environment, strategy._timeout or default_pg_timeout
-    if not isinstance(environment, TorchElasticEnvironment) or distributed_c10d.is_initialized():
-        return
-    if (store := store_of_group(timeout)) is not None:
-        device = None if strategy.root_device.type == "cpu" else strategy.root_device
-        backend = strategy._get_process_group_backend()
-        _init_dist_connection(environment, backend, store=store, timeout=timeout, device_id=device)
 
 
 def run_store() -> Store:

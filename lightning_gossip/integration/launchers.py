@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ import torch.multiprocessing as mp
 from typing_extensions import override
 
 from lightning_gossip.integration import distribution as lightning_family
+from lightning_gossip.integration.connecting import start_run_store
 from lightning_gossip.integration.hooks import SIGKILL, is_fitting
 from lightning_gossip.integration.names import (
     ClusterEnvironment,
@@ -105,7 +107,7 @@ class ReplicaSubprocessLauncher(_SubprocessScriptLauncher):
     @override
     def _call_children_scripts(self) -> None:
         if self.survives:
-            _start_store(self.cluster_environment)
+            start_run_store(self.cluster_environment, self.num_nodes, timedelta(seconds=self.timeout))
         with path_in_environment():
             super()._call_children_scripts()
             environment = dict(os.environ)
@@ -139,17 +141,6 @@ class ReplicaSubprocessLauncher(_SubprocessScriptLauncher):
             end_processes(self.procs, grace_of(self.timeout))
         else:
             super().kill(signum)
-
-
-def _start_store(environment: ClusterEnvironment) -> bool:
-    """Start the run's store as a separate process on node 0, unless it exists; return whether this call started it."""
-    if run_store.is_held():
-        return False
-    os.environ[run_store.VARIABLE] = "True"
-    if environment.node_rank() == 0:
-        run_store.start_store(environment.main_port)
-    run_store.connect(environment.main_address, environment.main_port)
-    return True
 
 
 class ReplicaMultiProcessingLauncher(_MultiProcessingLauncher):
@@ -226,7 +217,7 @@ class ReplicaMultiProcessingLauncher(_MultiProcessingLauncher):
             # the store exists a little longer than the run, and Lightning reuses its port
             os.environ["MASTER_PORT"] = str(find_free_network_port())
         os.environ["MASTER_PORT"] = str(environment.main_port)
-        started_store = _start_store(environment)
+        started_store = start_run_store(environment, strategy.num_nodes, strategy._timeout)
         try:
             return self._until_all_end(call)
         finally:

@@ -17,7 +17,9 @@ import time
 import uuid
 from datetime import timedelta
 
-from torch.distributed import PrefixStore, Store, TCPStore, is_torchelastic_launched
+from torch.distributed import PrefixStore, Store, is_torchelastic_launched
+
+from lightning_gossip.membership.store_watch import StoreWatch, client
 
 _PREFIX = "lightning_gossip/attempt"
 _START = timedelta(minutes=5)
@@ -64,7 +66,8 @@ def store_of_attempt(
         attempts.set(_LAST, _name())
     elif _AGREED not in os.environ:
         rank, started = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        os.environ[_AGREED] = agree(attempts, rank, started, timeout, run)
+        with StoreWatch(store, timeout):
+            os.environ[_AGREED] = agree(attempts, rank, started, timeout, run)
     return PrefixStore(_name(), attempts)
 
 
@@ -79,17 +82,13 @@ def store_of_group(timeout: timedelta = _START) -> Store | None:
     """
     if not _shares_store():
         return None
-    store = _connect(os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"], timeout)
+    store = client(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout)
     return PrefixStore(f"group/{next(_groups)}", store_of_attempt(store, timeout=timeout))
 
 
 def is_over(host: str, port: str, timeout: timedelta) -> bool:
     """Whether a later attempt than this process's has begun at the store at that address."""
-    return _shares_store() and PrefixStore(_PREFIX, _connect(host, port, timeout)).get(_LAST).decode() != _name()
-
-
-def _connect(host: str, port: str, timeout: timedelta) -> Store:
-    return TCPStore(host, int(port), None, False, timeout, wait_for_workers=False)
+    return _shares_store() and PrefixStore(_PREFIX, client(host, int(port), timeout)).get(_LAST).decode() != _name()
 
 
 def _shares_store(world_size: int | None = None) -> bool:

@@ -29,6 +29,7 @@ from lightning_gossip.membership.members import Change
 from lightning_gossip.membership.pending_barriers import PendingBarriers
 from lightning_gossip.membership.stop import LOOK, Stop, Stoppable, raise_stop
 from lightning_gossip.membership.store import set_once, value_of
+from lightning_gossip.membership.store_watch import StoreWatch
 
 T = TypeVar("T")
 
@@ -38,6 +39,7 @@ HEARTBEAT = 1.0
 """Seconds between two heartbeats."""
 
 _STOP, _END = "stop", "end"
+_GONE = "the run's store is gone: the process that held it (rank 0's, or the launcher's) has ended"
 
 
 class Coordinator(Stoppable):
@@ -74,6 +76,7 @@ class Coordinator(Stoppable):
         self._end_asked_at = 0  # number of the barrier at which a rank waits that wants training to end
         self._barriers = 0
         self._store, self._thread_store = connect(), connect()
+        self._store_watch = StoreWatch(self._store, timeout, self._lose_store)
         self._heartbeats = Heartbeats(self._store)
         self._watch = Heartbeats(self._thread_store)
         self._pause = threading.Event()  # set to make the thread look at once
@@ -347,6 +350,7 @@ class Coordinator(Stoppable):
             log.debug("rank %d left a run whose store is gone: %s", self.rank, error)
         self._ask_to_end()
         self._thread.join(timeout=2 * HEARTBEAT)
+        self._store_watch.close()
 
     def _ask_to_end(self) -> None:
         self._closing.set()
@@ -372,6 +376,7 @@ class Coordinator(Stoppable):
                 beats = time.monotonic() - beaten >= HEARTBEAT  # not a number of looks: these take long on a slow link
                 beaten = time.monotonic() if beats else beaten
                 self._look(store, beats)
+                self._store_watch.answered()
                 self._pause.wait(LOOK)
                 self._pause.clear()
                 if self._closing.is_set():
@@ -396,7 +401,6 @@ class Coordinator(Stoppable):
     def _receive(self, word: bytes) -> None:
         self.stopped = Stop(**json.loads(word))
 
-    def _lose_store(self) -> None:
+    def _lose_store(self, cause: str = _GONE) -> None:
         if self.stopped is None:
-            cause = "the run's store is gone: the process that held it (rank 0's, or the launcher's) has ended"
             self.stopped = Stop("error", -1, self._clock(), cause)

@@ -33,6 +33,7 @@ from lightning_gossip.membership.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.retry import collective_with_retry
 from lightning_gossip.membership.start_record import StartRecord
 from lightning_gossip.membership.stop import RunStopped, Stop, raise_stop
+from lightning_gossip.membership.store_watch import StoreWatch
 
 T = TypeVar("T")
 
@@ -137,7 +138,10 @@ class ElasticMembership(Membership):
     def _claim(self) -> ElasticCoordinator:
         place = self.place
         try:
-            incarnation = claim_rank(self._store, place.rank, place.world_size, self._fault_tolerance)
+            with StoreWatch(self._store, self.timeout) as watch:
+                incarnation = claim_rank(
+                    self._store, place.rank, place.world_size, self._fault_tolerance, watch.answered
+                )
         except RunOver as over:
             raise self._too_late(over) from None
         coordinator = ElasticCoordinator(

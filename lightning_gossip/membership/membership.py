@@ -35,18 +35,14 @@ class Place:
         connect: makes a connection to the run's store, under a prefix of the run.
         rank: of this process.
         world_size: number of ranks.
-        node: of this process.
         nodes: number of machines.
-        main_address: of the machine of rank 0.
         store_address: ``host:port`` of the run's store, where a process other than a rank holds it.
     """
 
     connect: Callable[[], Store]
     rank: int
     world_size: int
-    node: int = 0
     nodes: int = 1
-    main_address: str = "127.0.0.1"
     store_address: str | None = None
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from torch.distributed import Store
 
+from lightning_gossip.membership.addresses import ALLOW_PUBLIC
 from lightning_gossip.membership.plain_data import pack, refused_type, unpack
 from lightning_gossip.membership.store import set_once, value_of
 
@@ -74,7 +75,7 @@ class StartRecord:
             return
         refused = {reason: name for reason, results in self.results.items() if (name := refused_type(results))}
         results = {reason: results for reason, results in self.results.items() if reason not in refused}
-        environment = {name: value for name, value in os.environ.items() if name.startswith(_HANDED_ON)}
+        environment = {name: value for name, value in os.environ.items() if _is_handed_on(name)}
         if _write(store, pack((results, self.agreed, self.identity, environment, refused))):
             for reason, name in refused.items():
                 log.warning(
@@ -91,8 +92,13 @@ class StartRecord:
             return None
         data = b"".join(store.get(piece) for piece in pieces.decode().split("|"))
         results, agreed, identity, environment, refused = unpack(data)
-        handed_on = {name: value for name, value in environment.items() if name.startswith(_HANDED_ON)}
+        handed_on = {name: value for name, value in environment.items() if _is_handed_on(name)}
         return cls(results, agreed, identity, handed_on, refused)
+
+
+def _is_handed_on(variable: str) -> bool:
+    """Whether a joining process takes over ``variable``; each machine decides about its public addresses itself."""
+    return variable.startswith(_HANDED_ON) and variable != ALLOW_PUBLIC
 
 
 def _write(store: Store, data: memoryview) -> bool:

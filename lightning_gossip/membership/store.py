@@ -2,7 +2,7 @@
 
 If ranks may be lost, none of them can hold the store. Start it by hand, on a machine that stays available::
 
-    lightning-gossip store --port 29500
+    lightning-gossip store --host 10.0.0.1 --port 29500
 
 and give every rank torch's own variables: ``MASTER_ADDR``, ``MASTER_PORT``, ``TORCHELASTIC_USE_AGENT_STORE=True``. It
 ends with the last process that is connected to it.
@@ -10,19 +10,26 @@ ends with the last process that is connected to it.
 
 from __future__ import annotations
 
+import errno
 import logging
+import math
 import os
+import socket
 import subprocess
 import threading
 import time
 from contextlib import nullcontext
 from datetime import timedelta
+from ipaddress import ip_address
 from pathlib import Path
 
+import psutil
 from torch.distributed import Store, TCPStore
 
+from lightning_gossip.membership import addresses
 from lightning_gossip.membership.attempts import store_of_attempt
 from lightning_gossip.membership.interpreter import module_command
+from lightning_gossip.membership.store_watch import client, tcp_store_of
 
 log = logging.getLogger(__name__)
 
@@ -36,27 +43,34 @@ _TAKEN = 10.0
 _LINGER = 3.0
 """Seconds without a connection after which the run is over. A process may have none for a moment between two."""
 
+_TIMEOUT = timedelta(minutes=5)
 
-def serve_store(port: int, first: timedelta = timedelta(minutes=10)) -> int:
+
+def serve_store(
+    port: int, first: timedelta = timedelta(minutes=10), host: str | None = None, timeout: timedelta = _TIMEOUT
+) -> int:
     """Hold a store until the last process that was connected to it has ended.
 
     Args:
-        port: to listen at, on all interfaces; 0 for any free one. It is printed on standard output.
+        port: to listen at; 0 for any free one. It is printed on standard output.
         first: how long to wait for the first connection.
+        host: name or address to listen at; by default :func:`default_host`.
+        timeout: time after which a machine that does not answer counts as disconnected; at least that of the ranks.
 
     Returns:
         The port.
 
     Raises:
         OSError: if the port is taken.
+        PublicAddress: if ``host`` is one.
         RuntimeError: if the system does not show its connections (other than Linux).
     """
     pause, deadline = threading.Event(), time.monotonic() + _TAKEN
-    while port and _count(port, _LISTENING):  # torch would share the port: ranks could reach either store
+    while port and _count(port, _LISTENING):  # also at another address: connections are counted by port
         if time.monotonic() > deadline:
             raise OSError(taken(port))
         pause.wait(0.1)
-    store = _listen(port)
+    store = listen(host or default_host(), port, timeout)
     print(store.port, flush=True)
     last, seen = time.monotonic(), False
     while True:
@@ -67,16 +81,86 @@ def serve_store(port: int, first: timedelta = timedelta(minutes=10)) -> int:
         pause.wait(0.5)
 
 
-def _listen(port: int) -> TCPStore:
+def default_host() -> str:
+    """Return the address for a store that was given none: by ``MASTER_ADDR``, on gloo's interface, or loopback.
+
+    If public addresses are allowed, it is all interfaces: commands of earlier versions then work as they did.
+    """
+    if addresses.allows_public():
+        return addresses.EVERYWHERE
+    named = addresses.named_interface()
+    if main := os.environ.get("MASTER_ADDR"):
+        return host_for(addresses.resolve(main))
+    return addresses.gloo_addresses(named)[0] if named else addresses.LOOPBACK
+
+
+def host_for(main: str) -> str:
+    """Return where a store listens that ranks reach at the address ``main``, which a router may translate."""
+    return main if addresses.interface_of(main) or ip_address(main).is_unspecified else addresses.own_address(main)
+
+
+def listen(host: str, port: int, timeout: timedelta, share: bool = False) -> TCPStore:
+    """Hold a store in this process that listens at one address; by itself torch listens at all.
+
+    Args:
+        host: name or address of this machine.
+        port: 0 for any free one.
+        timeout: of its waits, and until the connection of a machine that has vanished is closed.
+        share: whether to use the store that an earlier process group of this process has left at this port.
+
+    Raises:
+        OSError: if it cannot listen there.
+        PublicAddress: if ``host`` is one.
+    """
+    address, descriptor = addresses.resolve(host), None
+    addresses.refuse_public(address, "the store")
     try:
-        return TCPStore("0.0.0.0", port, None, True, timedelta(minutes=5), wait_for_workers=False)
-    except RuntimeError as error:
-        raise OSError(taken(port) if is_taken(error) else str(error)) from error
+        listener = socket.create_server((address, port), family=addresses.family_of(address), backlog=socket.SOMAXCONN)
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            own = ", ".join(some[0] for some in addresses.interfaces().values())
+            raise OSError(f"cannot listen at {host}:{port}: {error.strerror}. This machine has {own}") from None
+        if not (share and _listens_itself(port)):
+            raise OSError(taken(port)) from None
+    else:
+        _keep_alive(listener, timeout.total_seconds())
+        port, descriptor = listener.getsockname()[1], listener.detach()
+    libuv = os.environ.get("USE_LIBUV", "1") == "1"
+    return TCPStore(address, port, None, True, timeout, False, share, master_listen_fd=descriptor, use_libuv=libuv)
 
 
-def is_taken(error: RuntimeError) -> bool:
-    """Whether ``error`` of torch means that the port is in use."""
-    return "EADDRINUSE" in str(error)
+def _listens_itself(port: int) -> bool:
+    return any(own.laddr.port == port and not own.raddr for own in psutil.Process().net_connections("tcp"))
+
+
+def _keep_alive(listener: socket.socket, seconds: float) -> None:
+    """Let the system close connections whose other machine is silent for ``seconds``; they inherit these options."""
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, min(math.ceil(seconds / 2), 60))
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(math.ceil(1000 * seconds), (1 << 31) - 1))
+
+
+def listen_towards(store: Store, world_size: int, nodes: int = 1) -> None:
+    """Make the links and process groups of this process listen on the interface that leads to ``store``.
+
+    Args:
+        store: of the run.
+        world_size: number of ranks.
+        nodes: number of machines, as far as the caller knows.
+
+    Raises:
+        PublicAddress: if the store or that interface has one.
+    """
+    is_local, tcp = addresses.on_one_machine(world_size), tcp_store_of(store)
+    if is_local:
+        addresses.choose_interface(addresses.LOOPBACK)
+    elif tcp is None or not tcp.host or ip_address(main := addresses.resolve(tcp.host)).is_unspecified:
+        addresses.choose_interface(None)
+    else:
+        addresses.refuse_public(main, "the run's store")
+        addresses.choose_interface(addresses.reachable(main, several=nodes > 1 or is_local is False))
 
 
 def taken(port: int) -> str:
@@ -110,16 +194,17 @@ def _count(port: int, state: str) -> int:
     return sum(row[1].endswith(f":{port:04X}") and row[3] == state for row in rows)
 
 
-def start_store(port: int) -> subprocess.Popen[str]:
+def start_store(port: int, host: str | None = None, timeout: timedelta = _TIMEOUT) -> subprocess.Popen[str]:
     """Start a store at ``port`` in a separate process, which outlives this one, and wait until it is ready.
 
     It has its own process group, so that Ctrl-C in a terminal reaches only the ranks: they need the store until they
-    end.
+    end. The arguments are those of :func:`serve_store`.
 
     Raises:
         RuntimeError: if the process ends at once, because the port is in use.
     """
     command = module_command("lightning_gossip", "store", "--port", str(port), "--wait", "60")
+    command += ["--host", host or default_host(), "--timeout", str(timeout.total_seconds())]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, process_group=0)
     with process.stdout or nullcontext() as output:
         if output is None or not output.readline():
@@ -173,6 +258,6 @@ def connect(host: str, port: int, timeout: timedelta = timedelta(minutes=2)) -> 
             f" MASTER_ADDR, MASTER_PORT and {VARIABLE}=True for all ranks"
         )
     if (host, port) not in _reached:
-        store = TCPStore(host, port, None, False, timeout, wait_for_workers=False)
+        store = client(host, port, timeout)
         _reached[host, port] = store_of_attempt(store, timeout=timeout, run="lightning_gossip/0")
     return _reached[host, port]

@@ -14,6 +14,7 @@ from datetime import timedelta
 import torch
 
 from lightning_gossip.arguments import check_integer, check_number
+from lightning_gossip.membership.addresses import add_public_flag
 from lightning_gossip.parameter_server.process import serve_shard
 
 
@@ -34,6 +35,7 @@ def main() -> int:
     parser.add_argument(
         "--run-store", help="HOST:PORT of the run's store; the shard outlives its parent until this store is gone"
     )
+    add_public_flag(parser)
     arguments = parser.parse_args()
     log, handler = logging.getLogger("lightning_gossip.parameter_server"), logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))

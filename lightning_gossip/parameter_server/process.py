@@ -24,13 +24,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from torch.distributed import TCPStore
-
 from lightning_gossip.membership.attempts import is_over
 from lightning_gossip.membership.interpreter import module_command
+from lightning_gossip.membership.store import listen
 from lightning_gossip.parameter_server.server import ShardServer
 from lightning_gossip.parameter_server.shard_links import connect_store
-from lightning_gossip.transport.link import ProcessGroupGloo, gloo_device
+from lightning_gossip.transport.link import gloo_device
 
 log = logging.getLogger(__name__)
 
@@ -58,13 +57,15 @@ def serve_shard(
 
     Raises:
         OSError: if it cannot listen there.
+        PublicAddress: if ``host`` is one.
     """
     if parent is not None:
         for ending in (signal.SIGINT, signal.SIGTERM):
             signal.signal(ending, signal.SIG_IGN)  # the workers get them too, and may need the shard to finish
-    store, address = _listen(host, port, timeout)
+    store = listen(host, port, timeout)
+    address = f"[{host}]:{store.port}" if ":" in host else f"{host}:{store.port}"
     name, connect = f"shard {address}", partial(connect_store, address, timeout)
-    server = ShardServer(store, connect, _device(host), timeout, name)
+    server = ShardServer(store, connect, gloo_device(store.host), timeout, name)
     print(address, flush=True)
     orphaned = threading.Event()
     if parent is not None:
@@ -170,23 +171,6 @@ class ShardProcess:
         self._lines.append(output.readline())
 
 
-def _listen(host: str, port: int, timeout: timedelta) -> tuple[TCPStore, str]:
-    """Host a store that listens on one address only. Return the store and the address."""
-    family, _, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    listener = socket.create_server(where[:2], family=family, backlog=1024)
-    port = listener.getsockname()[1]
-    bracketed = f"[{host}]" if ":" in host else host
-    store = TCPStore(host, port, None, True, timeout, wait_for_workers=False, master_listen_fd=listener.detach())
-    return store, f"{bracketed}:{port}"
-
-
-def _device(host: str) -> Any:
-    """Return gloo's device on the interface in ``GLOO_SOCKET_IFNAME``, or else on that of ``host``."""
-    if os.environ.get("GLOO_SOCKET_IFNAME"):
-        return gloo_device()
-    return ProcessGroupGloo.create_device(hostname=host)
-
-
 def _has_run(address: str) -> bool:
     """Return whether the store at ``address`` (``host:port``) listens, and no later attempt of the run has started."""
     host, _, port = address.rpartition(":")
@@ -214,11 +198,3 @@ def _await_end_of_pipe(orphaned: threading.Event) -> None:
     while os.read(sys.stdin.fileno(), 1024):
         pass
     orphaned.set()
-
-
-def own_address(peer: str) -> str:
-    """Return this host's address on the interface that leads to ``peer``, a name or address."""
-    family, kind, protocol, _, address = socket.getaddrinfo(peer, 1, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind, protocol) as probe:
-        probe.connect(address)  # a UDP socket: this selects the interface and sends nothing
-        return str(probe.getsockname()[0])

@@ -10,11 +10,12 @@ import torch
 
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.exchange.interface import Replica
+from lightning_gossip.membership.addresses import gloo_addresses
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.exchange import DownpourExchange
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
-from lightning_gossip.parameter_server.process import ShardProcess, own_address, shares
+from lightning_gossip.parameter_server.process import ShardProcess, shares
 from lightning_gossip.parameter_server.shard_links import check_addresses
 
 
@@ -115,7 +116,7 @@ def start_shards(membership: Membership, count: int, processes: list[ShardProces
 
     def start() -> list[str]:
         place, seconds = membership.place, membership.silence_limit.total_seconds()
-        host = host_of(membership)
+        host = gloo_addresses()[0]
         addresses: dict[int, str] = {}
         # repeated because a rank can be lost before its shards listen
         while missing := [shard for shard in range(count) if shard not in addresses]:
@@ -130,16 +131,3 @@ def start_shards(membership: Membership, count: int, processes: list[ShardProces
         return [addresses[shard] for shard in range(count)]
 
     return membership.agree("the shards' addresses", start, [])
-
-
-def host_of(membership: Membership) -> str:
-    """Return the address at which all ranks reach this node. This is a collective.
-
-    Node 0 uses its interface towards the other nodes, because its own host name can resolve to 127.0.1.1 there.
-    """
-    place = membership.place
-    if place.nodes == 1:
-        return "127.0.0.1"
-    towards_main = "" if place.node == 0 else own_address(place.main_address)
-    others = filter(None, membership.gather(towards_main))
-    return towards_main or own_address(next(others, place.main_address))

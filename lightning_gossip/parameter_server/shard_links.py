@@ -10,11 +10,13 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from torch.distributed import Store, TCPStore
+from torch.distributed import Store
 
+from lightning_gossip.membership.addresses import own_address
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
 from lightning_gossip.membership.helper_thread import HelperThread
+from lightning_gossip.membership.store_watch import client, tcp_store_of
 from lightning_gossip.parameter_server import requests as requests
 from lightning_gossip.parameter_server.protocol import ARRIVALS, SHARD, Setup, arrival_key, encode
 from lightning_gossip.parameter_server.workers import Workers
@@ -106,9 +108,8 @@ class ShardLinks:
         self._failure: tuple[int, BaseException] | None = None  # only the first, which causes the later ones
         self._alive: HelperThread | None = None
         self.workers = Workers(coordinator)
-        device = gloo_device()
         own, timeout = f"worker{self.workers.own}", coordinator.timeout
-        jobs = [partial(_arrive, connect, address, device, own, timeout) for address in self.addresses]
+        jobs = [partial(_arrive, connect, address, own, timeout) for address in self.addresses]
         arriving = [_in_thread(job) for job in jobs]
         try:
             self._links = self.wait(Request(arriving))
@@ -246,7 +247,7 @@ class ShardLinks:
 def connect_store(address: str, timeout: timedelta) -> Store:
     """Wait for the store at ``address`` (``host:port``) and return a connection to it."""
     host, _, port = address.rpartition(":")
-    return TCPStore(host.strip("[]"), int(port), None, False, timeout, wait_for_workers=False)
+    return client(host.strip("[]"), int(port), timeout)
 
 
 def check_addresses(name: str, value: Any) -> tuple[str, ...]:
@@ -263,10 +264,10 @@ def check_addresses(name: str, value: Any) -> tuple[str, ...]:
     return tuple(value)
 
 
-def _arrive(
-    connect: Callable[[str, timedelta], Store], address: str, device: object, own: str, timeout: timedelta
-) -> Link:
+def _arrive(connect: Callable[[str, timedelta], Store], address: str, own: str, timeout: timedelta) -> Link:
     store = connect(address, timeout)
+    tcp = tcp_store_of(store)  # a shard may be on another machine, while all workers are on this one
+    device = gloo_device(None if tcp is None else own_address(tcp.host))
     number = store.add(ARRIVALS, 1)
     name = f"{own}.{number}"
     store.set(arrival_key(number), name)

@@ -23,7 +23,7 @@ from torch import nn
 from typing_extensions import override
 
 from lightning_gossip.arguments import check_choice
-from lightning_gossip.integration.hooks import connect_ranks
+from lightning_gossip.integration.connecting import connect_ranks
 from lightning_gossip.integration.launchers import ReplicaSubprocessLauncher
 from lightning_gossip.integration.names import FabricDDPStrategy
 from lightning_gossip.membership.collectives import gathered

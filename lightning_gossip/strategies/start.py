@@ -9,10 +9,11 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NoReturn
 
-from torch.distributed import DistNetworkError, PrefixStore, Store
+from torch.distributed import PrefixStore, Store
 
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
+from lightning_gossip.integration.connecting import connect_ranks
 from lightning_gossip.integration.launchers import ReplicaMultiProcessingLauncher, ReplicaSubprocessLauncher, grace_of
 from lightning_gossip.integration.names import DDPStrategy, MisconfigurationException, SIGTERMException
 from lightning_gossip.membership import store as run_store
@@ -21,6 +22,7 @@ from lightning_gossip.membership.elastic_coordinator import FaultTolerance
 from lightning_gossip.membership.membership import Membership, Place
 from lightning_gossip.membership.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.stop import DeclaredLost, RunStopped, Stop
+from lightning_gossip.membership.store_watch import clone
 from lightning_gossip.strategies.options import NO_NCCL, CommonOptions
 from lightning_gossip.transport.group import DefaultGroup, OwnGroup
 from lightning_gossip.transport.replica_group import ranks_per_replica
@@ -76,13 +78,8 @@ def join_run(
     # processes may start slowly; after the first barrier the membership detects lost ones
     timeout, strategy._timeout = strategy._timeout, max(options.timeout, START_TIMEOUT)
     try:
-        hooks.connect_ranks(strategy)
+        connect_ranks(strategy)
         make_process_group()
-    except DistNetworkError as error:
-        environment = strategy.cluster_environment
-        if environment is not None and run_store.is_taken(error):
-            raise RuntimeError(run_store.taken(environment.main_port)) from error
-        raise
     finally:
         strategy._timeout = timeout
     place = _place(strategy, hooks.run_store())
@@ -111,6 +108,7 @@ def join_elastic_run(
         )
     if place is None:
         store = run_store.connect(environment.main_address, environment.main_port)
+        run_store.listen_towards(store, strategy.world_size, strategy.num_nodes)
         place = _place(strategy, store, f"{environment.main_address}:{environment.main_port}")
     if not _groups:
         _groups.append(DefaultGroup(strategy.global_rank))
@@ -136,14 +134,11 @@ def join_elastic_run(
 
 def _place(strategy: DDPStrategy, store: Store, address: str | None = None) -> Place:
     prefix = f"lightning_gossip/{next(_calls)}"
-    environment = strategy.cluster_environment
     return Place(
-        lambda: PrefixStore(prefix, store.clone()),
+        lambda: PrefixStore(prefix, clone(store)),
         strategy.global_rank,
         strategy.world_size,
-        strategy.node_rank,
         strategy.num_nodes,
-        "127.0.0.1" if environment is None else environment.main_address,
         address,
     )
 

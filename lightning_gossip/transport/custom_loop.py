@@ -19,6 +19,8 @@ from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.membership.elastic_coordinator import FaultTolerance
 from lightning_gossip.membership.membership import Membership, Place
 from lightning_gossip.membership.replica_ranks import ReplicaRanks
+from lightning_gossip.membership.store import listen_towards
+from lightning_gossip.membership.store_watch import clone
 from lightning_gossip.transport.group import OwnGroup
 from lightning_gossip.transport.replica_group import ReplicaGroup, ReplicaSize, ranks_per_replica
 from lightning_gossip.transport.state_transfer import StateTransfer
@@ -44,6 +46,7 @@ def find_place(
             )
         size = check_integer("world_size", world_size, low=1, why="with `store`")
         own = check_integer("rank", rank, low=0, high=size - 1, why="with `store`")
+        listen_towards(store, size)
         store = attempts.store_of_attempt(store, size, run="lightning_gossip/plain")
         return Place(_connections(store, "lightning_gossip/plain"), own, size)
     if rank is not None or world_size is not None:
@@ -54,6 +57,7 @@ def find_place(
     if own < 0:
         raise ValueError("`process_group` must contain this rank")
     store = distributed_c10d._get_process_group_store(group or distributed_c10d._get_default_group())
+    listen_towards(store, dist.get_world_size())
     return Place(_connections(store, f"{attempts.prefix(size)}lightning_gossip/plain/{next(_runs)}"), own, size)
 
 
@@ -111,4 +115,4 @@ def make_membership(
 
 
 def _connections(store: Store, prefix: str) -> Callable[[], Store]:
-    return lambda: PrefixStore(prefix, store.clone())
+    return lambda: PrefixStore(prefix, clone(store))

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 from torch.distributed import PrefixStore, Store, distributed_c10d
 
+from lightning_gossip.membership import addresses
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.transport.header import Header, LinkError, SendFailed
 from lightning_gossip.transport.rendezvous import RendezvousStore
@@ -307,9 +308,18 @@ def give_up(group: Any, index: int, size: int) -> None:
             group.recv([nothing], (index + 1) % size, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
-def gloo_device() -> Any:
-    """Return a gloo device on the interface that ``GLOO_SOCKET_IFNAME`` names, or on the host's default one."""
-    interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "")
+def gloo_device(address: str | None = None) -> Any:
+    """Return a gloo device on the run's interface; or at ``address`` of this machine, unless the user has named one.
+
+    Raises:
+        PublicAddress: if ``address`` is given, and the device would have a public one.
+    """
+    if address is not None:
+        named = addresses.named_interface()
+        addresses.refuse_public(addresses.gloo_addresses(named)[0] if named else address, "a link")
+        if not named:
+            return ProcessGroupGloo.create_device(hostname=address)
+    interfaces = os.environ.get(addresses.INTERFACE, "")
     if interfaces:
         return ProcessGroupGloo.create_device(interface=interfaces.split(",")[0])
     return ProcessGroupGloo.create_default_device()

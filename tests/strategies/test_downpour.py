@@ -7,7 +7,6 @@ import time
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -24,13 +23,11 @@ from lightning.pytorch.callbacks import (
 from lightning.pytorch.loggers import CSVLogger
 from test_strategies import Gan
 from torch import Tensor, nn
-from torch.distributed import HashStore
 from torch.utils.data import DataLoader
 from waiting import until
 
 from lightning_gossip import DownpourStrategy, GossipMonitor
-from lightning_gossip.membership.membership import Place
-from lightning_gossip.parameter_server import process, scheme
+from lightning_gossip.parameter_server import process
 from lightning_gossip.parameter_server.process import ShardProcess
 from lightning_gossip.strategies import checkpoint_files as files
 
@@ -453,18 +450,6 @@ def test_arguments_are_checked_at_construction(arguments: Any, message: str) -> 
     with pytest.raises(ValueError) as raised:  # noqa: PT011 - the message is compared below
         DownpourStrategy(**arguments)
     assert message in str(raised.value)
-
-
-@pytest.mark.parametrize(("node", "address"), [(0, "10.0.0.1"), (1, "10.0.0.2")])
-def test_shards_listen_on_the_interface_between_the_nodes(
-    node: int, address: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """This also holds if node 0 resolves its own name to 127.0.1.1, as with Debian's /etc/hosts."""
-    leads_to = [{"node0": "127.0.1.1", "10.0.0.2": "10.0.0.1"}, {"node0": "10.0.0.2"}][node]
-    monkeypatch.setattr(scheme, "own_address", leads_to.__getitem__)
-    place = Place(HashStore, rank=2 * node, world_size=4, node=node, nodes=2, main_address="node0")
-    membership: Any = SimpleNamespace(place=place, gather=lambda own: ["", "", "10.0.0.2", "10.0.0.2"])
-    assert scheme.host_of(membership) == address
 
 
 def test_arguments_in_a_runs_metadata() -> None:

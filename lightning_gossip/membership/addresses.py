@@ -1,0 +1,200 @@
+"""Where the processes of a run listen: on loopback on one machine, else on the interface towards the main address.
+
+Connections are neither encrypted nor authenticated, so whoever reaches a port can take part in the run. Therefore
+public addresses are refused, unless :data:`ALLOW_PUBLIC` is set.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+import time
+from ipaddress import ip_address, ip_network
+
+import psutil
+
+LOOPBACK, EVERYWHERE = "127.0.0.1", "0.0.0.0"
+
+INTERFACE = "GLOO_SOCKET_IFNAME"
+"""Torch's own environment variable with the interface of gloo; the default group can be told in no other way."""
+
+ALLOW_PUBLIC = "LIGHTNING_GOSSIP_ALLOW_PUBLIC"
+"""Environment variable that allows public addresses if it is 1. It describes a machine's network, not a program."""
+
+_PRIVATE = [
+    *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")),
+    *map(ip_network, ("100.64.0.0/10", "198.18.0.0/15", "240.0.0.0/4")),  # Tailscale's, and those of some clusters
+]
+
+_chosen = ""
+"""The value of :data:`INTERFACE` if this process has set it, so that its next run chooses again."""
+
+
+class PublicAddress(ValueError):
+    """A run would use an address of the internet, which was not allowed."""
+
+
+def resolve(host: str, seconds: float = 0) -> str:
+    """Return the address of ``host``, IPv4 if it has one. Try for ``seconds``: a cluster publishes new names late.
+
+    Raises:
+        OSError: if it has none.
+    """
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            return str(min(socket.getaddrinfo(host, 1, type=socket.SOCK_STREAM), key=lambda found: found[0])[4][0])
+        except socket.gaierror as error:
+            if time.monotonic() >= deadline:
+                raise OSError(f"cannot find the address of {host!r}: {error.strerror}") from None
+        time.sleep(0.5)
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Return the family of sockets for an address."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def is_loopback(address: str) -> bool:
+    """Whether only this machine reaches ``address``."""
+    return ip_address(address).is_loopback
+
+
+def own_address(peer: str) -> str:
+    """Return this machine's address on the interface that leads to ``peer``, a name or address.
+
+    Raises:
+        OSError: if none leads there.
+    """
+    address = resolve(peer)
+    with socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect((address, 1))  # a UDP socket: this selects the interface and sends nothing
+        except OSError as error:
+            raise OSError(f"no interface of this machine leads to {peer}: {error.strerror}") from None
+        return str(probe.getsockname()[0])
+
+
+def interfaces() -> dict[str, list[str]]:
+    """Return the addresses of each interface that has some; gloo listens on the first."""
+    found = {
+        name: [entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)]
+        for name, entries in psutil.net_if_addrs().items()
+    }
+    return {name: addresses for name, addresses in found.items() if addresses}
+
+
+def interface_of(address: str) -> str:
+    """Return the interface that has ``address``; empty if there is none."""
+    address = LOOPBACK if is_loopback(address) else address
+    return next((name for name, addresses in interfaces().items() if address in addresses), "")
+
+
+# -- public addresses -------------------------------------------------------------------------------------------------
+
+
+def allows_public() -> bool:
+    """Whether the environment allows public addresses.
+
+    Raises:
+        ValueError: if the variable is neither 0 nor 1.
+    """
+    if (value := os.environ.get(ALLOW_PUBLIC) or "0") not in ("0", "1"):
+        raise ValueError(f"{ALLOW_PUBLIC} must be 0 or 1, got {value!r}")
+    return value == "1"
+
+
+class _AllowPublic(argparse.Action):
+    def __call__(self, *parsed: object, **options: object) -> None:
+        os.environ[ALLOW_PUBLIC] = "1"
+
+
+def add_public_flag(parser: argparse.ArgumentParser) -> None:
+    """Add the flag that sets :data:`ALLOW_PUBLIC` to a command."""
+    text = f"allow public addresses, as {ALLOW_PUBLIC}=1 does; only behind a firewall"
+    parser.add_argument("--allow-public", action=_AllowPublic, nargs=0, help=text)
+
+
+def is_public(address: str) -> bool:
+    """Whether ``address`` is outside the ranges for private networks."""
+    parsed = ip_address(address)
+    parsed = getattr(parsed, "ipv4_mapped", None) or parsed
+    return not (parsed.is_loopback or parsed.is_link_local or any(parsed in network for network in _PRIVATE))
+
+
+def refuse_public(address: str, what: str) -> None:
+    """Raise :class:`PublicAddress` unless ``what`` may use ``address``; 0.0.0.0 means all addresses of this machine."""
+    meant = [address]
+    if ip_address(address).is_unspecified:
+        meant = [own for some in interfaces().values() for own in some if family_of(own) == family_of(address)]
+    if not allows_public() and (public := next(filter(is_public, meant), None)):
+        raise PublicAddress(
+            f"{what} would use the public address {public}, without encryption: whoever reaches it can run code in"
+            f" this training. Use a tunnel such as WireGuard, or set {ALLOW_PUBLIC}=1 if a firewall protects it"
+        )
+
+
+# -- links and process groups -----------------------------------------------------------------------------------------
+
+
+def named_interface() -> str:
+    """Return the value that the user has given to :data:`INTERFACE`; empty without one."""
+    value = os.environ.get(INTERFACE, "")
+    return "" if value == _chosen else value
+
+
+def gloo_addresses(names: str | None = None) -> list[str]:
+    """Return where gloo listens: on the interfaces ``names`` (those of the environment), or at the host's name.
+
+    Raises:
+        ValueError: if there is no such interface.
+    """
+    names, known = os.environ.get(INTERFACE, "") if names is None else names, interfaces()
+    if not names:
+        try:
+            address = resolve(socket.gethostname())
+        except OSError:
+            return [LOOPBACK]
+        return [address if interface_of(address) else LOOPBACK]
+    if not known.keys() >= set(names.split(",")):
+        raise ValueError(f"{INTERFACE} must name an interface with an address ({', '.join(known)}), got {names!r}")
+    return [known[name][0] for name in names.split(",")]
+
+
+def reachable(main: str, several: bool) -> str:
+    """Return the main address as all ranks can use it, if they are on ``several`` machines or not.
+
+    The main machine may know itself as ``localhost``, or find 127.0.1.1 for its own name, as on Debian.
+    """
+    return gloo_addresses(named_interface())[0] if several and is_loopback(main) else main
+
+
+def choose_interface(main: str | None) -> None:
+    """Make gloo listen on the interface that leads to the address ``main``, unless the user has named one.
+
+    Without a main address, gloo's own choice remains: the address of the host's name.
+
+    Raises:
+        PublicAddress: if that interface has a public address.
+    """
+    global _chosen
+    if not named_interface():
+        os.environ.pop(INTERFACE, None)
+        _chosen = "" if main is None else interface_of(own_address(main))
+        if _chosen:
+            os.environ[INTERFACE] = _chosen
+    for address in gloo_addresses():
+        refuse_public(address, "the links between ranks")
+
+
+def on_one_machine(world_size: int) -> bool | None:
+    """Whether torchrun, Open MPI or SLURM has started all ranks on this machine; None if none of them started all."""
+    for everywhere, here in (
+        ("WORLD_SIZE", "LOCAL_WORLD_SIZE"),
+        ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+        ("SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE"),
+    ):
+        if here in os.environ and int(os.environ.get(everywhere, 0)) >= world_size:
+            return os.environ[here] == os.environ[everywhere]
+    return None

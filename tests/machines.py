@@ -1,0 +1,150 @@
+"""Machines as network namespaces, with processes that are forks of the test process; and a training for them."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import multiprocessing
+import os
+import socket
+import sys
+import time
+import traceback
+from datetime import timedelta
+from functools import partial
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+from waiting import until
+
+from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
+from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+
+STRATEGIES = {
+    "elastic": ElasticGossipStrategy,
+    "downpour": partial(DownpourStrategy, n_push=1, n_pull=1, warmup_steps=0),
+    "local_sgd": partial(LocalSGDStrategy, period=1),
+    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True),
+    "gossip": GossipStrategy,
+    "diloco": partial(DiLoCoStrategy, period=2),
+}
+
+_OWN_HOST_NAME = 0x04000000  # CLONE_NEWUTS
+_OF_OTHER_RUNS = ("GLOO_SOCKET_IFNAME", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "RANK")
+
+
+class Machines(Network):
+    """A network that skips the test where it cannot be created."""
+
+    def __init__(self, count, folder):
+        try:
+            check_requirements()
+        except NetworkUnavailable as error:
+            pytest.skip(str(error))
+        super().__init__(count)
+        self.folder = folder
+        self.forks = []
+
+    def fork(self, machine, function, host_name="127.0.1.1", **environment):
+        """Call ``function`` on a machine whose name is the address ``host_name``; its result is the exit code."""
+        printed = self.folder / f"printed_{len(self.forks)}"
+
+        def become():
+            self.enter(machine)
+            assert ctypes.CDLL(None).unshare(_OWN_HOST_NAME) == 0
+            socket.sethostname(host_name)
+            for name in _OF_OTHER_RUNS:
+                os.environ.pop(name, None)
+            os.environ.update(environment)
+            torch.set_num_threads(1)
+            sys.stdout = sys.stderr = printed.open("w", buffering=1)
+            try:
+                sys.exit(function())
+            except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the test reads it
+                sys.exit(traceback.format_exc())
+
+        gc.collect()
+        process = multiprocessing.get_context("fork").Process(target=become)
+        process.start()
+        process.printed = printed.read_text
+        self.forks.append(process)
+        return process
+
+    def nodes(self, function, machines, **environment):
+        """Start a node of a run on each of ``machines``; the main address is that of machine 0."""
+        environment = {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500"} | environment
+        return [self.fork(machine, function, NODE_RANK=str(k), **environment) for k, machine in enumerate(machines)]
+
+    def await_training(self, ranks):
+        def all_train():
+            assert all(process.is_alive() for process in self.forks), [process.printed() for process in self.forks]
+            return len(list(self.folder.glob("training_*"))) == ranks
+
+        until(all_train, 90, look=0.1)
+
+    def listening(self, machine):
+        """Return the addresses of all listening ports of a machine."""
+        return {row.split()[3].rpartition(":")[0] for row in self.run(machine, "ss -Hltn").splitlines()}
+
+    def exit_codes(self, processes, seconds):
+        """Return the exit codes after at most ``seconds``; None for a process that still runs."""
+        deadline = time.monotonic() + seconds
+        while any(process.is_alive() for process in processes) and time.monotonic() < deadline:
+            time.sleep(0.05)
+        return [process.exitcode for process in processes]
+
+    def finish(self, processes, seconds=60):
+        """Let the training end, and check that it does."""
+        (self.folder / "enough").touch()
+        codes = self.exit_codes(processes, seconds)
+        assert codes == [0] * len(processes), "\n".join(process.printed() for process in processes)
+
+
+class Drift(pl.LightningModule):
+    """Each step adds rank + 1 to all parameters, so that their sum over the replicas is known."""
+
+    def __init__(self, folder, size):
+        super().__init__()
+        self.folder = folder
+        self.weight = nn.Parameter(torch.zeros(size, dtype=torch.float64))
+        self.added = 0
+
+    def training_step(self, batch, batch_idx):
+        self.added += self.global_rank + 1
+        if self.global_step >= 4:
+            (self.folder / f"training_{self.global_rank}").touch()
+        if not (self.folder / "enough").exists():
+            time.sleep(0.1)
+        elif self.global_step >= 4:
+            self.trainer.should_stop = True
+        return -(self.global_rank + 1) * self.weight.sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1.0)
+
+    def on_train_end(self):
+        self.changes = [change.kind for change in self.trainer.strategy.changes]
+
+    def on_fit_end(self):
+        result = {"weight": self.weight.detach(), "added": self.added, "changes": self.changes}
+        torch.save(result, self.folder / f"result_{self.global_rank}.pt")
+
+
+def training(folder, strategy, nodes=1, devices=1, size=8, timeout=60, **options):
+    """Return a function that trains until the file "enough" exists."""
+
+    def train():
+        trainer = pl.Trainer(
+            accelerator="cpu",
+            devices=devices,
+            num_nodes=nodes,
+            strategy=STRATEGIES[strategy](timeout=timedelta(seconds=timeout), **options),
+            max_epochs=1,
+            barebones=True,
+        )
+        trainer.fit(Drift(folder, size), DataLoader(range(12_000)))
+
+    return train

@@ -1,0 +1,148 @@
+"""What `ss -ltn` shows during a run: loopback on one machine, one interface on several, and no public address."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+
+import pytest
+import torch.distributed as dist
+from lightning.fabric import Fabric
+from machines import STRATEGIES, Machines, training
+from torch import nn
+from waiting import until
+
+from lightning_gossip import Gossip, LocalSGD, ReplicaFabricStrategy
+from lightning_gossip.__main__ import main
+from lightning_gossip.parameter_server.process import serve_shard
+from lightning_gossip.strategies.options import TIMEOUT
+
+ALLOWED = {"LIGHTNING_GOSSIP_ALLOW_PUBLIC": "1"}
+
+
+@pytest.fixture
+def machines(tmp_path):
+    """Two machines with two networks between them; the second has addresses that count as public."""
+    with Machines(2, tmp_path) as machines:
+        machines.run(0, f"ip link add eth1 type veth peer name eth1 netns {machines._of(1)}")
+        for k in range(2):
+            machines.run(k, f"ip address add 203.0.113.{k + 1}/24 dev eth1; ip link set eth1 up")
+        yield machines
+
+
+def listening_in_training(machines, processes):
+    machines.await_training(2)
+    found = [machines.listening(0), machines.listening(1)]
+    machines.finish(processes)
+    return found
+
+
+def loop(folder, replicas, rank):
+    with replicas:
+        for _ in range(4):
+            with replicas.step():
+                pass
+        (folder / f"training_{rank}").touch()
+        until((folder / "enough").exists, 60, look=0.1)
+
+
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_one_machine_listens_on_loopback(machines, tmp_path, strategy, min_replicas):
+    train = training(tmp_path, strategy, devices=2, start_method="fork", min_replicas=min_replicas)
+    launcher = machines.fork(0, train, host_name="203.0.113.1")
+    assert listening_in_training(machines, [launcher]) == [{"127.0.0.1"}, set()]
+
+
+@pytest.mark.parametrize("min_replicas", [1, None])
+@pytest.mark.parametrize("strategy", sorted(STRATEGIES, key=lambda name: name != "downpour"))
+def test_several_machines_listen_towards_the_main_address(machines, tmp_path, strategy, min_replicas):
+    nodes = machines.nodes(training(tmp_path, strategy, nodes=2, min_replicas=min_replicas), range(2))
+    assert listening_in_training(machines, nodes) == [{machines.address(0)}, {machines.address(1)}]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_a_main_machine_that_finds_loopback_for_its_name_uses_the_named_interface(machines, tmp_path, min_replicas):
+    train = training(tmp_path, "downpour", nodes=2, min_replicas=min_replicas)
+    nodes = [
+        machines.fork(k, train, NODE_RANK=str(k), MASTER_ADDR=main, MASTER_PORT="29500", GLOO_SOCKET_IFNAME="eth0")
+        for k, main in enumerate(["127.0.1.1", machines.address(0)])
+    ]
+    assert listening_in_training(machines, nodes) == [{machines.address(0)}, {machines.address(1)}]
+
+
+@pytest.mark.parametrize("kind", [Gossip, LocalSGD])
+def test_a_plain_loop_and_its_store_listen_on_loopback(machines, tmp_path, kind):
+    def train(rank):
+        place = {"store": dist.TCPStore("localhost", 29500), "rank": rank, "world_size": 2, "min_replicas": 1}
+        loop(tmp_path, kind(nn.Linear(2, 2), period=1, **place), rank)
+
+    machines.fork(0, partial(main, ["store"]))
+    ranks = [machines.fork(0, partial(train, rank), host_name="203.0.113.1") for rank in range(2)]
+    assert listening_in_training(machines, ranks) == [{"127.0.0.1"}, set()]
+
+
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_fabric_listens_on_loopback(machines, tmp_path, min_replicas):
+    def train(fabric):
+        loop(tmp_path, Gossip(nn.Linear(2, 2), min_replicas=min_replicas), fabric.global_rank)
+
+    def launch():
+        Fabric(accelerator="cpu", devices=2, strategy=ReplicaFabricStrategy(start_method="fork")).launch(train)
+
+    assert listening_in_training(machines, [machines.fork(0, launch, "203.0.113.1")]) == [{"127.0.0.1"}, set()]
+
+
+@pytest.mark.long
+def test_workers_on_one_machine_reach_a_shard_on_another(machines, tmp_path):
+    machines.fork(1, lambda: serve_shard(machines.address(1), 29600, TIMEOUT) or os._exit(0))
+    shards = [f"{machines.address(1)}:29600"]
+    launcher = machines.fork(0, training(tmp_path, "downpour", devices=2, start_method="fork", shard_addresses=shards))
+    assert listening_in_training(machines, [launcher]) == [{"127.0.0.1", machines.address(0)}, {machines.address(1)}]
+
+
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("public", [{"MASTER_ADDR": "203.0.113.1"}, {"GLOO_SOCKET_IFNAME": "eth1"}])
+def test_all_ranks_refuse_a_public_address(machines, tmp_path, public, min_replicas):
+    nodes = machines.nodes(training(tmp_path, "elastic", nodes=2, min_replicas=min_replicas), range(2), **public)
+    assert machines.exit_codes(nodes, 30) == [1, 1]
+    for node in nodes:
+        assert "would use the public address 203.0.113." in node.printed()
+        assert "LIGHTNING_GOSSIP_ALLOW_PUBLIC=1" in node.printed()
+
+
+@pytest.mark.parametrize("min_replicas", [1, None])
+def test_the_variable_allows_public_addresses(machines, tmp_path, min_replicas):
+    train = training(tmp_path, "downpour", nodes=2, min_replicas=min_replicas)
+    nodes = machines.nodes(train, range(2), MASTER_ADDR="203.0.113.1", **ALLOWED)
+    assert listening_in_training(machines, nodes) == [{"203.0.113.1"}, {"203.0.113.2"}]
+
+
+def test_the_address_of_the_store_command(machines):
+    for arguments, environment, address in [
+        ([], {}, "127.0.0.1"),
+        ([], {"MASTER_ADDR": machines.address(0)}, machines.address(0)),
+        ([], {"GLOO_SOCKET_IFNAME": "eth0"}, machines.address(0)),
+        ([], ALLOWED, "0.0.0.0"),
+        (["--host", machines.address(0)], {"USE_LIBUV": "0"}, machines.address(0)),
+        (["--host", "203.0.113.1", "--allow-public"], {}, "203.0.113.1"),
+    ]:
+        store = machines.fork(0, partial(main, ["store", *arguments]), **environment)
+        until(partial(machines.listening, 0), look=0.1)
+        assert machines.listening(0) == {address}
+        store.kill()
+        store.join()
+
+
+def test_servers_refuse_bad_addresses(machines):
+    for serve, environment, message in [
+        (partial(main, ["store", "--host", "0.0.0.0"]), {}, "the public address 203.0.113.1"),
+        (partial(serve_shard, "203.0.113.1", 0, TIMEOUT), {}, "the public address 203.0.113.1"),
+        (partial(main, ["store", "--host", machines.address(1)]), {}, "This machine has 127.0.0.1, 10.77.0.1"),
+        (partial(main, ["store"]), {"GLOO_SOCKET_IFNAME": "wg0"}, "(lo, eth0, eth1), got 'wg0'"),
+        (partial(main, ["store"]), dict.fromkeys(ALLOWED, "yes"), "must be 0 or 1, got 'yes'"),
+    ]:
+        server = machines.fork(0, serve, **environment)
+        assert machines.exit_codes([server], 20) == [1]
+        assert message in server.printed()
