@@ -93,9 +93,13 @@ class BlockedTensors:
         origins = None if origin is None else [tensor.reshape(-1) for tensor in origin]
         for part, groups in self._with_groups(blocks):
             values = self._values[: len(groups)]
-            if not part.is_full:
-                values.zero_()
-            torch._foreach_copy_(part.views, part.of(flat))
+            sources = part.of(flat)
+            if origins is None and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
+                values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
+            else:
+                if not part.is_full:
+                    values.zero_()
+                torch._foreach_copy_(part.views, sources)
             if origins is not None:
                 torch._foreach_sub_(part.views, part.of(origins))
             _write(values, groups, BITS[self._wire_dtype], self._scratch[0][: len(groups)])
@@ -106,6 +110,17 @@ class BlockedTensors:
             for part, groups in self._with_groups(blocks):
                 _read(groups, self._values[: len(groups)], BITS[self._wire_dtype])
                 torch._foreach_copy_(part.of(flat), part.views)
+
+    def pieces(self, blocks: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
+        """Yield the values in ``blocks`` (1-D, uint8) piece by piece, without the memory for all of them.
+
+        Yields:
+            The index of a tensor, a range of its elements, and their values, which later pieces overwrite.
+        """
+        for part, groups in self._with_groups(blocks):
+            _read(groups, self._values[: len(groups)], BITS[self._wire_dtype])
+            for (index, start, stop), values in zip(part.pieces, part.views, strict=True):
+                yield index, slice(start, stop), values
 
     def mix(self, tensors: list[Tensor], own: Tensor, received: Sequence[Tensor], weight: float) -> None:
         """Subtract weight · Σ_k (own − received_k) from ``tensors``; the snapshots are blocks (1-D, uint8)."""
@@ -166,18 +181,19 @@ def mean(pieces: Sequence[Tensor], out: Tensor, wire_dtype: torch.dtype, dtype: 
     Returns:
         Whether it is finite.
     """
-    bits, finite = BITS[wire_dtype], True
+    bits = BITS[wire_dtype]
     count = _GROUPS_AT_ONCE if out.device.type == "cpu" else max(1, out.numel())
     sources = [_groups(piece, wire_dtype).split(count) for piece in pieces]
-    for target, *groups in zip(_groups(out, wire_dtype).split(count), *sources, strict=True):
-        total, term = torch.empty(2, len(target), _GROUP, BLOCK, dtype=dtype, device=out.device)
+    targets = _groups(out, wire_dtype).split(count)
+    scratch = torch.empty(2, len(targets[0]), _GROUP, BLOCK, dtype=dtype, device=out.device)
+    for target, *groups in zip(targets, *sources, strict=True):
+        total, term = scratch[:, : len(target)]
         _read(groups[0], total, bits)
         for others in groups[1:]:
             _read(others, term, bits)
             total += term
         _write(total.div_(len(groups)), target, bits, term)
-        finite = finite and bool(torch.isfinite(_scales(target)).all())
-    return finite
+    return bool(torch.isfinite(scales(out, wire_dtype)).all())
 
 
 def _groups(blocks: Tensor, wire_dtype: torch.dtype) -> Tensor:
@@ -200,8 +216,9 @@ def _write(values: Tensor, groups: Tensor, bits: int, scratch: Tensor) -> None:
     codes = torch.div(values, divisor.unsqueeze(2), out=scratch).round_()
     if bits == 4:
         low, high = codes.to(torch.int8).chunk(2, dim=2)
-        codes = (low & 15) | (high << 4)
-    _codes(groups).copy_(codes)
+        torch.add(low & 15, high, alpha=16, out=_codes(groups))
+    else:
+        _codes(groups).copy_(codes)
 
 
 def _read(groups: Tensor, values: Tensor, bits: int) -> None:
@@ -209,7 +226,8 @@ def _read(groups: Tensor, values: Tensor, bits: int) -> None:
     codes, scale = _codes(groups), _scales(groups).unsqueeze(2).to(values.dtype)
     if bits == 4:
         low, high = values.chunk(2, dim=2)
-        torch.mul((codes << 4) >> 4, scale, out=low)
-        torch.mul(codes >> 4, scale, out=high)
+        low.copy_((codes * 16) >> 4)
+        high.copy_(codes >> 4)
     else:
-        torch.mul(codes, scale, out=values)
+        values.copy_(codes)
+    values.mul_(scale)  # a product of two dtypes would allocate a converted copy

@@ -3,17 +3,33 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from lightning_gossip.exchange import blocks
 from lightning_gossip.exchange.tensors import wide
+from lightning_gossip.rules.mixing import CHUNK
 
 _ALIGNMENT = 64  # bytes; every segment starts on a cache line, whatever its dtype
+_LARGE = 2**22  # bytes from which NumPy asks for huge pages
+
+
+def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
+    """Return uninitialized memory (1-D, uint8).
+
+    Large buffers on the host come from NumPy, which asks Linux for huge pages. With torch's small pages, the first
+    write takes several times as long as a copy.
+    """
+    if device.type != "cpu" or nbytes < _LARGE:
+        return torch.empty(nbytes, dtype=torch.uint8, device=device)
+    memory = np.empty(nbytes + _ALIGNMENT, dtype=np.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT
+    return torch.from_numpy(memory[start : start + nbytes])
 
 
 @dataclass(frozen=True)
@@ -148,7 +164,7 @@ class FlatBuffer:
     @classmethod
     def empty(cls, layout: FlatLayout, device: torch.device) -> FlatBuffer:
         """Return an uninitialized buffer with a new storage."""
-        return cls(layout, torch.empty(layout.nbytes, dtype=torch.uint8, device=device))
+        return cls(layout, empty_bytes(layout.nbytes, device))
 
     @classmethod
     def packed(cls, tensors: Mapping[str, Tensor]) -> FlatBuffer:
@@ -179,6 +195,22 @@ class FlatBuffer:
             else:
                 torch._foreach_copy_(targets, self._views[index])
 
+    def pieces(self) -> Iterator[tuple[str, slice, Tensor]]:
+        """Yield the contents in pieces that fit into a CPU's cache; on a GPU, tensor by tensor.
+
+        Yields:
+            The name of a tensor, a range of its elements, and their values (1-D), which are valid until the next piece.
+        """
+        for index, segment in enumerate(self.layout.segments):
+            if segment.blocks:
+                for number, where, values in self._blocks(index).pieces(self.segments[index]):
+                    yield segment.names[number], where, values
+                continue
+            size = CHUNK if self.storage.device.type == "cpu" else max(1, segment.numel)
+            for name, view in zip(segment.names, self._views[index], strict=True):
+                for start in range(0, view.numel(), size):
+                    yield name, slice(start, start + size), view.view(-1)[start : start + size]
+
     def _blocks(self, index: int) -> blocks.BlockedTensors:
         if index not in self._blocked:
             self._blocked[index] = self.layout.blocked(index, self.storage.device)
@@ -194,8 +226,9 @@ def opened(layout: FlatLayout, snapshot: Tensor, anchor: Mapping[str, Tensor] | 
     if not layout.in_blocks:
         return snapshot
     values = FlatBuffer.empty(layout.opened, snapshot.device)
-    FlatBuffer(layout, snapshot).copy_to(values.views)
+    views = values.views
+    FlatBuffer(layout, snapshot).copy_to(views)
     if anchor:
         names = [name for segment in layout.segments if segment.blocks for name in segment.names]
-        torch._foreach_add_([values.views[name] for name in names], [anchor[name] for name in names])
+        torch._foreach_add_([views[name] for name in names], [anchor[name] for name in names])
     return values.storage

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_gossip.arguments import WIRE_DTYPES
 from lightning_gossip.exchange import blocks
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout, Segment, opened
+from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout, Segment, empty_bytes
 from lightning_gossip.exchange.flat_mixing import is_finite
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.staging import Staging
@@ -42,7 +42,7 @@ class RoundBuffers:
         self.sent = self.rounded.storage
         nbytes = buffer_bytes(layout.nbytes, world_size, layout.unit)
         if staging is None:
-            self.received = torch.empty(nbytes, dtype=torch.uint8, device=device)
+            self.received = empty_bytes(nbytes, device)
         else:
             pinned = device.type != "cpu"
             self.sent = torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=pinned)
@@ -113,13 +113,11 @@ class Round:
         self.made = True
 
     def _descend(self, mean: Tensor, layout: FlatLayout, state: OuterState) -> None:
-        means = FlatBuffer(layout.opened, opened(layout, mean)).views
-        outer = state.step.at(self.step)
-        for name, pseudo_gradient in self.buffers.pseudo_gradient.views.items():
-            averaged = name in self.averaged
-            for start, velocity, move, gradient in state.pieces(name, pseudo_gradient, means[name]):
-                rule, momentum = (OuterStep(), None) if averaged else (outer, velocity)
-                rule.descend(move, start, momentum, gradient.to(start.dtype))
+        outer, moves = state.step.at(self.step), self.buffers.pseudo_gradient.views
+        for name, where, gradient in FlatBuffer(layout, mean).pieces():
+            rule, velocity = (OuterStep(), None) if name in self.averaged else (outer, state.velocities.get(name))
+            move, start = (x.view(-1)[where] for x in (moves[name], state.global_parameters[name]))
+            rule.descend(move, start, None if velocity is None else velocity.view(-1)[where], gradient.to(start.dtype))
 
     def pass_over(self) -> None:
         """Set the change of this replica to zero.
