@@ -2,8 +2,8 @@
 
 This subpackage may import from exchange (flat buffers, consensus), transport and membership.
 
-* Both sides: ``protocol`` (the messages), ``optimizers``.
+* Both sides: ``protocol`` (the rules), ``messages`` (their payloads), ``optimizers``.
 * Server: ``shard`` (parameters), ``worker_registry``, ``session`` (one link), ``server`` (all links), ``process``.
-* Worker: ``updates`` (arithmetic), ``workers`` (their numbers), ``requests``, ``shard_links``, ``pending_requests``,
+* Worker: ``updates`` (arithmetic), ``workers`` (their numbers), ``shard_links``, ``pending_requests``,
   ``snapshot``, ``client``, ``consensus``.
 """

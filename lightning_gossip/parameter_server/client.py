@@ -30,10 +30,10 @@ from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.stats import NONFINITE, NonFinite, NotFinite
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
-from lightning_gossip.parameter_server import requests as requests
 from lightning_gossip.parameter_server import snapshot
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.pending_requests import Answered, DownpourStats, PendingRequests
+from lightning_gossip.parameter_server.protocol import Message
 from lightning_gossip.parameter_server.server_parameters import ServerParameters
 from lightning_gossip.parameter_server.shard_links import ShardLinks, check_addresses, connect_store
 from lightning_gossip.parameter_server.updates import Partition
@@ -189,13 +189,14 @@ class DownpourClient:
         self._restore_counts({} if loaded is None else loaded)
         device = parameters[next(iter(held.layout.shapes))].device
         pending = PendingRequests(links, partition, device, self._trainings, self.stats, self._on_answer)
-        first = pending.update.base
-        first.pack(parameters)
+        pending.update.base.pack(parameters)
         warms_up = server_state is None and loaded is None and self.step == 0 < self._warmup_steps
-        job = None if loaded is not None else requests.initialise(partition, first, self._trainings, not warms_up)
-        if server_state is not None:
-            job = snapshot.load(partition, server_state, self._trainings, not warms_up, links.workers.by_rank)
-        leads, begins = pending.begin(job, self.step, warms_up)
+        if server_state is None:
+            first = partial(partition.parts, pending.update.base) if loaded is None else None
+            leads, begins = pending.begin(Message.INITIALISE, first, warms_up)
+        else:
+            saved = snapshot.load(partition, server_state, links.workers.by_rank)
+            leads, begins = pending.begin(Message.LOAD, saved, warms_up)
         self.warming_up = leads and warms_up
         if own is not None:
             pending.load_state_dict(own)
@@ -243,7 +244,7 @@ class DownpourClient:
         if self.warming_up:
             self.push_rest(parameters)
             pending = self._running()
-            pending.wait(self._links_in_use().ask(requests.ready(self.step, pending.training)))
+            pending.wait(self._links_in_use().ask(Message.READY, pending.training))
             self.warming_up = False
 
     def finish(self, parameters: Mapping[str, Tensor]) -> None:
@@ -282,8 +283,7 @@ class DownpourClient:
         pending = self._running()
         spare = pending.update.spare
         buffer = spare if pending.can_pull else FlatBuffer.empty(spare.layout, spare.storage.device)
-        job = requests.pull(pending.update.partition, self.step, pending.training, buffer)
-        pending.wait(self._links_in_use().ask(job))
+        pending.wait(pending.request_parameters(buffer))
         return buffer
 
     def abandon(self) -> None:
@@ -344,11 +344,12 @@ class DownpourClient:
         Raises:
             ShardLost, RunStopped: as :meth:`end_step`.
         """
-        pending = self._running()
-        partition = pending.update.partition
-        fetch = partial(snapshot.fetch, partition, self.step, pending.training)
-        links = self._links_in_use()
-        return snapshot.gather(partition, pending.wait(links.ask(fetch)), links.workers.by_rank)
+        pending, links = self._running(), self._links_in_use()
+        states = [answer.value for answer in pending.wait(links.ask(Message.SAVE, pending.training))]
+        whole = snapshot.gather(pending.update.partition, states, links.workers.by_rank)
+        for state in states:  # answered requests are in reference cycles, which Python collects late
+            state.parameters, state.optimizer = [], None
+        return whole
 
     # -- internals ------------------------------------------------------------------------------------------------
 

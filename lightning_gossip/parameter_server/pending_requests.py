@@ -5,18 +5,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from lightning_gossip.exchange.flat import FlatBuffer
 from lightning_gossip.exchange.flat_mixing import is_finite
-from lightning_gossip.parameter_server import requests as requests
-from lightning_gossip.parameter_server.protocol import Position
+from lightning_gossip.parameter_server.messages import Answer
+from lightning_gossip.parameter_server.protocol import Message
 from lightning_gossip.parameter_server.shard_links import Request, ShardLinks
 from lightning_gossip.parameter_server.updates import Partition, WorkerUpdate
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -67,7 +67,7 @@ class _Asked:
     """A pending request; ``seen`` counts the other workers' updates that the replica had then, for each shard."""
 
     step: int
-    request: Request[Position]
+    request: Request[Answer]
     seen: tuple[int, ...]
 
 
@@ -102,7 +102,7 @@ class PendingRequests:
         self._on_answer = on_answer
         self._push: _Asked | None = None
         self._pull: _Asked | None = None
-        self._ping: Request[Position] | None = None
+        self._ping: Request[Answer] | None = None
 
     @property
     def can_push(self) -> bool:
@@ -128,33 +128,33 @@ class PendingRequests:
         """Continue to count in ``stats``."""
         self._stats = stats
 
-    def begin(self, job: requests.Job | None, step: int, warms_up: bool) -> tuple[bool, bool]:
+    def begin(self, kind: Message, first: Callable[[int], Any] | None, warms_up: bool) -> tuple[bool, bool]:
         """Start the training on the shards if this worker is the leader; otherwise wait until the leader has done it.
 
         Args:
-            job: request that starts the training on a shard; None if this worker lacks the server's initial state.
-            step: value of the step counter.
+            kind: INITIALISE or LOAD.
+            first: returns its payload for a shard; None if this worker lacks the server's initial state.
             warms_up: True if the other workers have to wait for the leader's warm-up.
 
         Returns:
             Whether this worker is the leader, and whether it started the training on all shards. If an earlier leader
-            started it on some, the server's parameters can differ from those in ``job``.
+            started it on some, the server's parameters can differ from those in ``first``.
 
         Raises:
             ShardLost: if a shard failed.
-            RuntimeError: if this worker is the leader and ``job`` is None.
+            RuntimeError: if this worker is the leader and ``first`` is None.
             RunStopped: if another rank stopped.
         """
         shards = self._links.await_training(self.training)
         if shards is None:
             return False, False
-        if shards and job is None:
+        if shards and first is None:
             raise RuntimeError("the worker with the server's state was lost before it had sent it. Resume again.")
-        if job is not None:
-            self.learn(self.wait(self._links.ask(requests.of_shards(shards, job, step))))
+        if first is not None:
+            self.learn(self.wait(self._links.ask(kind, self.training, first, int(not warms_up), only=shards)))
         begins = len(shards) == self._partition.shards
         if not begins and not warms_up:
-            self.wait(self._links.ask(requests.ready(step, self.training)))
+            self.wait(self._links.ask(Message.READY, self.training))
         return True, begins
 
     def take_over(self, parameters: Mapping[str, Tensor], step: int) -> None:
@@ -164,7 +164,7 @@ class PendingRequests:
             ShardLost: if a shard failed.
             RunStopped: if another rank stopped.
         """
-        positions = self.wait(self._links.ask(requests.pull(self._partition, step, self.training, self.update.spare)))
+        positions = self.wait(self.request_parameters(self.update.spare))
         self.update.take_over(parameters)
         self._pulled(positions, step, step)
 
@@ -190,15 +190,20 @@ class PendingRequests:
         """
         if not self.update.start_push(parameters):
             return False
-        self._push = _Asked(step, self._links.ask(requests.push(self.update, step, self.training, pull)), self.seen)
+        request = self._links.ask(Message.PUSH_PULL if pull else Message.PUSH, self.training, self.update.delta)
+        self._push = _Asked(step, request, self.seen)
         self._pull = self._push if pull else None
         self._stats.bytes_sent += sum(setup.nbytes for setup in self._partition.setups)
         return True
 
     def pull(self, step: int) -> None:
         """Request the server's parameters."""
-        job = requests.pull(self._partition, step, self.training, self.update.spare)
-        self._pull = _Asked(step, self._links.ask(job), self.seen)
+        self._pull = _Asked(step, self.request_parameters(self.update.spare), self.seen)
+
+    def request_parameters(self, into: FlatBuffer) -> Request[Answer]:
+        """Let the shards write their parameters to ``into``."""
+        self._links.drop_lost()
+        return self._links.ask(Message.PULL, self.training, partial(self._partition.parts, into))
 
     def collect(self, parameters: Mapping[str, Tensor], step: int) -> None:
         """Handle an acknowledged push, and apply a pull that all shards have answered.
@@ -249,7 +254,7 @@ class PendingRequests:
                 self.wait(self._pull.request)
             self.collect(parameters, step)
         if self.can_push and self._ping is None:
-            self._ping = self._links.ask(requests.ping(step))
+            self._ping = self._links.ask(Message.PING)
 
     def drain(self, step: int) -> None:
         """Wait until pending pushes and pulls are answered, without applying a pull.
@@ -263,7 +268,7 @@ class PendingRequests:
                 self.wait(asked.request)
         self.collect_push(step)
 
-    def wait(self, request: Request[T]) -> list[T]:
+    def wait(self, request: Request[Answer]) -> list[Answer]:
         """Wait for the answers to a request and add the time to the statistics; raises as :meth:`ShardLinks.wait`."""
         begin = time.perf_counter()
         try:
@@ -271,16 +276,16 @@ class PendingRequests:
         finally:
             self._stats.wait_seconds += time.perf_counter() - begin
 
-    def learn(self, positions: list[Position]) -> None:
+    def learn(self, positions: list[Answer]) -> None:
         """Record the newest known number of updates on each shard."""
         self._known = tuple(max(known, p.others) for known, p in zip(self._known, positions, strict=True))
 
-    def _pulled(self, positions: list[Position], asked: int, step: int) -> None:
+    def _pulled(self, positions: list[Answer], asked: int, step: int) -> None:
         self.learn(positions)
         self.seen = tuple(position.others for position in positions)
         self._stats.pulls += 1
         self._on_answer(Answered("pull", asked, step, _versions(positions)))
 
 
-def _versions(positions: list[Position]) -> tuple[int, ...]:
+def _versions(positions: list[Answer]) -> tuple[int, ...]:
     return tuple(position.version for position in positions)

@@ -201,17 +201,8 @@ class Setup:
     def to_json(self) -> dict[str, Any]:
         """Return the JSON form, which :meth:`from_json` reads."""
         optimizer = None if self.optimizer is None else [self.optimizer.path, dict(self.optimizer.keywords)]
-        return {
-            "workers": self.workers,
-            "shard": self.shard,
-            "shards": self.shards,
-            "dtypes": list(self.dtypes),
-            "numels": list(self.numels),
-            "layout": self.layout,
-            "optimizer": optimizer,
-            "survives": self.survives,
-            "averaged": list(self.averaged),
-        }
+        lists = {name: list(value) for name, value in vars(self).items() if isinstance(value, tuple)}
+        return vars(self) | lists | {"optimizer": optimizer}
 
     @classmethod
     def from_json(cls, value: Any) -> Setup:
@@ -287,16 +278,6 @@ def as_bytes(tensors: Sequence[Tensor]) -> list[Tensor]:
     return [tensor.reshape(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
 
 
-def size_of(tensors: Sequence[Tensor]) -> int:
-    """Return the size of ``tensors`` in bytes."""
-    return sum(tensor.nbytes for tensor in tensors)
-
-
-def state_tensors(parameters: Sequence[Tensor], optimizer: Sequence[dict[str, Tensor]] | None) -> list[Tensor]:
-    """Return the tensors of a shard's state in the order in which they are sent."""
-    return [*parameters, *(tensor for state in optimizer or () for _, tensor in sorted(state.items()))]
-
-
 def encode(value: Any) -> Tensor:
     """Return ``value`` as a JSON payload."""
     return torch.frombuffer(bytearray(json.dumps(value, allow_nan=False).encode()), dtype=torch.uint8)
@@ -309,18 +290,13 @@ def receive_json(link: Link, header: Header) -> Any:
         ProtocolError: if it is too long or not JSON.
     """
     require(0 < header.nbytes <= MAX_JSON, f"invalid size of a JSON payload: {header.nbytes} bytes")
+    require(header.layout == 0, f"expected JSON, got {header}")
     payload = torch.zeros(header.nbytes, dtype=torch.uint8)
     link.receive(payload)
     try:
         return json.loads(payload.numpy().tobytes(), parse_constant=_no_constant)
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"invalid JSON: {error}") from None
-
-
-def receive_tensors(link: Link, tensors: Sequence[Tensor]) -> None:
-    """Receive tensors that were sent with :func:`as_bytes`."""
-    for part in as_bytes(tensors):
-        link.receive(part)
 
 
 def _no_constant(name: str) -> None:

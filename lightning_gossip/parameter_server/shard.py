@@ -32,6 +32,11 @@ class ShardState:
     parameters: list[Tensor]
     optimizer: list[dict[str, Tensor]] | None
 
+    @property
+    def tensors(self) -> list[Tensor]:
+        """All tensors, in the order in which they are sent."""
+        return [*self.parameters, *(tensor for state in self.optimizer or () for _, tensor in sorted(state.items()))]
+
 
 class Shard:
     """One shard. All methods are thread-safe, and updates are atomic.

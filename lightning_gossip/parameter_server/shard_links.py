@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
@@ -17,9 +17,18 @@ from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.store_watch import client, tcp_store_of
-from lightning_gossip.parameter_server import requests as requests
-from lightning_gossip.parameter_server.protocol import ARRIVALS, SHARD, Setup, arrival_key, encode
+from lightning_gossip.parameter_server.messages import Answer, Refused, ask
+from lightning_gossip.parameter_server.protocol import (
+    ARRIVALS,
+    SHARD,
+    Message,
+    Setup,
+    Status,
+    arrival_key,
+    fields,
+)
 from lightning_gossip.parameter_server.workers import Workers
+from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.link import Link, gloo_device, reason_of
 
 T = TypeVar("T")
@@ -104,6 +113,7 @@ class ShardLinks:
         self._clock = clock
         self._closing = threading.Event()
         self._links: list[Link] = []
+        self._setups: Sequence[Setup] = ()
         self._last: Sequence[Future[Any]] = ()
         self._failure: tuple[int, BaseException] | None = None  # only the first, which causes the later ones
         self._alive: HelperThread | None = None
@@ -124,8 +134,9 @@ class ShardLinks:
         Raises:
             ShardLost: if a shard is lost or rejects this worker.
         """
-        hellos = [encode({"worker": self.workers.own, "setup": setup.to_json()}) for setup in setups]
-        silence = self.wait(self.ask(lambda link, shard: requests.hello(link, hellos[shard])))
+        self._setups = setups
+        hellos = [{"worker": self.workers.own, "setup": setup.to_json()} for setup in setups]
+        silence = [answer.version / 1000 for answer in self.wait(self.ask(Message.HELLO, 0, hellos.__getitem__))]
         # several pings per timeout, so that a suspended process or a long garbage collection does not count as lost
         interval = min(self._coordinator.timeout.total_seconds(), *silence) / 5
         self._alive = HelperThread(lambda: self._stay_alive(interval), "downpour-alive", self._closing.set)
@@ -136,10 +147,29 @@ class ShardLinks:
         A shard ignores requests of a lost worker that it has not applied by then.
         """
         for worker in self.workers.newly_lost():
-            self.ask(requests.drop(self._clock(), worker))
+            self.ask(Message.DROP, worker)
 
-    def ask(self, job: Callable[[Link, int], T]) -> Request[T]:
-        """Call ``job(link, shard)`` in the thread of every link, after earlier requests."""
+    def ask(
+        self,
+        kind: Message,
+        number: int = 0,
+        value: Callable[[int], Any] = lambda shard: None,
+        extra: int = 0,
+        only: Collection[int] | None = None,
+    ) -> Request[Answer]:
+        """Send a request to every shard, after earlier requests, without waiting.
+
+        Args:
+            kind, number, extra: fields of the header.
+            value: returns the payload for a shard, or the buffer for its answer; called in the link's thread.
+            only: shards that get the request, if not all. The others get a ping.
+        """
+        header = Header(kind, self._clock(), 0, 0, number, extra)
+
+        def job(link: Link, shard: int) -> Answer:
+            own = header if only is None or shard in only else Header(Message.PING, header.step, 0)
+            return ask(link, self._setups[shard], own, value(shard))
+
         futures = [link.submit(partial(job, link, shard)) for shard, link in enumerate(self._links)]
         for shard, future in enumerate(futures):
             future.add_done_callback(partial(self._note, shard))
@@ -190,7 +220,8 @@ class ShardLinks:
             # read before `drop_lost`, which then drops all earlier members on the shards
             leads = self._coordinator.rank == self._coordinator.members[0]
             self.drop_lost()
-            states = self.wait(self.ask(requests.status))
+            answers = self.wait(self.ask(Message.STATUS))
+            states = [Status(**fields(a.value, {"training": int, "ready": bool, "lead": str})) for a in answers]
             if all(state.training == number and state.ready for state in states):
                 return None
             if leads:
@@ -210,7 +241,7 @@ class ShardLinks:
             self._alive.join()
         if self._alive is not None and goodbye:
             self.drop_lost()
-            self.ask(requests.bye(self._clock())).settled.wait(GOODBYE)
+            self.ask(Message.BYE).settled.wait(GOODBYE)
         for link in self._links:
             link.close()
         self._links = []
@@ -224,7 +255,7 @@ class ShardLinks:
     def _explain(self, shard: int, error: BaseException) -> ShardLost:
         """Return the error for a failed link. If the link failed because the run was stopped, raise that instead."""
         # a worker that was declared lost, but does not know it yet, is rejected too
-        explains = isinstance(self._coordinator, ElasticCoordinator) or not isinstance(error, requests.Refused)
+        explains = isinstance(self._coordinator, ElasticCoordinator) or not isinstance(error, Refused)
         if explains and self._coordinator.await_stop(1.0) is not None:
             self._coordinator.check()
         lost = self._lost(shard, reason_of(error))
@@ -241,7 +272,7 @@ class ShardLinks:
     def _stay_alive(self, interval: float) -> None:
         while not self._closing.wait(interval):
             if all(future.done() for future in self._last):
-                self.ask(requests.ping(self._clock()))
+                self.ask(Message.PING)
 
 
 def connect_store(address: str, timeout: timedelta) -> Store:

@@ -3,46 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.parameter_server.protocol import (
-    Message,
-    Position,
-    encode,
-    fields,
-    receive_json,
-    receive_tensors,
-    require,
-    size_of,
-    state_tensors,
-)
-from lightning_gossip.parameter_server.requests import Job, ask, ask_for_json
 from lightning_gossip.parameter_server.shard import ShardState
 from lightning_gossip.parameter_server.updates import Partition
-from lightning_gossip.transport.header import Header
-from lightning_gossip.transport.link import Link
 
 log = logging.getLogger(__name__)
-
-
-def fetch(partition: Partition, step: int, training: int, link: Link, shard: int) -> ShardState:
-    """Get the state of one shard. Runs in the link's thread."""
-    setup = partition.setups[shard]
-    answer = ask_for_json(link, Header(Message.SAVE, step, 0, number=training))
-    data = fields(receive_json(link, answer), {"version": int, "pushes": dict, "stepped": bool})
-    parameters = setup.allocate()
-    optimizer = setup.allocate_state() if data["stepped"] else None
-    tensors = state_tensors(parameters, optimizer)
-    following = link.receive_header()
-    fits = following.nbytes == size_of(tensors) and following.layout == setup.fingerprint
-    require(following.kind == Message.TENSORS and fits, f"expected TENSORS, got {following}")
-    receive_tensors(link, tensors)
-    pushes = {int(worker): count for worker, count in data["pushes"].items()}
-    return ShardState(data["version"], pushes, parameters, optimizer)
 
 
 def gather(partition: Partition, states: Sequence[ShardState], numbers: Mapping[int, int]) -> dict[str, Any]:
@@ -87,18 +57,14 @@ def renumbered(state: Mapping[str, Any] | None, workers: Mapping[int, int]) -> d
     return {**state, "pushes": pushes}
 
 
-def load(
-    partition: Partition, state: Mapping[str, Any], training: int, all_begin: bool, numbers: Mapping[int, int]
-) -> Job:
-    """Return a request that starts a training from ``state``, a result of :func:`gather`.
+def load(partition: Partition, state: Mapping[str, Any], numbers: Mapping[int, int]) -> Callable[[int], ShardState]:
+    """Return a function that returns a shard's part of ``state``, a result of :func:`gather`.
 
     The state of a different optimizer is ignored with a warning.
 
     Args:
         partition: partition of the parameters.
         state: state of the server.
-        training: number of the training.
-        all_begin: whether all workers may begin, or only the leader.
         numbers: worker numbers by rank. Counts of other ranks are left out.
 
     Raises:
@@ -110,19 +76,14 @@ def load(
     if optimizer is not None and not _fits(partition, state["optimizer_path"], optimizer):
         log.warning("the server's optimizer is reset: the saved state belongs to %s", state["optimizer_path"])
         optimizer = None
-    pushes = {str(numbers[int(rank)]): n for rank, n in state["pushes"].items() if int(rank) in numbers}
-    description = encode({"version": state["version"], "pushes": pushes, "stepped": optimizer is not None})
+    pushes = {numbers[int(rank)]: n for rank, n in state["pushes"].items() if int(rank) in numbers}
 
-    def job(link: Link, shard: int) -> Position:
-        setup = partition.setups[shard]
+    def of_shard(shard: int) -> ShardState:
         parameters = [_part(partition, shard, whole) for whole in state["parameters"]]
         kept = None if optimizer is None else [{k: _part(partition, shard, v) for k, v in s.items()} for s in optimizer]
-        tensors = state_tensors(parameters, kept)
-        link.send(Header(Message.LOAD, 0, description.numel(), 0, training, int(all_begin)), description)
-        header = Header(Message.TENSORS, 0, size_of(tensors), setup.fingerprint, training)
-        return ask(link, header, tensors, answered_as=Message.LOAD)
+        return ShardState(state["version"], pushes, parameters, kept)
 
-    return job
+    return of_shard
 
 
 def _joined(parts: Sequence[Tensor]) -> Tensor:

@@ -19,7 +19,7 @@ from waiting import until
 
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
-from lightning_gossip.parameter_server import requests as requests
+from lightning_gossip.parameter_server import messages, shard_links
 from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.process import shares
 from lightning_gossip.parameter_server.protocol import Message, ProtocolError, Setup
@@ -261,15 +261,13 @@ def never(worker: Worker) -> None:
 
 def while_it_initialises(worker: Worker) -> None:
     """Die during initialisation: shard 0 is initialised, shard 1 is not."""
-    end: Any = requests.initialise
 
-    def half(partition: Any, *rest: Any) -> Any:
-        job = end(partition, *rest)
-        dies = f"worker{worker.rank}."
-        return lambda link, shard: fail_later() if shard and link.own.startswith(dies) else job(link, shard)
+    def half(link: Any, setup: Setup, header: Header, value: Any) -> Any:
+        dies = setup.shard and header.kind == Message.INITIALISE and link.own.startswith(f"worker{worker.rank}.")
+        return fail_later() if dies else messages.ask(link, setup, header, value)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(requests, "initialise", half)
+        patch.setattr(shard_links, "ask", half)
         with pytest.raises(RuntimeError):
             worker.start()
 
@@ -377,9 +375,8 @@ def test_no_worker_is_dropped_if_a_loss_ends_the_run() -> None:
             client = server.client(rank)
             client.start({"theta": nn.Parameter(torch.zeros(2))})
             if rank.rank == 1:
-                link = client._links._links[0]  # type: ignore[union-attr]
                 with pytest.raises(RuntimeError):
-                    link.submit(lambda: requests.ask(link, Header(Message.DROP, 0, 0, number=0))).result()
+                    client._links.ask(Message.DROP, 0).answers()
             client.close()
 
         run_ranks(2, body)

@@ -293,7 +293,7 @@ def test_a_server_resumes_with_fewer_workers_and_another_optimizer(caplog: pytes
             np.testing.assert_allclose(pulled(client), expected, rtol=0, atol=1e-12)
             assert client._pending is not None
             with pytest.raises(ValueError, match="belongs to other parameters"):
-                snapshot.load(client._pending.update.partition, {**saved, "layout": 1}, 2, True, {})
+                snapshot.load(client._pending.update.partition, {**saved, "layout": 1}, {})
             client.close()
 
         run_ranks(2, before)

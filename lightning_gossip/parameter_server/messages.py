@@ -1,0 +1,116 @@
+"""The payload of each request and of its answer. Workers and shards send and receive them with the same functions."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Literal, NamedTuple
+
+from lightning_gossip.parameter_server.protocol import (
+    Message,
+    Setup,
+    as_bytes,
+    encode,
+    fields,
+    receive_json,
+    require,
+)
+from lightning_gossip.parameter_server.shard import ShardState
+from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.link import Link
+
+Payload = Literal["nothing", "json", "parameters", "state"]
+"""Parameters are a 1-D tensor per segment. A :class:`ShardState` is sent as JSON, followed by a message TENSORS."""
+
+PAYLOADS: dict[int, tuple[Payload, Payload]] = {
+    Message.HELLO: ("json", "nothing"),
+    Message.INITIALISE: ("parameters", "nothing"),
+    Message.LOAD: ("state", "nothing"),
+    Message.READY: ("nothing", "nothing"),
+    Message.STATUS: ("nothing", "json"),
+    Message.PUSH: ("parameters", "nothing"),
+    Message.PULL: ("nothing", "parameters"),
+    Message.PUSH_PULL: ("parameters", "parameters"),
+    Message.PING: ("nothing", "nothing"),
+    Message.SAVE: ("nothing", "state"),
+    Message.DROP: ("nothing", "nothing"),
+    Message.BYE: ("nothing", "nothing"),
+}
+"""Payloads of a request and of its answer."""
+
+
+class Answer(NamedTuple):
+    """A shard's :class:`~.protocol.Position`, and the JSON or the state in its answer."""
+
+    version: int
+    others: int
+    value: Any
+
+
+class Refused(RuntimeError):
+    """A shard rejected this worker, and gave the reason."""
+
+
+def ask(link: Link, setup: Setup, header: Header, value: Any) -> Answer:
+    """Send a request with the payload ``value``, and wait for the answer. Parameters in it overwrite ``value``.
+
+    Raises:
+        Refused: if the shard rejects this worker.
+        LinkError: if the answer is invalid.
+        RuntimeError: if there is no answer.
+    """
+    takes, gives = PAYLOADS[header.kind]
+    send(link, header, takes, value, setup.fingerprint)
+    answer = link.receive_header()
+    link.flush()
+    if answer.kind == Message.REFUSED:
+        raise Refused(f"it rejected this worker: {receive_json(link, answer)}")
+    fits = (answer.kind, answer.step) == (header.kind, header.step)
+    require(fits, f"the shard sent an unexpected answer to {header}: {answer}")
+    received = receive(link, answer, gives, value, setup)
+    return Answer(answer.number, answer.extra, received if gives in ("json", "state") else None)
+
+
+def send(link: Link, header: Header, payload: Payload, value: Any, layout: int = 0) -> None:
+    """Start to send ``value`` after ``header``, which gets its size, and for tensors their ``layout``."""
+    if payload == "state":
+        stepped = value.optimizer is not None
+        send(link, header, "json", {"version": value.version, "pushes": value.pushes, "stepped": stepped})
+        header, payload, value = replace(header, kind=Message.TENSORS, extra=0), "parameters", value.tensors
+    parts = as_bytes(value) if payload == "parameters" else [encode(value)] if payload == "json" else []
+    link.send(replace(header, nbytes=sum(map(len, parts)), layout=layout if payload == "parameters" else 0), *parts)
+
+
+def receive(
+    link: Link, header: Header, payload: Payload, into: Any, setup: Setup, timeout: timedelta | None = None
+) -> Any:
+    """Receive and return the payload that follows ``header``; parameters are written to the tensors ``into``.
+
+    Raises:
+        ProtocolError: if the header announces another payload, or the payload is invalid.
+    """
+    if payload == "json":
+        return receive_json(link, header)
+    if payload == "state":
+        state = _allocate_state(receive_json(link, header), setup)
+        following = link.receive_header(timeout)
+        fits = replace(following, nbytes=0, layout=0) == Header(Message.TENSORS, header.step, 0, 0, header.number)
+        require(fits, f"expected the TENSORS of {header}, got {following}")
+        receive(link, following, "parameters", state.tensors, setup)
+        return state
+    parts, layout = (as_bytes(into), setup.fingerprint) if payload == "parameters" else ([], 0)
+    nbytes = sum(map(len, parts))
+    require((header.nbytes, header.layout) == (nbytes, layout), f"expected {nbytes} bytes, got {header}")
+    for part in parts:
+        link.receive(part)
+    return into
+
+
+def _allocate_state(description: Any, setup: Setup) -> ShardState:
+    data = fields(description, {"version": int, "pushes": dict, "stepped": bool})
+    pushes = {int(worker) if worker.isdecimal() else -1: count for worker, count in data["pushes"].items()}
+    counts_fit = all(type(count) is int and count >= 0 for count in pushes.values())
+    require(counts_fit and all(map(setup.has, pushes)), "invalid numbers of pushes")
+    require(sum(pushes.values()) <= data["version"] < 1 << 62, "invalid version")
+    require(not data["stepped"] or setup.optimizer is not None, "optimizer state, but there is no optimizer")
+    return ShardState(data["version"], pushes, setup.allocate(), setup.allocate_state() if data["stepped"] else None)
