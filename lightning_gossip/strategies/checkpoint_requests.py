@@ -18,6 +18,9 @@ from lightning_gossip.integration.names import pl
 
 SAVE = "a checkpoint within an epoch"
 
+BY_ALL = "trainer.save_checkpoint, which every rank must call, also those without `is_global_zero`"
+"""Reason of the first barrier of a save. Errors show it if other ranks do not come."""
+
 
 class _Request(NamedTuple):
     """Arguments of ``trainer.save_checkpoint`` on one rank, with the counters of that rank."""

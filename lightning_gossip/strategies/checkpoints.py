@@ -16,6 +16,7 @@ from lightning_gossip.integration import ranks as ranks
 from lightning_gossip.integration.names import _PATH, pl, rank_zero_warn
 from lightning_gossip.strategies import checkpoint_files as files
 from lightning_gossip.strategies.batches import BatchDistribution
+from lightning_gossip.strategies.checkpoint_requests import BY_ALL
 from lightning_gossip.strategies.run_strategy import RunStrategy
 from lightning_gossip.strategies.saved_state import (
     CURRENT_STATE,
@@ -111,6 +112,7 @@ class Checkpoints:
             yield
             return
         context = self._context
+        self._strategy.wait(BY_ALL)
         try:
             with ExitStack() as stack:
                 if not (kept := context.kept):
@@ -146,6 +148,8 @@ class Checkpoints:
         if self._strategy.is_alone or not self._strategy.reaches_others:
             self._write_file(checkpoint, filepath, storage_options)
             return
+        if self._replica_state is None:  # else `saving` has waited
+            self._strategy.wait(BY_ALL)
         path, save_id = self._strategy.broadcast((str(filepath), files.new_save_id()))
         replica, consensus = self._parted(checkpoint)
         whole = "optimizer_states" in checkpoint  # not `weights_only`

@@ -27,7 +27,7 @@ from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import loaders as loaders
 from lightning_gossip.integration.names import pl
 from lightning_gossip.membership.pending_barriers import PendingBarriers
-from lightning_gossip.strategies.checkpoint_requests import SAVE, CheckpointRequests
+from lightning_gossip.strategies.checkpoint_requests import BY_ALL, SAVE, CheckpointRequests
 from lightning_gossip.strategies.epochs_on_demand import EpochsOnDemand
 from lightning_gossip.strategies.progress import Progress
 from lightning_gossip.strategies.schedules import Schedules
@@ -294,6 +294,8 @@ class EpochDecisions:
         return agreed
 
     def _follow(self, what: str) -> None:
+        if what == BY_ALL:
+            raise RuntimeError(f"Rank {self._rank} is at the end of its epoch, but another rank waits in {BY_ALL}.")
         if what not in self.taking_part:
             dealt = " (`dealt=False`)" if self._is_dealt else ""
             raise RuntimeError(

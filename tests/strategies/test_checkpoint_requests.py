@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 from dealt import TIMEOUT, Numbered, Walk, alike, downpour, samples, train
-from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from forked import Linear, fit
+from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
+from test_contract import SCHEMES
 from torch.utils.data import DataLoader, Subset
 
 from lightning_gossip import ElasticGossipStrategy
@@ -68,3 +70,19 @@ def test_ranks_of_unequal_speed_take_part_in_saves(
     resumed = train(tmp_path, Walk(160), downpour(**strategy), devices=2, ckpt_path=tmp_path / "10.ckpt", max_epochs=2)
     alike(resumed)
     assert strategy.get("dealt") is False or samples(resumed, 1) == list(range(160))
+
+
+@pytest.mark.parametrize(
+    ("hook", "evaluate"),
+    [("on_train_epoch_end", "consensus"), ("on_train_epoch_start", "replica"), ("on_train_end", "consensus")],
+)
+@pytest.mark.parametrize("scheme", ["asynchronous", "downpour", "elastic gossip", "diloco"])
+def test_a_save_on_rank_zero_alone_is_named(tmp_path, scheme, hook, evaluate):
+    def save(trainer, module):
+        if trainer.is_global_zero:
+            trainer.save_checkpoint(tmp_path / "alone.ckpt")
+
+    strategy = SCHEMES[scheme].strategy(start_method="fork", evaluate=evaluate, dealt=None)
+    with pytest.raises(Exception, match=r"trainer.save_checkpoint.*also.*`is_global_zero`") as caught:
+        fit(tmp_path, Linear(), strategy, max_epochs=2, callbacks=[LambdaCallback(**{hook: save})])
+    assert "same number of batches" not in str(caught.value)
