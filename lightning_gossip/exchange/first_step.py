@@ -37,7 +37,6 @@ class FirstStep:
         self._changed = False
         self._is_due = False
         self._unhook: Callable[[], None] | None = None
-        self._look()
 
     def begin(self, step: int) -> None:
         """Begin a step, before the module receives the batch.
@@ -50,7 +49,7 @@ class FirstStep:
         if all(
             p.grad is None for p in self._module.parameters()
         ):  # otherwise gradients of earlier batches were accumulated
-            self._look()
+            self.look()
         self._changed = False
         self._updated.clear()
         self._unhook = before_updates(self._before_update)
@@ -83,7 +82,8 @@ class FirstStep:
             self._unhook()
             self._unhook = None
 
-    def _look(self) -> None:
+    def look(self) -> None:
+        """Note the contents with which the training starts."""
         tensors = {**shared_parameters(self._module), **self._buffers()}
         self._contents = {name: digest(tensor) for name, tensor in tensors.items()}
 

@@ -8,6 +8,8 @@ Lightning's strategies, Fabric's loops and ``Gossip`` call in this order::
       pause() … resume(barrier)    around every barrier of all replicas: a validation, a checkpoint, an epoch's end
     finish()                       training ends; exchanges in flight are applied
     close()                        always called at the end, also after an error
+
+An exchange writes to the replica's parameters within :func:`~lightning_gossip.exchange.updates.moving`.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from lightning_gossip.exchange.flat_mixing import Scratch, is_finite, mix_segmen
 from lightning_gossip.exchange.in_flight import InFlight
 from lightning_gossip.exchange.outer_gossip import OuterGossip
 from lightning_gossip.exchange.stats import NotFinite
+from lightning_gossip.exchange.updates import moving
 from lightning_gossip.rules.mixing import MixingRule
 
 log = logging.getLogger(__name__)
@@ -33,6 +34,7 @@ class Mixer:
         self._heals = heals
         self._scratch = Scratch()
 
+    @moving()
     def mix(self, exchange: InFlight, received: Sequence[Tensor]) -> bool:
         """Mix ``received`` in and return True. If a difference is not finite, mix nothing in and return False.
 
@@ -69,9 +71,10 @@ class Mixer:
             self.mix(exchange, left)
         elif left:
             [snapshot] = exchange.open(left[:1])
-            if self._outer is None:
-                snapshot.copy_to(exchange.parameters)
-            else:
-                self._outer.take(exchange.parameters, snapshot)
+            with moving():
+                if self._outer is None:
+                    snapshot.copy_to(exchange.parameters)
+                else:
+                    self._outer.take(exchange.parameters, snapshot)
             on_heal()
         return left

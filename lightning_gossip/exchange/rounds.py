@@ -60,6 +60,7 @@ from lightning_gossip.exchange.round_buffers import BackgroundStep, MeanOver, Ro
 from lightning_gossip.exchange.staging import Staging
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, NotFinite
 from lightning_gossip.exchange.trained import Trained
+from lightning_gossip.exchange.updates import moving
 from lightning_gossip.rules.fragments import due, layers_of, strided
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport.all_reduce import AllReduce
@@ -365,14 +366,16 @@ class Rounds(SynchronousExchange):
         log.warning("%s. It returns to the global parameters, and the round is discarded.", found)
         self.pause()
         parameters = self._parameters()
-        for name, start in self._state.global_parameters.items():
-            parameters[name].detach().copy_(start)
+        with moving():
+            for name, start in self._state.global_parameters.items():
+                parameters[name].detach().copy_(start)
         for other in self._in_flight:
             other.pass_over()
         self.stats.healed += 1
         self.on_heal()
 
     @torch.no_grad()
+    @moving()
     def _move(self, round_: Round) -> None:
         """Apply the outer step to this replica: add a' − θ(t)."""
         start = time.perf_counter()

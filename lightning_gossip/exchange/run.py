@@ -4,7 +4,8 @@
 
     run = Run(scheme, membership)
     run.copy_first(module)                 # all replicas are equal
-    run.begin(replica)
+    run.begin(replica, activate)
+    run.start()
       run.begin_step() … run.end_step()    # around every optimizer step
       run.build(run.consensus, reason)     # before a validation or a checkpoint
     run.finish()                           # or run.fail(error)
@@ -13,8 +14,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -27,8 +29,10 @@ from lightning_gossip.exchange.consensus_context import ConsensusContext
 from lightning_gossip.exchange.first_step import FROM_DATA, FirstStep
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.models import rank_zeros, take
+from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
+from lightning_gossip.exchange.refusals import refusal
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
-from lightning_gossip.exchange.updates import before_updates
+from lightning_gossip.exchange.updates import around_moves, before_updates, moving
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
 from lightning_gossip.transport.replica_group import ReplicaGroup
@@ -40,6 +44,7 @@ class Run:
     Args:
         scheme: how the replicas exchange.
         membership: of this rank.
+        refused: the exception for a module or an optimizer that cannot train as a replica.
 
     Attributes:
         ranks: the ranks that train this rank's replica; None if it trains alone.
@@ -52,10 +57,8 @@ class Run:
         closing: releases everything, in reverse order.
     """
 
-    _module: nn.Module
-
-    def __init__(self, scheme: Scheme, membership: Membership) -> None:
-        self.scheme, self.membership = scheme, membership
+    def __init__(self, scheme: Scheme, membership: Membership, refused: type[Exception] = ValueError) -> None:
+        self.scheme, self.membership, self._refused = scheme, membership, refused
         self.ranks: ReplicaGroup | None = None
         self.exchange: Exchange = NoExchange()
         self.consensus: Consensus | None = None
@@ -67,39 +70,64 @@ class Run:
         self.closing.callback(membership.close)  # closed last: others read there why this one ended
         self._first_step: FirstStep | None = None
         self._shared: SharedReplica | None = None
+        self._watching = ExitStack()  # the callbacks around changes of parameters
+        self._unhook: Callable[[], None] | None = None  # None once updates show nothing new
+        self.closing.push(self._watching)
 
     # -- the start ----------------------------------------------------------------------------------------------------
 
     def copy_first(self, module: nn.Module) -> None:
         """Copy the parameters and buffers of the first member into ``module``; a collective."""
-        take(module, self.membership.collective("rank 0's parameters", partial(rank_zeros, module)))
+        values = self.membership.collective("rank 0's parameters", partial(rank_zeros, module))
+        with moving():
+            take(module, values)
 
     def begin(self, replica: Replica, activate: Callable[[], None]) -> None:
         """Create the exchange of a training; ``activate`` is called before its first step."""
-        self._module, self._activate = replica.module, activate
+        self._replica, self._activate = replica, activate
+        self._copies = OptimizerCopies(replica)
         exchanges = self.ranks is None or self.ranks.is_first
         exchange = self.scheme.make_exchange(replica, self.membership) if exchanges else NoExchange()
         self.exchange = self.membership.exchange = exchange
         self.closing.callback(exchange.close)
         if self.ranks is not None:
             self._shared = SharedReplica(exchange, replica, self.ranks, self.membership)
-        self.consensus = exchange.consensus(replica.module)
+        self.consensus = self.make_consensus()
         self._first_step = FirstStep(replica.module)
         self.closing.callback(self._first_step.close)
         self.membership.actions[FROM_DATA] = self._take_first_state
-        if exchange.read_by_partners:
-            self.closing.callback(before_updates(self._before_update))
+        self._watch()
+
+    def start(self) -> None:
+        """Start to exchange, which may wait for another rank's warm-up and replace the parameters."""
+        self.exchange.start()
+        if self._first_step is not None and self.exchange.step == 0:
+            self._first_step.look()
 
     def begin_first_step(self) -> None:
         """Take part in the training from now on."""
+        self._refuse(self._replica.optimizers())
         self.has_begun = True
         self._activate()
+
+    def _watch(self) -> None:
+        """Follow the updates and exchanges of the current thread; other threads may train other replicas."""
+        self._watching.close()
+        self._thread = threading.get_ident()
+        self._unhook = self._watching.callback(before_updates(self._before_update))
+        self._watching.callback(around_moves(self._moving))
+
+    def _refuse(self, optimizers: Iterable[Optimizer]) -> None:
+        if why := refusal(self._replica.module, optimizers, self.membership.replica_size):
+            raise self._refused(why)
 
     # -- a step -------------------------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
         """Begin a step, before the forward pass."""
         try:
+            if self._thread != threading.get_ident():
+                self._watch()
             if not self.has_begun:
                 self.begin_first_step()
             if self._first_step is not None:
@@ -111,9 +139,13 @@ class Run:
 
     def _before_update(self, optimizer: Optimizer) -> None:
         self.exchange.before_update()
+        if self._thread == threading.get_ident() and self._copies.before_update(optimizer):
+            self._refuse([optimizer])
 
     def end_step(self) -> None:
         """End a step, after the optimizer's update."""
+        if self._unhook is not None or self.exchange.step == SETTLED:
+            self._after_updates()
         try:
             if self._first_step is not None:
                 if self._first_step.end(alone=self.exchange.trains_alone):
@@ -124,6 +156,17 @@ class Run:
         except DistNetworkError:
             with self.membership.coordinator.reaching_store():
                 raise
+
+    def _after_updates(self) -> None:
+        self._copies.after_updates(self.exchange.step)
+        if self._unhook is not None and not (self.exchange.read_by_partners or self._copies.needs_updates):
+            self._unhook()
+            self._unhook = None
+
+    @contextmanager
+    def _moving(self) -> Iterator[None]:
+        with self._copies.following(self.exchange.step):
+            yield
 
     def _take_first_state(self) -> None:
         """Continue from the state that rank 0's module created from its first batch."""
@@ -137,8 +180,14 @@ class Run:
         """Discard exchanges in flight, and continue from the module of the first member."""
         self.membership.barrier(reason)
         self.exchange.discard()
-        self.copy_first(self._module)
+        self.copy_first(self._replica.module)
         self.exchange.restart()
+
+    def make_consensus(self, after_end: bool = False) -> Consensus:
+        """Return a new builder of the consensus model, for this training or for the time after its end."""
+        module, exchange = self._replica.module, self.exchange
+        consensus = (exchange.consensus_after() or Consensus(module)) if after_end else exchange.consensus(module)
+        return consensus
 
     def build(self, consensus: Consensus, reason: str) -> float:
         """Build a consensus model, which can then be entered or adopted, and return the consensus distance."""
@@ -150,14 +199,15 @@ class Run:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this rank needs to continue, beside those of its module and optimizers."""
-        return self.exchange.state_dict()
+        return self.exchange.state_dict() | {"copies": dict(self._copies.decided)}
 
     def state_to_join(self) -> dict[str, Any]:
         """Return the state with which a joining rank starts; called on its donor alone."""
-        return self.exchange.state_to_join()
+        return self.exchange.state_to_join() | {"copies": dict(self._copies.decided)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of :meth:`state_dict` or :meth:`state_to_join`."""
+        self._copies.decided = dict(state.get("copies", {}))
         self.exchange.load_state_dict(dict(state))
 
     # -- the end ------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from typing_extensions import override
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.interface import Exchange, Replica, SynchronousExchange
 from lightning_gossip.exchange.stats import ExchangeStats
+from lightning_gossip.exchange.updates import moving
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.transport.replica_group import ReplicaGroup
 
@@ -129,4 +130,5 @@ class SharedReplica:
             self._buffer.pack(tensors)
         dist.broadcast(self._buffer.storage, group=self._ranks.group, group_src=0)
         if not self._ranks.is_first:
-            self._buffer.copy_to(tensors)
+            with moving():
+                self._buffer.copy_to(tensors)

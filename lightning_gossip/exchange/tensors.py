@@ -72,6 +72,20 @@ def digest(tensor: Tensor) -> bytes:
     return found.digest()
 
 
+def sample(tensor: Tensor) -> Tensor:
+    """Return a copy of up to 256 elements, 1-D, evenly spread; none if the tensor is no ordinary array."""
+    return (
+        tensor.detach().reshape(-1)[:: sample_stride(tensor)].clone(memory_format=torch.contiguous_format)
+        if is_plain(tensor)
+        else torch.zeros(0)
+    )
+
+
+def sample_stride(tensor: Tensor) -> int:
+    """Return the distance of the elements in a :func:`sample`; odd, so that they rarely lie in one column."""
+    return -(-tensor.numel() // 256) | 1
+
+
 def is_plain(tensor: Tensor) -> bool:
     """Whether a tensor is an ordinary array in memory."""
     strided = tensor.layout is torch.strided and not tensor.is_quantized and not tensor.is_nested

@@ -1,9 +1,11 @@
-"""Callbacks before an optimizer changes parameters, independent of the code that calls the optimizer."""
+"""Callbacks around changes of parameters, by optimizers and by exchanges, independent of the code that makes them."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from typing import Any
 from weakref import WeakMethod
 
@@ -68,3 +70,29 @@ def _tell(optimizer: Optimizer) -> None:
     for reference in _called or ():
         if (method := reference()) is not None:
             method(optimizer)
+
+
+class _Followers(threading.local):
+    """The contexts that :func:`moving` enters in one thread, which trains one replica or several."""
+
+    def __init__(self) -> None:
+        self.methods: list[WeakMethod[Callable[[], AbstractContextManager[None]]]] = []
+
+
+_followers = _Followers()
+
+
+def around_moves(method: Callable[[], AbstractContextManager[None]]) -> Callable[[], None]:
+    """Enter the context of a bound method with each :func:`moving` of this thread; return a function that ends this."""
+    _followers.methods.append(reference := WeakMethod(method))
+    return partial(_followers.methods.remove, reference)
+
+
+@contextmanager
+def moving() -> Iterator[None]:
+    """Return the context, or decorator, in which an exchange changes a replica for good. It must not be nested."""
+    with ExitStack() as stack:
+        for reference in _followers.methods:
+            if (method := reference()) is not None:
+                stack.enter_context(method())
+        yield

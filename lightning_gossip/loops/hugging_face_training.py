@@ -105,6 +105,8 @@ class Training:
     @contextmanager
     def evaluation(self) -> Iterator[None]:
         """Return a context for an evaluation, which all processes share if they have a process group."""
+        # a schedule-free optimizer computes the weights to evaluate from this replica's; the Trainer calls it too late
+        getattr(self._trainer.optimizer, "eval", lambda: None)()
         with self.consensus(), knows(self._trainer, **self._known):
             try:
                 yield

@@ -101,6 +101,7 @@ class Replicas:
             self._membership.offer_state(self._state_to_join, together=run.exchange.joins_together)
             if joining:
                 self.given = self._take_over(given)
+            run.start()
 
     # -- in training --------------------------------------------------------------------------------------------------
 

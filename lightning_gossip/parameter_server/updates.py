@@ -19,6 +19,7 @@ from torch import Tensor
 
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.flat_mixing import Scratch, is_finite, mix_segments
+from lightning_gossip.exchange.updates import moving
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.protocol import DTYPES, Setup
 
@@ -122,6 +123,7 @@ class WorkerUpdate:
         return [torch.sub(now, before, out=before) for now, before in pairs]
 
     @torch.no_grad()
+    @moving()
     def end_pull(self, parameters: Mapping[str, Tensor]) -> None:
         """Apply an answered pull: change ``parameters`` by θ̃ − R."""
         storages = self.base.storage, [self.spare.storage]
@@ -132,6 +134,7 @@ class WorkerUpdate:
                 own.add_(pulled.to(own.device) - before.to(own.device))
         self._swap(pulled=True)
 
+    @moving()
     def take_over(self, parameters: Mapping[str, Tensor]) -> None:
         """Replace ``parameters`` and the base by the answer to a pull."""
         self.spare.copy_to(parameters)

@@ -279,7 +279,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             if warning := self.scheme.warning(self.step, steps, replicas):
                 rank_zero_warn(warning)
         if not self.running.membership.joining:
-            self.running_exchange.start()
+            self.running.start()
 
     def _finish(self) -> None:
         """End the exchange, and pass the consensus model to the callbacks at the end of training."""
@@ -289,7 +289,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         if self.evaluation is not None and run.context is not None:
             self.evaluation.adopt()
         else:
-            self._last.consensus = run.exchange.consensus_after()
+            self._last.consensus = run.make_consensus(after_end=True)
 
     @override
     def on_train_end(self) -> None:
@@ -475,4 +475,4 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         if self.checkpoints.resumed_from is not None:
             self.checkpoints.end_resumed()
             if self.options.evaluate == "replica":
-                self._last.consensus = self.running_exchange.consensus_after()
+                self._last.consensus = self.running.make_consensus(after_end=True)

@@ -22,6 +22,7 @@ from lightning_gossip.integration import ranks as ranks
 from lightning_gossip.integration.distribution import for_whom
 from lightning_gossip.integration.names import (
     DDPStrategy,
+    MisconfigurationException,
     ReduceOp,
     TBroadcast,
     pl,
@@ -98,7 +99,7 @@ class RunStrategy(DDPStrategy):
 
     def _open(self, membership: Membership) -> Run:
         """Begin the run of a call of the Trainer, which continues the counts of the last one."""
-        run = Run(self.scheme, membership)
+        run = Run(self.scheme, membership, MisconfigurationException)
         run.exchange.step, run.built, run.distance = self._last.step, self._last.built, self._last.distance
         self.current_run = run
         membership.after_barrier = self._after_barrier

@@ -1,0 +1,168 @@
+"""Optimizers that keep their own version of a parameter: what an exchange adds to it is added to these copies too.
+
+A copy is found in two places:
+
+* In ``optimizer.state``: an entry that is near its parameter, over all parameters. Examples are float32 copies of
+  bfloat16 parameters, the ``z`` of schedule-free optimizers, and the ``ax`` of ASGD.
+* In ``optimizer.param_groups``: a wider tensor that the module does not have, and that rounds to one of its parameters.
+
+:mod:`~lightning_gossip.exchange.overwrites` detects copies in other places.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_gossip.exchange.interface import Replica
+from lightning_gossip.exchange.overwrites import OverwriteCheck
+from lightning_gossip.exchange.tensors import digest, has_mean, is_plain, sample, wide
+from lightning_gossip.rules.mixing import is_finite
+
+NEAR = 0.6
+"""Largest ‖copy − θ‖ / ‖θ‖. Copies begin at 0 and reach 0.4 in 200 steps; moments of gradients are at about 1."""
+
+SETTLED = 10
+"""Step from which a decision is final. Before it, a velocity may be near parameters that began at zero."""
+
+_OF_GRADIENTS = frozenset(
+    {"step", "momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "sum", "square_avg", "grad_avg"}
+    | {"acc_delta", "prev", "step_size", "variance", "row_var", "col_var", "mu", "mu_product", "eta", "d"}
+    | {"prev_flat_grad"}
+)
+"""Entries in the states of torch's optimizers that are no copies, and are never read."""
+
+
+class OptimizerCopies:
+    """The copies that optimizers keep of the parameters of one replica.
+
+    Attributes:
+        decided: whether an entry of the state is a copy, by the optimizer's class and the entry's key. It is saved,
+            because a copy may move far from its parameter in a long training.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.decided: dict[str, bool] = {}
+        self._replica = replica
+        # the optimizers that have made an update; None for one of torch's that updates the module's own parameters
+        self._seen: WeakKeyDictionary[Optimizer, OverwriteCheck | None] = WeakKeyDictionary()
+        self._rounded: dict[int, Tensor] = {}  # parameters, by the id of their wider copy
+
+    @property
+    def needs_updates(self) -> bool:
+        """Whether :meth:`before_update` and :meth:`after_updates` must still be called."""
+        known = self._replica.optimizers()
+        return not known or any(self._seen.values()) or any(optimizer not in self._seen for optimizer in known)
+
+    def before_update(self, optimizer: Optimizer) -> bool:
+        """Note an update; return whether it is the first one of this optimizer."""
+        if is_new := optimizer not in self._seen:
+            own = set(map(id, self._replica.module.parameters()))
+            direct = type(optimizer).step.__module__.startswith("torch.optim.") and own >= _tensors(optimizer).keys()
+            self._seen[optimizer] = None if direct else OverwriteCheck(type(optimizer).__name__)
+        if (check := self._seen[optimizer]) is not None:
+            check.before_update()
+        return is_new
+
+    def after_updates(self, step: int) -> None:
+        """End the updates of a step; raise ``RuntimeError`` if an optimizer overwrites exchanges."""
+        for check in filter(None, self._seen.values()):
+            check.after_update()
+        if step == SETTLED:
+            self._find(step)
+
+    @contextmanager
+    def following(self, step: int) -> Iterator[None]:
+        """Add the changes of parameters in this context to their copies."""
+        pairs, checked = self._find(step)
+        before = [p.detach().clone() for p, _ in pairs]
+        for check, parameters in checked:
+            check.before_exchange(parameters)
+        yield
+        for check, _ in checked:
+            check.after_exchange()
+        for (p, copy), old in zip(pairs, before, strict=True):
+            now = p.detach().to(wide(p.dtype))
+            copy.data.add_((now - old).to(copy.device).reshape(copy.shape))
+            if not is_finite(old):  # the replica was healed
+                copy.data.copy_(now.reshape(copy.shape))
+
+    def _find(self, step: int) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[OverwriteCheck, list[Tensor]]]]:
+        """Return parameters with their copies, and the checks of other optimizers with the parameters to look at."""
+        optimizers = dict.fromkeys((*self._seen, *self._replica.optimizers()))
+        unusual = [each for each in optimizers if self._seen.get(each, True) or _keys(each)]
+        if not unusual:
+            return [], []
+        own: dict[int, Tensor] = {id(p): p for p in self._replica.module.parameters() if _is_array(p)}
+        updated = {key: tensor for optimizer in optimizers for key, tensor in _tensors(optimizer).items()}
+        unowned = [p for key, p in own.items() if p.requires_grad and key not in updated]
+        self._rounded = {key: p for key, p in self._rounded.items() if key in updated}
+        self._rounded |= _rounded([tensor for key, tensor in updated.items() if key not in own], unowned)
+        pairs: dict[int, tuple[Tensor, Tensor]] = {}
+        checked = []
+        for optimizer in unusual:
+            tensors = _tensors(optimizer)
+            found = [(self._rounded[key], tensor) for key, tensor in tensors.items() if key in self._rounded]
+            found += self._in_state(optimizer, own | self._rounded, step)
+            pairs |= {id(copy): (p, copy) for p, copy in found}  # a wrapper shares them with its optimizer
+            if not found and (check := self._seen.get(optimizer)) is not None:
+                direct = tensors.keys() <= own.keys()
+                checked.append((check, [p for p in tensors.values() if p.requires_grad] if direct else unowned))
+        return list(pairs.values()), checked
+
+    def _in_state(self, optimizer: Optimizer, own: Mapping[int, Tensor], step: int) -> Iterator[tuple[Tensor, Tensor]]:
+        states = [(own[id(p)], state) for p, state in optimizer.state.items() if id(p) in own]
+        for key in _keys(optimizer):
+            pairs = [(p, state[key]) for p, state in states if isinstance(state, dict) and state.get(key) is not None]
+            if pairs and all(_is_array(entry) and entry.numel() == p.numel() for p, entry in pairs):
+                name = f"{type(optimizer).__name__}.{key}"
+                is_copy = self.decided[name] if name in self.decided else _are_near(pairs)
+                if step >= SETTLED and is_copy is not None:
+                    self.decided[name] = is_copy
+                if is_copy:
+                    yield from pairs
+
+
+def _tensors(optimizer: Optimizer) -> dict[int, Tensor]:
+    return {id(tensor): tensor for group in optimizer.param_groups for tensor in group["params"]}
+
+
+def _keys(optimizer: Optimizer) -> set[Any]:
+    """Return the keys of the entries in the optimizer's state that may be copies."""
+    return {key for state in optimizer.state.values() if isinstance(state, dict) for key in state} - _OF_GRADIENTS
+
+
+def _is_array(value: Any) -> bool:
+    return isinstance(value, Tensor) and is_plain(value) and has_mean(value) and value.numel() > 0
+
+
+@torch.no_grad()
+def _are_near(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool | None:
+    """Whether entries are near their parameters; None if values that are zero or not finite do not show it."""
+    distance = norm = 0.0
+    for p, entry in pairs:
+        value = p.to(wide(p.dtype))
+        distance = math.hypot(distance, torch.dist(value, entry.to(value).reshape(p.shape)))
+        norm = math.hypot(norm, torch.linalg.vector_norm(value))
+    return distance < NEAR * norm if 0 < norm < math.inf else None
+
+
+def _rounded(tensors: Sequence[Tensor], parameters: Sequence[Tensor]) -> dict[int, Tensor]:
+    """Return the parameters to which wider ``tensors`` round, by their ids; equal ones are paired in their order."""
+    by_value: dict[tuple[torch.Size, bytes], list[Tensor]] = {}
+    for p in parameters if tensors else ():
+        by_value.setdefault((p.shape, digest(sample(p))), []).append(p)
+    found = {}
+    for dtype in {p.dtype for p in parameters}:
+        for tensor in tensors:
+            is_wider = _is_array(tensor) and tensor.dtype.itemsize > dtype.itemsize
+            if is_wider and (equal := by_value.get((tensor.shape, digest(sample(tensor).to(dtype))))):
+                found[id(tensor)] = equal.pop(0)
+    return found

@@ -1,0 +1,222 @@
+"""Optimizers with their own version of the parameters train like those without, or end the run with an error."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from forked import Linear, fit, regression
+from processes import run_processes
+from test_contract import LR, SCHEMES, Slopes
+from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.data import DataLoader
+
+from lightning_gossip import DiLoCo, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGD
+
+
+class Adds(torch.optim.Optimizer):
+    """SGD that is none of torch's."""
+
+    def __init__(self, parameters, lr=LR):
+        super().__init__(parameters, {})
+        self.lr, self.hidden = lr, {}
+
+    def step(self, closure=lambda: None):
+        closure()
+        with torch.no_grad():
+            for p in self.param_groups[0]["params"]:
+                self.update(p, self.state[p])
+
+    def update(self, p, state):
+        p -= self.lr * p.grad
+
+
+class InState(Adds):
+    def update(self, p, state):
+        p.copy_(state.setdefault("master", p.double().clone()).sub_(self.lr * p.grad))
+
+
+class Hidden(InState):
+    def update(self, p, state):
+        super().update(p, self.hidden.setdefault(p, {}))
+
+
+class InGroups(torch.optim.SGD):
+    """Has wider copies in place of the module's parameters."""
+
+    def __init__(self, parameters, lr=LR):
+        self.copies = {p: p.detach().double() for p in parameters}
+        super().__init__(self.copies.values(), lr)
+
+    def step(self, closure=lambda: None):
+        closure()
+        for p, wider in self.copies.items():
+            wider.grad, p.grad = p.grad.double(), None
+        super().step()
+        for p, wider in self.copies.items():
+            p.data.copy_(wider)
+
+
+class ScheduleFree(Adds):
+    """Defazio et al. 2024, arXiv:2405.15682: the parameter lies between the iterate z and the mean of all iterates."""
+
+    def update(self, p, state):
+        z = state.setdefault("z", p.clone())
+        state["k"] = state.get("k", 0) + 1
+        mean = (p - 0.1 * z) / 0.9
+        z -= self.lr * p.grad
+        p.copy_(0.9 * mean.lerp(z, 1 / state["k"]) + 0.1 * z)
+
+
+class Apart(Slopes):
+    """Each rank moves the weight along its own axis."""
+
+    def __init__(self, optimizer):
+        super().__init__()
+        self.optimizer = optimizer
+        self.float()
+
+    def training_step(self, batch, batch_idx):
+        return self.weight[self.global_rank % 3]
+
+    def configure_optimizers(self):
+        return self.optimizer([self.weight])
+
+
+def replicas(folder, scheme, optimizer, devices=2, **options):
+    """Return the weights after a step without an exchange, whose update would have overwritten the last one."""
+    strategy = SCHEMES[scheme].strategy(start_method="fork", evaluate="replica", **options)
+    ranks = fit(folder, Apart(optimizer), strategy, train=DataLoader(regression(), 2), max_steps=23, devices=devices)
+    return torch.stack([rank["state"]["weight"] for rank in ranks])
+
+
+@pytest.mark.one_in(4)
+@pytest.mark.parametrize("optimizer", [InState, InGroups])
+@pytest.mark.parametrize("scheme", [name for name in SCHEMES if name not in ("asynchronous", "downpour")])
+def test_copies_train_like_the_parameters_themselves(tmp_path, scheme, optimizer):
+    expected = replicas(tmp_path, scheme, partial(torch.optim.SGD, lr=LR))
+    torch.testing.assert_close(replicas(tmp_path, scheme, optimizer), expected)
+
+
+@pytest.mark.long
+def test_copies_follow_on_all_ranks_of_a_replica(tmp_path):
+    train = partial(replicas, tmp_path, "local sgd", devices=4, replica_size=2)
+    torch.testing.assert_close(train(InState), train(partial(torch.optim.SGD, lr=LR)))
+
+
+class Halves(Linear):
+    """Each rank's data has one of two features, so a rank that trains alone learns one weight."""
+
+    def __init__(self, optimizer):
+        super().__init__()
+        self.layer = nn.Linear(2, 1, bias=False)
+        nn.init.ones_(self.layer.weight)
+        self.optimizer = optimizer
+
+    def training_step(self, batch, batch_idx):
+        torch.distributed.barrier()  # ranks with their own pace stay together
+        return (self.layer.weight[0, self.global_rank] - 3).square()
+
+    def configure_optimizers(self):
+        return self.optimizer(list(self.parameters()))
+
+
+OWN_PACE = {
+    "downpour": partial(DownpourStrategy, n_push=1, n_pull=1),
+    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True),
+}
+
+
+@pytest.mark.one_in(3)
+@pytest.mark.parametrize("optimizer", [InState, InGroups])
+@pytest.mark.parametrize("scheme", OWN_PACE)
+def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, optimizer):
+    strategy = OWN_PACE[scheme](start_method="fork", dealt=False, evaluate="replica")
+    data = DataLoader(regression(300), 1)
+    expected, actual = (
+        fit(tmp_path, Halves(optimizer), each, train=data, max_epochs=1) for each in ("ddp_fork", strategy)
+    )
+    for rank in actual:
+        torch.testing.assert_close(rank["state"], expected[0]["state"], rtol=0, atol=0.2)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
+    strategy = SCHEMES[scheme].strategy(start_method="fork", dealt=False)
+    with pytest.raises(Exception, match="The optimizer Hidden overwrites exchanges"):
+        fit(tmp_path, Halves(Hidden), strategy, train=DataLoader(regression(300), 1), max_epochs=1)
+
+
+def loop(kind, optimizer, rank, resumed_at=None):
+    """Return the weight after 40 steps towards this rank's own optimum."""
+    model = nn.ParameterList([torch.full((3,), 4.0, dtype=torch.float64)])
+    inner, state = optimizer(list(model)), None
+    for steps in (40,) if resumed_at is None else (resumed_at, 40 - resumed_at):
+        own = copy.deepcopy(model.state_dict())
+        with kind(model) as replicas:
+            if state is not None:
+                model.load_state_dict(own)
+                replicas.load_state_dict(state)
+            for _ in range(steps):
+                with replicas.step():
+                    model[0].grad = model[0].detach() - (1 - 2 * rank)
+                    inner.step()
+            state = replicas.state_dict()
+    return model[0].detach()
+
+
+def test_schedule_free_equals_a_replay_also_after_a_resume_far_from_its_copy(tmp_path):
+    y, z = torch.full((2, 2, 3), 4.0, dtype=torch.float64)
+    for step in range(1, 41):
+        move = y.mean(0) - y if step % 4 == 0 else 0
+        x = (y - 0.1 * z) / 0.9
+        z = z - 0.05 * (y - torch.tensor([[1.0], [-1.0]]))
+        y, z = 0.9 * x.lerp(z, 1 / step) + 0.1 * z + move, z + move
+        assert step != 35 or torch.dist(y, z) > 0.7 * y.norm()
+
+    def body(rank):
+        train = partial(loop, optimizer=partial(ScheduleFree, lr=0.05), rank=rank)
+        return [train(partial(kind, period=4), resumed_at=at) for kind in (Gossip, LocalSGD) for at in (None, 35)]
+
+    for rank, results in enumerate(run_processes(tmp_path, 2, body)):
+        torch.testing.assert_close(results, [y[rank]] * 4)
+
+
+@pytest.mark.parametrize("kind", [Gossip, partial(LocalSGD, period=1), partial(DiLoCo, period=4)])
+def test_a_loop_tells_gradients_that_undo_exchanges_from_hidden_copies(tmp_path, kind):
+    """Near the end, each update moves a replica back by as much as the exchange has moved it."""
+
+    def body(rank):
+        return [loop(kind, optimizer, rank) for optimizer in (partial(torch.optim.SGD, lr=LR), Adds, InState)]
+
+    for expected, *others in run_processes(tmp_path, 2, body):
+        torch.testing.assert_close(others, [expected] * 2)
+    for error in run_processes(tmp_path, 2, partial(loop, kind, Hidden), expect_errors=True):
+        assert "The optimizer Hidden overwrites exchanges" in str(error)
+
+
+def test_an_ordinary_training_does_not_touch_its_parameters_between_exchanges(tmp_path):
+    class Operations(TorchDispatchMode):
+        count = 0
+
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            self.count += 1
+            return function(*args, **(kwargs or {}))
+
+    def body(rank):
+        model = nn.Linear(3, 1)
+        model(torch.ones(3)).backward()
+        optimizer, counts = torch.optim.AdamW(model.parameters()), []
+        with Gossip(model, period=6) as gossip:
+            for _ in range(11):
+                with Operations() as operations, gossip.step():
+                    optimizer.step()
+                counts.append(operations.count)
+        with Operations() as alone:
+            optimizer.step()
+        assert counts[6:] == [alone.count] * 5
+
+    run_processes(tmp_path, 2, body)
