@@ -9,5 +9,6 @@ This subpackage may import ``rules``, ``transport`` and ``membership``. Suggeste
 * ``outer_state``, ``outer_gossip``, ``rounds`` and ``round_buffers``: outer steps, LocalSGD and DiLoCo.
 * ``asynchronous``: gossip in which ranks do not wait for each other.
 * ``tensors``, ``models`` (the tensors that ranks share), ``consensus`` (the mean of the replicas) and
-  ``consensus_context`` (when a module holds it).
+  ``consensus_context`` (when a module holds it), with ``modes`` and ``untrained``.
+* ``updates``, ``optimizer_copies``, ``overwrites`` and ``refusals``: what exchanges need to know about optimizers.
 """

@@ -3,7 +3,8 @@
 Parameters and running statistics are averaged in float32 or wider. Other buffers are copied from rank 0. Tensors that
 are equal on all ranks stay untouched (:mod:`~lightning_gossip.exchange.models` determines the three groups). Afterwards
 the replicas keep rank 0's buffers, because buffers such as codebooks that follow moving averages would otherwise
-diverge further with every step.
+diverge further with every step. The same holds for what only rank 0 maintains
+(:mod:`~lightning_gossip.exchange.untrained`).
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ from lightning_gossip.exchange.models import (
     shared_buffers,
     shared_parameters,
 )
+from lightning_gossip.exchange.modes import Modes
 from lightning_gossip.exchange.tensors import elements, has_mean, wide
+from lightning_gossip.exchange.untrained import Untrained
+from lightning_gossip.exchange.updates import moving
 from lightning_gossip.membership.collectives import all_reduce_, broadcast_, collective_device, group_size
 
 _CHUNK = 2**22
@@ -48,6 +52,9 @@ class Consensus:
     def __init__(self, module: nn.Module, on_loaded: Callable[[], None] = lambda: None) -> None:
         self._module = module
         self._on_loaded = on_loaded
+        self._modes = Modes(module)
+        self.untrained = Untrained(module)
+        """Knows the tensors that this rank has changed by itself; by default none, so that all are averaged."""
         self._built: _Copy | None = None
         self._replica: _Copy | None = None
         self._square_of_alike = 0.0  # ‖·‖² of the parameters that are equal on all ranks
@@ -80,24 +87,30 @@ class Consensus:
             RuntimeError: with the name of a parameter that does not fit on all ranks.
         """
         self._built = None
-        built = _Copy(self._differing())
+        self._modes.find()
+        with self._modes.training():
+            built = _Copy(self._differing())
         distance = self._average(built)
         self._built = built
         return distance
 
     def adopt(self) -> None:
         """Replace the module's contents by the consensus model for good."""
-        self._take_built().restore()
-        self._on_loaded()
+        with self._modes.training(), moving():
+            self._take_built().restore()
+            self._on_loaded()
+        self.untrained.note_again()
         self.forget()
 
     def enter(self) -> None:
         """Load the consensus model into the module until :meth:`leave`; the saved replica gets rank 0's buffers."""
         self._consensus = self._take_built()
-        self._replica = self._consensus.now()
-        self._replica.others.storage.copy_(self._consensus.others.storage)
-        self._consensus.restore()
-        self._on_loaded()
+        with self._modes.training():
+            self._replica = self._consensus.now()
+            self._replica.others.storage.copy_(self._consensus.others.storage)
+            self._consensus.restore()
+            self._on_loaded()
+        self.untrained.note(self._consensus.others.views)
 
     def _take_built(self) -> _Copy:
         built, self._built = self._built, None
@@ -111,12 +124,14 @@ class Consensus:
         if self._consensus is None:
             yield
             return
-        present = self._consensus.now()
-        self._consensus.restore()
+        with self._modes.training():
+            present = self._consensus.now()
+            self._consensus.restore()
         try:
             yield
         finally:
-            present.restore(except_for=self._consensus.changed())
+            with self._modes.training():
+                present.restore(except_for=self._consensus.changed())
 
     @contextmanager
     def aside(self) -> Iterator[None]:
@@ -124,13 +139,35 @@ class Consensus:
         if self._replica is None or self._consensus is None:
             yield
             return
-        present = self._consensus.now()
-        changed = {name for name in self._consensus.changed() if not self._consensus.is_parameter(name)}
-        self._replica.restore(except_for=changed)
+        with self._modes.training():
+            present = self._consensus.now()
+            changed = {name for name in self._consensus.changed() if not self._consensus.is_parameter(name)}
+            self._replica.restore(except_for=changed)
         try:
             yield
         finally:
-            present.restore()
+            with self._modes.training():
+                present.restore()
+
+    def undo_forward_passes(self, unless_replaced: bool = False) -> set[str]:
+        """Restore the consensus model's parameters that have changed since :meth:`enter`; return their names.
+
+        Args:
+            unless_replaced: do nothing if all parameters have changed in which the replica differs, as they do when a
+                model is loaded. Embeddings with ``max_norm`` are no sign of that.
+        """
+        if self._replica is None or self._consensus is None:
+            return set()
+        with self._modes.training():
+            changed = set(filter(self._consensus.is_parameter, self._consensus.changed()))
+            if changed and unless_replaced:
+                layers = {name: self._module.get_submodule(name.rpartition(".")[0]) for name in changed}
+                replaced = {name for name, layer in layers.items() if getattr(layer, "max_norm", None) is None}
+                if self._replica.parameters_unlike(self._consensus) <= replaced:
+                    return set()
+            if changed:
+                self._consensus.restore(except_for=self._consensus.names - changed)
+        return changed
 
     def leave(self, final: bool = True) -> bool:
         """Restore the replica, except for tensors changed since :meth:`enter`; does nothing outside of the context.
@@ -144,12 +181,13 @@ class Consensus:
         """
         if self._replica is None or self._consensus is None:
             return True
-        changed = self._consensus.changed()
-        if changed and not final:
-            moved = self._replica.parameters_unlike(self._consensus)
-            if moved and moved <= changed:
-                return False
-        self._replica.restore(except_for=changed)
+        with self._modes.training():
+            changed = self._consensus.changed()
+            if changed and not final:
+                moved = self._replica.parameters_unlike(self._consensus)
+                if moved and moved <= changed:
+                    return False
+            self._replica.restore(except_for=changed)
         self._replica = None
         return True
 
@@ -183,20 +221,22 @@ class Consensus:
         parameters, buffers = shared_parameters(self._module), shared_buffers(self._module)
         statistics = averaged_buffers(self._module)
         tensors: dict[str, Tensor] = {**parameters, **buffers}
-        changing = {name for name, p in parameters.items() if p.requires_grad}
+        changing = {name for name, p in parameters.items() if p.requires_grad or name in self._modes.merged}
         agreement = agree(tensors, changing, self._flag())
         report_mismatches(agreement, parameters)
         self._flagged = agreement.flagged
         own = {name: data for name in agreement.differing if (data := elements(tensors[name])) is not None}
         alike = {name: p for name, p in parameters.items() if name not in own}
         self._square_of_alike = sum(self._norm_of(name, p, agreement.contents[name]) ** 2 for name, p in alike.items())
-        averaged = parameters.keys() | statistics
-        with_mean = [name for name, data in own.items() if has_mean(data)]
+        may_average = parameters.keys() | statistics
+        with_mean = {name: tensors[name] for name, data in own.items() if has_mean(data) and name in may_average}
+        of_rank_zero = self.untrained.of_rank_zero(with_mean, agreement.contents)
+        averaged = [name for name in with_mean if name not in of_rank_zero]
         return _Shared(
             self._module,
-            parameters=tuple(name for name in with_mean if name in parameters),
-            statistics=tuple(name for name in with_mean if name in statistics),
-            others=tuple(name for name in own if name not in with_mean or name not in averaged),
+            parameters=tuple(name for name in averaged if name in parameters),
+            statistics=tuple(name for name in averaged if name in statistics),
+            others=tuple(name for name in own if name not in with_mean or name in of_rank_zero),
         )
 
     def _norm_of(self, name: str, parameter: Tensor, contents: bytes) -> float:
@@ -274,6 +314,10 @@ class _Copy:
             ]
             if fitting:
                 torch._foreach_copy_([own for own, _ in fitting], [copied for _, copied in fitting])
+
+    @property
+    def names(self) -> set[str]:
+        return {name for name, _ in self._views()}
 
     def addresses(self) -> frozenset[int]:
         return frozenset(own.untyped_storage().data_ptr() for own in self._shared.present().values())

@@ -6,7 +6,7 @@ Callbacks may also replace weights around a validation. The replacements are und
       consensus context begins                the module holds the mean over ranks of these weights
         hooks of on_validation_epoch_start    a callback may replace weights here too:
           second context begins               then the mean over ranks of those weights is validated
-          batches
+          batches                             what their forward passes change in parameters is undone
           second context ends
         hooks of on_validation_epoch_end
       consensus context ends
@@ -87,8 +87,14 @@ class ConsensusContext:
             self._build(self._mean, "what was swapped in for validation")
             self._mean.enter()
 
-    def before_epoch_end_hooks(self) -> None:
-        """Restore the weights that a callback loaded at the start of the epoch."""
+    def before_epoch_end_hooks(self, has_trained: bool) -> None:
+        """Restore the weights that a callback loaded at the start of the epoch.
+
+        Args:
+            has_trained: whether a step was made. Before it, forward passes may initialize weights from data.
+        """
+        if has_trained:
+            (self._mean if self._mean.holds else self._consensus).undo_forward_passes()
         self._mean.leave()
 
     def before_end_hooks(self) -> None:

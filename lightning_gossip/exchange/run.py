@@ -32,6 +32,7 @@ from lightning_gossip.exchange.models import rank_zeros, take
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
 from lightning_gossip.exchange.refusals import refusal
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
+from lightning_gossip.exchange.untrained import Untrained
 from lightning_gossip.exchange.updates import around_moves, before_updates, moving
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
@@ -85,7 +86,7 @@ class Run:
     def begin(self, replica: Replica, activate: Callable[[], None]) -> None:
         """Create the exchange of a training; ``activate`` is called before its first step."""
         self._replica, self._activate = replica, activate
-        self._copies = OptimizerCopies(replica)
+        self._copies, self._untrained = OptimizerCopies(replica), Untrained(replica.module)
         exchanges = self.ranks is None or self.ranks.is_first
         exchange = self.scheme.make_exchange(replica, self.membership) if exchanges else NoExchange()
         self.exchange = self.membership.exchange = exchange
@@ -109,6 +110,7 @@ class Run:
         self._refuse(self._replica.optimizers())
         self.has_begun = True
         self._activate()
+        self._untrained.note()
 
     def _watch(self) -> None:
         """Follow the updates and exchanges of the current thread; other threads may train other replicas."""
@@ -141,6 +143,7 @@ class Run:
         self.exchange.before_update()
         if self._thread == threading.get_ident() and self._copies.before_update(optimizer):
             self._refuse([optimizer])
+            self._untrained.note_gradients()
 
     def end_step(self) -> None:
         """End a step, after the optimizer's update."""
@@ -165,7 +168,7 @@ class Run:
 
     @contextmanager
     def _moving(self) -> Iterator[None]:
-        with self._copies.following(self.exchange.step):
+        with self._copies.following(self.exchange.step), self._untrained.ignoring():
             yield
 
     def _take_first_state(self) -> None:
@@ -182,11 +185,13 @@ class Run:
         self.exchange.discard()
         self.copy_first(self._replica.module)
         self.exchange.restart()
+        self._untrained.note_again()
 
     def make_consensus(self, after_end: bool = False) -> Consensus:
         """Return a new builder of the consensus model, for this training or for the time after its end."""
         module, exchange = self._replica.module, self.exchange
         consensus = (exchange.consensus_after() or Consensus(module)) if after_end else exchange.consensus(module)
+        consensus.untrained = self._untrained
         return consensus
 
     def build(self, consensus: Consensus, reason: str) -> float:
@@ -209,6 +214,7 @@ class Run:
         """Continue from the result of :meth:`state_dict` or :meth:`state_to_join`."""
         self._copies.decided = dict(state.get("copies", {}))
         self.exchange.load_state_dict(dict(state))
+        self._untrained.note_again()
 
     # -- the end ------------------------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from lightning_gossip.exchange.updates import followed_by
 from lightning_gossip.integration.names import (
     AsyncCheckpointIO,
     CheckpointIO,
+    DDPStrategy,
     MisconfigurationException,
     ModelCheckpoint,
     _get_sigkill_signal,
@@ -268,7 +269,7 @@ def open_in_validation(trainer: pl.Trainer, context: ConsensusContext) -> None:
         context.after_epoch_start_hooks()
 
     def on_evaluation_epoch_end() -> None:
-        context.before_epoch_end_hooks()
+        context.before_epoch_end_hooks(has_trained=trainer.fit_loop.epoch_loop.batch_progress.total.ready > 0)
         end_epoch()
 
     def on_evaluation_end() -> None:

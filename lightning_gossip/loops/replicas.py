@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
@@ -179,6 +180,7 @@ class Replicas:
         """Replace the module's parameters by the consensus model, the mean of the replicas, within a ``with`` block.
 
         The value of the ``with`` statement is the consensus distance. Changes to buffers within the block are kept.
+        Changes to parameters, as by ``Embedding(max_norm=…)``, are undone, unless the block replaces the whole model.
 
         Returns:
             sqrt(mean over ranks of ‖θ_i − θ̄‖²) / ‖θ̄‖, the consensus distance.
@@ -188,8 +190,14 @@ class Replicas:
         try:
             yield distance
         finally:
+            undone = consensus.undo_forward_passes(unless_replaced=True)
             consensus.leave()
             consensus.forget()
+        if undone:
+            message = (
+                f"The change of '{min(undone)}' within `consensus()` is undone. To keep a change, make it outside."
+            )
+            warnings.warn(message, stacklevel=3)
 
     def adopt_consensus(self) -> float:
         """Replace every rank's module by the consensus model for good, and return the consensus distance.
@@ -297,7 +305,7 @@ class Replicas:
         self._membership.begin_first_step(lambda step: self._run.exchange.join(step - 1))
 
     def _build(self, reason: str) -> tuple[Consensus, float]:
-        consensus = self._running.exchange.consensus(self._module)
+        consensus = self._running.make_consensus()
         return consensus, self._run.build(consensus, reason)
 
     def _identity(self) -> dict[str, str]:
