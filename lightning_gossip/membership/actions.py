@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 
 from torch.distributed import Store
 
+from lightning_gossip.membership.barrier import decide
 from lightning_gossip.membership.pending_barriers import PendingBarriers
 from lightning_gossip.membership.store import set_once, value_of
 
@@ -127,8 +128,6 @@ class ScheduledActions:
 
     def _settle(self, store: Store, key: str) -> int | None:
         """Return the common step, once it is known. The first rank that finds all members' promises computes it."""
-        if (step := value_of(store, f"{key}/step")) is None:
-            promises = [f"{key}/at/{self._name(rank)}" for rank in self._members()]
-            if store.check(promises):
-                step = set_once(store, f"{key}/step", str(max(int(store.get(promise)) for promise in promises)))
+        keys = [f"{key}/at/{self._name(rank)}" for rank in self._members()]
+        step = decide(store, f"{key}/step", lambda: max(map(int, map(store.get, keys))) if store.check(keys) else None)
         return None if step is None else int(step)

@@ -1,15 +1,15 @@
-"""The result of a barrier, and the heartbeats and steps that ranks publish in the run's store."""
+"""What ranks publish in the run's store: decisions, such as the result of a barrier, heartbeats and steps."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from torch.distributed import Store
 
-from lightning_gossip.membership.store import value_of
+from lightning_gossip.membership.store import set_once, value_of
 
 
 class Process(NamedTuple):
@@ -51,6 +51,17 @@ class Barrier:
     number: int
     members: tuple[int, ...] = ()
     incarnations: tuple[int, ...] = ()
+
+
+def decide(store: Store, key: str, propose: Callable[[], str | int | None]) -> bytes | None:
+    """Return the decision at ``key``, the same for all ranks: the first proposal that any of them has made.
+
+    ``propose`` is called if there is none yet. It returns None, and so does this function, while a value of some rank
+    is missing. Any rank may propose, so that no loss of a rank prevents a decision.
+    """
+    if (found := value_of(store, key)) is None and (proposal := propose()) is not None:
+        return set_once(store, key, str(proposal))
+    return found
 
 
 def tell_clock(store: Store, name: str, step: int) -> None:

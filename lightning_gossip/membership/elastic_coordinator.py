@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar
 from torch.distributed import Store
 from typing_extensions import override
 
-from lightning_gossip.membership.barrier import Barrier, Process, published_steps
+from lightning_gossip.membership.barrier import Barrier, Process, decide, published_steps
 from lightning_gossip.membership.coordinator import HEARTBEAT, LOOK
 from lightning_gossip.membership.failure_detection import (
     LOST_AFTER,
@@ -19,7 +19,7 @@ from lightning_gossip.membership.failure_detection import (
     check_lost_after,
 )
 from lightning_gossip.membership.members import JOINED, JOINING, Change
-from lightning_gossip.membership.store import set_once, value_of
+from lightning_gossip.membership.store import value_of
 
 __all__ = ["LOST_AFTER", "ElasticCoordinator", "FaultTolerance", "RunOver", "check_lost_after"]
 
@@ -86,8 +86,7 @@ class ElasticCoordinator(WatchingCoordinator):
         key = f"meet/{self._barriers}"
         with self.reaching_store():
             self._announce(key, ending)
-            look = self._ended(f"{key}/go", f"{key}/count", lambda: self._end_barrier(key))
-            found = self._await(look, self._barriers, reason)
+            found = self._decision(f"{key}/go", lambda: self._barrier_result(key), self._is_behind, f"{key}/count")
             number, clock, skipped, some_ending = map(int, found.split(b":"))
             members = self._log.commit_up_to(self._store, number)
             self.check()
@@ -103,9 +102,15 @@ class ElasticCoordinator(WatchingCoordinator):
     @override
     def _await(self, look: Callable[[], T | None], number: int, reason: str) -> T:
         """Call ``look`` until it returns a value; declare silent ranks lost that are not at barrier ``number``."""
+        return self._watch_until(look, lambda rank: self._whereabouts(rank)[0] < number)
+
+    def _watch_until(self, look: Callable[[], T | None], is_late: Callable[[int], bool]) -> T:
         while (found := self.poll(look, time.monotonic() + self._look_up)) is None:
-            self._declare_late(lambda rank: self._whereabouts(rank)[0] < number)
+            self._declare_late(is_late)
         return found
+
+    def _is_behind(self, rank: int) -> bool:
+        return self._whereabouts(rank)[0] < self._barriers
 
     def agree(self, barrier: Barrier, succeeded: bool) -> bool:
         """Return whether a collective has succeeded on all remaining members; if not, all repeat it.
@@ -118,54 +123,54 @@ class ElasticCoordinator(WatchingCoordinator):
             RunStopped: as :meth:`check`.
         """
         key = f"meet/{barrier.number}"
+
+        def vote(rank: int) -> bytes | None:
+            return value_of(self._store, f"{key}/vote/{rank}")
+
+        def verdict() -> int | None:
+            lost = list(map(self.is_lost, barrier.members, barrier.incarnations))
+            votes = [vote(rank) or gone for rank, gone in zip(barrier.members, lost, strict=True)]
+            return int(b"0" not in votes) if all(votes) else None
+
         with self.reaching_store():
             self._store.set(f"{key}/vote/{self.rank}", str(int(succeeded)))
-            look = self._ended(f"{key}/verdict", f"{key}/votes", lambda: self._end_vote(key, barrier))
-            while (found := self.poll(look, time.monotonic() + self._look_up)) is None:
-                self._declare_late(lambda rank: not self._store.check([f"{key}/vote/{rank}"]))
+            found = self._decision(f"{key}/verdict", verdict, lambda rank: not vote(rank), f"{key}/votes")
         self.check()
         return found == b"1"
 
-    def _ended(self, word: str, arrivals: str, end: Callable[[], None]) -> Callable[[], bytes | None]:
-        """Count this rank's arrival, and return a function that returns the value at key ``word`` once it exists.
+    def _decision(
+        self, key: str, propose: Callable[[], str | int | None], is_late: Callable[[int], bool], arrivals: str = ""
+    ) -> bytes:
+        """Wait for the decision at ``key`` (see :func:`decide`), and declare late ranks lost that are silent.
 
-        The last rank to arrive writes this value. If that rank is lost before, or the last remaining rank has arrived
-        already, the first rank that reads of the loss writes it.
+        A proposal may take a request for each member. So if the key ``arrivals`` counts the ranks, only the last one
+        proposes at once; the others do when they read of a loss, and from time to time.
         """
-        is_last = self._store.add(arrivals, 1) >= len(self._log.present)
+        is_last = not arrivals or self._store.add(arrivals, 1) >= len(self._log.present)
         looked, again = -1 if is_last else self._log.length, time.monotonic() + self._look_up
 
-        def look() -> bytes | None:
+        def if_due() -> str | int | None:
             nonlocal looked, again
-            if (found := value_of(self._store, word)) is not None:
-                return found
-            if looked < self._log.length or time.monotonic() > again:
-                self._log.read(self._store)
-                looked, again = self._log.length, time.monotonic() + self._look_up
-                end()
-            return None
+            if looked == self._log.length and time.monotonic() < again:
+                return None
+            self._log.read(self._store)
+            looked, again = self._log.length, time.monotonic() + self._look_up
+            return propose()
 
-        return look
+        return self._watch_until(lambda: decide(self._store, key, if_due), is_late)
 
-    def _end_barrier(self, key: str) -> None:
-        """Write the result of the barrier, if all remaining members have reached it."""
+    def _barrier_result(self, key: str) -> str | None:
+        """Return the result of the barrier, if all remaining members have reached it."""
         number = -1
         while number < self._log.length:  # a donor appends its entry before it arrives: the result must count it
             number, members = self._log.length, self._log.present  # in this order: another thread may read the log
             whereabouts = [self._whereabouts(rank) for rank in members]
             if self.rank not in members or any(number < self._barriers for number, _ in whereabouts):
-                return
+                return None
             self._log.read(self._store)
         clock = max(clock for _, clock in whereabouts)
         notes = [int(self._store.check([f"{key}/{note}"])) for note in ("skipped", "ending")]
-        set_once(self._store, f"{key}/go", ":".join(map(str, (number, clock, *notes))))
-
-    def _end_vote(self, key: str, barrier: Barrier) -> None:
-        """Write the result of the vote, if all members at the barrier have voted or are lost."""
-        lost = dict(zip(barrier.members, map(self.is_lost, barrier.members, barrier.incarnations), strict=True))
-        votes = {rank: value_of(self._store, f"{key}/vote/{rank}") for rank in lost}
-        if all(vote is not None or lost[rank] for rank, vote in votes.items()):
-            set_once(self._store, f"{key}/verdict", str(int(all(vote in (b"1", None) for vote in votes.values()))))
+        return ":".join(map(str, (number, clock, *notes)))
 
     # -- joining ------------------------------------------------------------------------------------------------
 
@@ -288,22 +293,13 @@ class ElasticCoordinator(WatchingCoordinator):
         Raises:
             RunStopped: as :meth:`check`.
         """
-        key = f"meet/{self._barriers}/word"
         [incarnation] = self._log.incarnations_of(self._log.committed, (rank,))
 
-        def look() -> str | None:
-            if (word := value_of(self._store, key)) is not None:
-                return word.decode()
-            if self.is_lost(rank, incarnation):
-                return set_once(self._store, key, otherwise).decode()
-            return None
+        def propose() -> str | None:
+            return otherwise if self.is_lost(rank, incarnation) else own() if rank == self.rank else None
 
         with self.reaching_store():
-            if rank == self.rank:
-                return set_once(self._store, key, own()).decode()
-            while (found := self.poll(look, time.monotonic() + self._look_up)) is None:
-                self._declare_late(lambda late: late == rank)
-        return found
+            return self._decision(f"meet/{self._barriers}/word", propose, lambda late: late == rank).decode()
 
     def hold(self, number: int) -> None:
         """Make the first ``number`` log entries effective at every step. All members call this after the same step."""

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from torch.distributed import Store
@@ -62,11 +62,6 @@ class Word:
         """Return the decision from the text of :meth:`encoded`."""
         kind, *no = text.decode().split("|", 2)
         return cls(True) if kind == "yes" else cls(False, int(no[0]), no[1])
-
-
-def awaited(members: Collection[int], lost: Collection[int]) -> tuple[int, ...]:
-    """Return the ``members`` whose ``yes`` is needed for the decision ``yes``, ascending."""
-    return tuple(sorted({*members} - {*lost}))
 
 
 class Votes:
@@ -131,7 +126,7 @@ class Vote:
             lost = [rank for rank, incarnation in self._members.items() if self._coordinator.is_lost(rank, incarnation)]
             if self._coordinator.stopped is not None or self._coordinator.rank in lost or gives_up():
                 return None
-            waiting = awaited(self._members, lost)
+            waiting = sorted(self._members.keys() - lost)
             if self._store.check([self._yes(rank) for rank in waiting]):
                 return self._end(Word(True))
             if time.monotonic() > again:
