@@ -233,35 +233,6 @@ def test_a_rank_without_batches_left_is_busy_and_takes_part_in_barriers(tmp_path
             torch.testing.assert_close(rank["state"][name], expected, rtol=0, atol=1e-12)
 
 
-class Starts(Recorder):
-    """Records the state at the start of training."""
-
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        self.seen["step at start"] = trainer.strategy.step
-        self.seen["exchanges at start"] = trainer.strategy.exchange.stats.exchanges
-        self.seen["weights at start"] = pl_module.layer.weight.detach().clone()
-
-
-def test_a_resume_restores_each_ranks_replica_and_step_counter(tmp_path: Path) -> None:
-    checkpoint = ModelCheckpoint(tmp_path / "checkpoints", filename="{epoch}", save_top_k=-1)
-    before = fit(
-        tmp_path, Uneven(0.001), asynchronous(), max_epochs=2, callbacks=[checkpoint], enable_checkpointing=True
-    )
-    after = fit(
-        tmp_path,
-        Linear(),
-        asynchronous(),
-        max_epochs=3,
-        recorder=Starts(tmp_path),
-        ckpt_path=tmp_path / "checkpoints" / "epoch=1.ckpt",
-    )
-    for earlier, later in zip(before, after, strict=True):
-        assert later["step at start"] == 12
-        assert later["exchanges at start"] == earlier["stats"].exchanges
-        torch.testing.assert_close(later["weights at start"], earlier["state"]["layer.weight"], rtol=0, atol=0)
-        assert later["step"] == 18
-
-
 class Metrics(pl.loggers.Logger):
     """Copies the logged metrics to the recorder."""
 

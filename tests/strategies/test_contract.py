@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import fit, recorded
+from forked import Linear, fit, recorded
 from lightning.pytorch.callbacks import Callback
 from test_joining import OnceOnly, Pace
-from test_surviving import Fault, History
+from test_surviving import History, run
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -44,12 +44,12 @@ class Scheme(NamedTuple):
 SCHEMES = {
     "elastic gossip": Scheme(partial(ElasticGossipStrategy, period=2)),
     "pull": Scheme(partial(GossipStrategy, "pull", period=2)),
-    "push": Scheme(partial(GossipStrategy, "push", period=2)),
     "asynchronous": Scheme(partial(ElasticGossipStrategy, asynchronous=True)),
-    "outer step": Scheme(partial(ElasticGossipStrategy, period=2, outer_lr=0.5, outer_momentum=0.5), None),
-    "local sgd": Scheme(partial(LocalSGDStrategy, period=3)),
-    "diloco": Scheme(partial(DiLoCoStrategy, period=3, outer_lr=0.5, outer_momentum=0.5), None),
+    "push": Scheme(partial(GossipStrategy, "push", period=2)),
     "downpour": Scheme(partial(DownpourStrategy, n_push=2, n_pull=3, dealt=False), 1.0),
+    "outer step": Scheme(partial(ElasticGossipStrategy, period=2, outer_lr=0.5, outer_momentum=0.5), None),
+    "diloco": Scheme(partial(DiLoCoStrategy, period=3, outer_lr=0.5, outer_momentum=0.5), None),
+    "local sgd": Scheme(partial(LocalSGDStrategy, period=3)),
 }
 
 
@@ -67,6 +67,15 @@ class Slopes(pl.LightningModule):
         recorded(self)["updates"] = self.updates
         return (self.weight * batch[0].mean(0) + self.frozen).sum()
 
+    def on_train_epoch_start(self) -> None:
+        self.note("began")
+
+    def note(self, when: str) -> None:
+        strategy = self.trainer.strategy
+        replica = {"weight": self.weight.data.clone(), "step": strategy.step}
+        counts = {name: n for name, n in vars(strategy.exchange.stats).items() if name in ("exchanges", "pushes")}
+        recorded(self)[when, self.current_epoch] = replica | counts
+
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD([self.weight], LR)
 
@@ -83,6 +92,7 @@ class Copies(Callback):
 
     def on_train_epoch_end(self, trainer: pl.Trainer, pl_module: Any) -> None:
         trainer.save_checkpoint(Path(trainer.default_root_dir) / f"{trainer.current_epoch}.ckpt")
+        pl_module.note("saved")
 
 
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:
@@ -106,15 +116,30 @@ def check(ranks: list[Any]) -> None:
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme: str) -> None:
-    ranks = train(tmp_path, scheme, Copies())
+    synchronous = SCHEMES[scheme].strategy().scheme.synchronous
+    ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous else 0.01))
     check(ranks)
+    alone = [torch.allclose(rank["saved", 2]["weight"], 1 + rank["updates"]) for rank in ranks]
+    assert not all(alone), "the replicas have exchanged nothing"
     if (kept := SCHEMES[scheme].kept) is not None:
         expected = 1 + kept * sum(rank["updates"] for rank in ranks)
         torch.testing.assert_close(ranks[0]["state"]["weight"], expected, rtol=0, atol=1e-12)
     (after := tmp_path / "after").mkdir()
     resumed = train(after, scheme, ckpt_path=tmp_path / "0.ckpt")
     for rank, other in zip(resumed, ranks, strict=True):
-        torch.testing.assert_close(rank["state"], other["state"], rtol=0, atol=1e-12)
+        torch.testing.assert_close(rank["began", 1], other["saved", 0], rtol=0, atol=0)
+        torch.testing.assert_close(rank["state"], other["state"], rtol=0, atol=0 if synchronous else 1e-12)
+        assert rank["step"] == other["step"] == 3 * STEPS
+        if synchronous:
+            torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
+
+
+class SlowWhileAlone(Pace):
+    """Leaves a new process the time to join."""
+
+    def on_train_batch_start(self, trainer: Any, *args: Any) -> None:
+        if not trainer.strategy.joined:
+            super().on_train_batch_start()
 
 
 @pytest.mark.faults
@@ -123,10 +148,63 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_training_continues_without_a_killed_rank(tmp_path: Path, scheme: str, returns: bool) -> None:
     torch.save(None, tmp_path / "rank_1.pt")
-    kind = OnceOnly if returns else Fault
     options = {"min_replicas": 1, "restarts": int(returns), "lost_after": timedelta(seconds=20)}
-    ranks = train(tmp_path, scheme, Pace(0.03), kind(1, hook="on_train_batch_end", batch=2), steps=40, **options)
+    fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=2)
+    ranks = train(tmp_path, scheme, SlowWhileAlone(0.2 * returns), fault, steps=40 if returns else STEPS, **options)
     left = [rank for rank in ranks if rank is not None]
     assert len(left) == 1 + returns
     check(left)
     assert set(left[0]["members"][-1]) == ({0, 1} if returns else {0})
+
+
+class Diverging(Linear):
+    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        loss = super().training_step(batch, batch_idx)
+        return loss * float("nan") if self.global_rank == 1 and self.global_step == 6 else loss
+
+
+def diverge(folder: Path, scheme: str, **options: Any) -> list[Any]:
+    strategy = SCHEMES[scheme].strategy(start_method="fork", **options)
+    return run(folder, Pace(0.02), lost=(), module=Diverging(), strategy=strategy)
+
+
+@pytest.mark.long
+@pytest.mark.faults
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_a_non_finite_replica_recovers(tmp_path: Path, scheme: str) -> None:
+    for rank in diverge(tmp_path, scheme, min_replicas=1):
+        assert all(torch.isfinite(value).all() for value in rank["state"].values())
+        assert rank["losses"][-1] < rank["losses"][0]
+        assert rank["steps"] == [6, 12, 18, 24]
+
+
+@pytest.mark.faults
+@pytest.mark.one_in(8)
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: str) -> None:
+    with pytest.raises(Exception, match=r"NotFinite: .*rank 1"):
+        diverge(tmp_path, scheme)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"min_replicas": 0}, "`min_replicas` must be an integer of at least 1, got 0"),
+        ({"min_replicas": True}, "`min_replicas` must be an integer of at least 1, got True"),
+        ({"lost_after": timedelta(seconds=2)}, "`lost_after` must be more than 2 s, two heartbeats, got 2 s"),
+        ({"lost_after": 5}, "`lost_after` must be a positive datetime.timedelta, got 5"),
+        ({"nonfinite": "ignore"}, "`nonfinite` must be one of None, 'heal', 'error'; got 'ignore'"),
+        ({"min_replicas": 2, "process_group_backend": "nccl"}, "`min_replicas` needs gloo"),
+    ],
+)
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_bad_arguments_are_named(scheme: str, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        SCHEMES[scheme].strategy(**options)
+
+
+def test_hyperparameters_contain_the_arguments() -> None:
+    for scheme in SCHEMES.values():
+        arguments = scheme.strategy(min_replicas=2).hyperparameters
+        assert arguments.items() >= {"min_replicas": 2, "lost_after": 30.0, "nonfinite": "heal"}.items()
+        assert scheme.strategy().hyperparameters["nonfinite"] == "error"

@@ -22,7 +22,7 @@ from lightning.pytorch.loggers import TensorBoardLogger
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy, RankTensorBoardLogger
+from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.strategies import checkpoint_files as files
 from lightning_gossip.tools import report_plots
@@ -277,27 +277,6 @@ def test_a_rank_that_is_stopped_too_long_is_lost_and_gets_a_message(
     assert "rank 2: the training is over: no checkpoint was saved" in capfd.readouterr().err
 
 
-class Diverging(Linear):
-    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        loss = super().training_step(batch, batch_idx)
-        return loss * float("nan") if self.global_rank == 1 and self.global_step == 8 else loss
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("strategy", [ElasticGossipStrategy, GossipStrategy])
-def test_a_non_finite_replica_recovers_from_a_peer(tmp_path: Path, strategy: Any) -> None:
-    options = {"start_method": "fork", "nonfinite": "heal"}
-    seen = run(tmp_path, lost=(), module=Diverging(), strategy=strategy(**options))
-    assert all(torch.isfinite(value).all() for rank in seen for value in rank["state"].values())
-    assert seen[0]["losses"][-1] < seen[0]["losses"][0]
-    assert [rank["steps"] for rank in seen] == [[6, 12, 18, 24]] * 4
-
-
-def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path) -> None:
-    with pytest.raises(Exception, match=r"NotFinite: .*rank 1"):
-        run(tmp_path, lost=(), module=Diverging(), strategy=ElasticGossipStrategy(start_method="fork"))
-
-
 @pytest.mark.long
 def test_data_loader_workers_of_a_dead_rank_end(tmp_path: Path) -> None:
     loader = DataLoader(regression(96), 4, num_workers=1, persistent_workers=True)
@@ -342,23 +321,6 @@ def test_loggers_keep_their_folders_and_reports_mark_the_lost_rank(
         ] == 3
     [(_, step)] = report_plots.changes(followed, "step")
     assert 8 <= step < 14, "a report marks the lost rank at this step"
-
-
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"min_replicas": 0}, "`min_replicas` must be an integer of at least 1, got 0"),
-        ({"min_replicas": True}, "`min_replicas` must be an integer of at least 1, got True"),
-        ({"lost_after": timedelta(seconds=2)}, "`lost_after` must be more than 2 s, two heartbeats, got 2 s"),
-        ({"lost_after": 5}, "`lost_after` must be a positive datetime.timedelta, got 5"),
-        ({"nonfinite": "ignore"}, "`nonfinite` must be one of None, 'heal', 'error'; got 'ignore'"),
-        ({"min_replicas": 2, "process_group_backend": "nccl"}, "`min_replicas` needs gloo"),
-    ],
-)
-@pytest.mark.parametrize("strategy", [ElasticGossipStrategy, GossipStrategy])
-def test_bad_arguments_are_named(strategy: Any, options: dict[str, Any], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        strategy(**options)
 
 
 @pytest.mark.long

@@ -125,30 +125,3 @@ def test_a_non_finite_replica_recovers_from_the_global_parameters(tmp_path: Path
     assert [rank["healed"] for rank in seen] == [0, 1, 0, 0]
     assert all(torch.isfinite(value).all() for rank in seen for value in rank["state"].values())
     assert all(torch.isfinite(value).all() for rank in seen for kept in rank["kept"] for value in kept.values())
-
-
-@pytest.mark.long
-def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path) -> None:
-    with pytest.raises(Exception, match=r"NotFinite: .*rank 1"):
-        run(tmp_path, diloco(), module=Diverging())
-
-
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"min_replicas": 0}, "`min_replicas` must be an integer of at least 1, got 0"),
-        ({"lost_after": timedelta(seconds=2)}, "`lost_after` must be more than 2 s, two heartbeats, got 2 s"),
-        ({"nonfinite": "ignore"}, "`nonfinite` must be one of None, 'heal', 'error'; got 'ignore'"),
-        ({"min_replicas": 2, "process_group_backend": "nccl"}, "`min_replicas` needs gloo"),
-    ],
-)
-@pytest.mark.parametrize("strategy", [DiLoCoStrategy, LocalSGDStrategy])
-def test_bad_arguments_are_named(strategy: Any, options: dict[str, Any], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        strategy(**options)
-
-
-def test_hyperparameters_contain_the_arguments() -> None:
-    arguments = DiLoCoStrategy(min_replicas=2).hyperparameters
-    assert arguments.items() >= {"min_replicas": 2, "lost_after": 30.0, "nonfinite": "heal"}.items()
-    assert LocalSGDStrategy().hyperparameters["nonfinite"] == "error"
