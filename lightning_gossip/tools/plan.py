@@ -88,6 +88,7 @@ def as_text(plan: Plan) -> str:
         "step moves a replica by (-: the model does not know). memory: beside model, gradients and optimizer.",
         "",
         textwrap.fill(f"recommended: {plan.recommended.code}, because {plan.reason}.", 112),
+        "Settings for pretrained models and adapters: docs/howto/finetune.md",
     ])  # fmt: skip
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import re
 import statistics
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ _MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9}
 MOST_MEASURED = 250_000_000
 """Largest number of parameters to measure; with gradients and momentum they take 3 GB."""
 _LAYERS, _BATCH, _STEPS = 4, 32, 10
+_ADAPTER, _FROZEN = re.compile(r"lora_|modules_to_save"), "base_layer."  # in the names that peft gives
 
 
 def parse_parameters(text: str) -> int:
@@ -36,16 +38,60 @@ def parse_parameters(text: str) -> int:
 
 
 def read_checkpoint(file: Path) -> tuple[int, int]:
-    """Return the number and the size in bytes of a model's floating-point tensors. Shared storages count once.
+    """Return the number and the size in bytes of a model's trained parameters. Shared storages count once.
+
+    These are the parameters with a state in the checkpoint's optimizers. Without such states they are the adapters of
+    ``peft``, if the model has any, and else all floating-point tensors.
 
     Args:
-        file: file written by ``torch.save``: a Lightning ``.ckpt``, a state_dict, or a dict with one under "model".
+        file: a Lightning ``.ckpt``, a state_dict, a dict with one under "model", a ``.safetensors`` file, or a folder
+            of such files as ``save_pretrained`` writes it.
 
     Raises:
         ValueError: if it does not contain a model.
     """
+    loaded = _safetensors(file) if file.is_dir() or file.suffix == ".safetensors" else _load(file)
+    named = _tensors_of(loaded)
+    if not named:
+        raise ValueError(f"`checkpoint` must contain the state_dict of a model, got {str(file)!r} without one")
+    adapters = [tensor for name, tensor in named.items() if _ADAPTER.search(name)]
+    whole = not any(_FROZEN in name for name in named)  # a file with adapters alone has nothing frozen
+    kept = named.values() if whole or not adapters else adapters
+    distinct = {(t.untyped_storage().data_ptr(), t.storage_offset(), t.shape): t for t in kept}
+    trained = _optimized(loaded, named.values()) or list(distinct.values())
+    return sum(t.numel() for t in trained), sum(t.nbytes for t in trained)
+
+
+def _optimized(loaded: Mapping[str, Any], tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return a tensor like each parameter with an optimizer state; none unless all states show their shapes."""
+    by_shape = {tensor.shape: tensor for tensor in tensors}
+    shapes = []
+    for optimizer in loaded.get("optimizer_states", ()):
+        if not (states := optimizer.get("state")):  # as under SGD without momentum
+            return []
+        for state in states.values():
+            own = (value.shape for value in state.values() if isinstance(value, Tensor))
+            shapes.append(max(own, key=lambda shape: (shape.numel(), len(shape)), default=None))
+    found = [by_shape[shape] for shape in shapes if shape in by_shape]
+    return found if len(found) == len(shapes) else []
+
+
+def _safetensors(path: Path) -> dict[str, Tensor]:
     try:
-        loaded = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+        from safetensors import SafetensorError
+        from safetensors.torch import load_file
+    except ModuleNotFoundError as error:
+        raise ValueError(f"`checkpoint` {str(path)!r} needs safetensors. Run `pip install safetensors`.") from error
+    files = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
+    try:
+        return {name: tensor for file in files for name, tensor in load_file(file).items()}
+    except (OSError, SafetensorError) as error:
+        raise ValueError(f"`checkpoint` must be readable by safetensors, got {str(path)!r}: {error}") from error
+
+
+def _load(file: Path) -> Any:
+    try:
+        return torch.load(file, map_location="cpu", weights_only=True, mmap=True)
     except OSError as error:
         raise ValueError(f"`checkpoint` must be a file from torch.save, got {str(file)!r}: {error}") from error
     except Exception as error:
@@ -53,18 +99,14 @@ def read_checkpoint(file: Path) -> tuple[int, int]:
         raise ValueError(
             f"`checkpoint` must be a file that torch.load(weights_only=True) can read, got {str(file)!r}: {first}"
         ) from error
-    tensors = {(t.untyped_storage().data_ptr(), t.storage_offset(), t.shape): t for t in _tensors_of(loaded)}
-    if not tensors:
-        raise ValueError(f"`checkpoint` must contain the state_dict of a model, got {str(file)!r} without one")
-    return sum(t.numel() for t in tensors.values()), sum(t.nbytes for t in tensors.values())
 
 
-def _tensors_of(loaded: Any) -> list[Tensor]:
+def _tensors_of(loaded: Any) -> dict[str, Tensor]:
     for key in ("state_dict", "model"):
         if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping):
             loaded = loaded[key]
-    found = loaded.values() if isinstance(loaded, Mapping) else ()
-    return [value for value in found if isinstance(value, Tensor) and value.is_floating_point()]
+    found = loaded.items() if isinstance(loaded, Mapping) else ()
+    return {str(name): value for name, value in found if isinstance(value, Tensor) and value.is_floating_point()}
 
 
 def measure_step(parameters: int) -> float:

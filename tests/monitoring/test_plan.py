@@ -56,6 +56,30 @@ def test_a_checkpoint_gives_the_model_size(inside: str, tmp_path: Path) -> None:
     assert read_checkpoint(tmp_path / "model.ckpt") == (numel, 2 * numel)
 
 
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize(
+    ("optimizer", "numel"), [(torch.optim.AdamW, 9), (torch.optim.SGD, 81), (torch.optim.Adafactor, 9)]
+)
+def test_frozen_parameters_do_not_count_if_an_optimizer_shows_them(optimizer: Any, numel: int, tmp_path: Path) -> None:
+    network = nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 1))
+    made = optimizer(network.parameters())
+    network(torch.ones(8)).sum().backward()
+    made.step()
+    torch.save({"state_dict": network.state_dict(), "optimizer_states": [made.state_dict()]}, tmp_path / "model.ckpt")
+    assert read_checkpoint(tmp_path / "model.ckpt") == (numel, 4 * numel)
+
+
+def test_only_the_adapters_of_a_model_count(tmp_path: Path) -> None:
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig(r=2, target_modules=["0"], modules_to_save=["1"])
+    model = peft.get_peft_model(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 3)), config)
+    trained, _ = model.get_nb_trainable_parameters()
+    model.save_pretrained(tmp_path)
+    torch.save(model.state_dict(), tmp_path / "whole.pt")
+    for path in (tmp_path, tmp_path / "adapter_model.safetensors", tmp_path / "whole.pt"):
+        assert read_checkpoint(path) == (trained, 4 * trained)
+
+
 def test_measure_step_returns_a_plausible_time() -> None:
     assert 0 < measure_step(1_000) < 1_000
 
