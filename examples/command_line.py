@@ -52,6 +52,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add("--period", type=int, default=1, help="steps between rounds")
     add("--peers", choices=tuple(SELECTORS), default="matching", help="who exchanges with whom")
     add("--delay", type=int, default=0, help="steps from posting an exchange to applying it")
+    add(
+        "--wire-dtype",
+        choices=("float32", "bfloat16", "float16", "int8", "int4"),
+        default="float32",
+        help="numbers that replicas send; not for all-reduce and downpour",
+    )
     add("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits for a slow one")
     add(
         "--outer-lr",
@@ -63,7 +69,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         type=float,
         help="momentum of the outer step: diloco (default 0.9), elastic-gossip (default 0)",
     )
-    add("--outer-warmup", type=int, help="steps at the start in which that momentum rises from 0 (default 0)")
+    add("--outer-warmup", type=int, default=0, help="steps at the start in which that momentum rises from 0")
     add(
         "--fragments",
         type=int,
@@ -261,6 +267,7 @@ def make_strategy(args: argparse.Namespace) -> Any:
     if args.strategy == "downpour":
         return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, shards=args.shards, **common)
     common |= {"period": args.period, "delay": args.delay}
+    common |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
     outer = {name: value for name, value in given.items() if value is not None}
     if args.strategy == "local-sgd":

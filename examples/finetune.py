@@ -48,7 +48,8 @@ def held_out_loss(model: Any, held_out: TensorLoader) -> float:
 
 
 def main() -> None:
-    parser = make_parser(__doc__, strategy="diloco", devices=2, epochs=1, batch_size=16, lr=None, period=10)
+    parser = make_parser(__doc__, strategy="diloco", devices=2, epochs=1, batch_size=16, lr=None)
+    parser.set_defaults(period=15, wire_dtype="int4", outer_warmup=300)
     add = parser.add_argument_group("this example").add_argument
     add("--model", default="distilbert/distilgpt2", help="name at Hugging Face, or folder, of a causal language model")
     add("--lora", type=int, default=8, metavar="RANK", help="train adapters of this rank; 0: all weights")

@@ -78,7 +78,10 @@ SCHEMES = {
     "ddp": Scheme("DDP", lambda: _ddp()),
     "post-local": Scheme("DDP, post-local SGD", lambda: post_local_sgd(25, 24, TIMEOUT)),
     "diloco": Scheme(
-        "DiLoCo, 4 bits", lambda: DiLoCoStrategy(period=5, delay=2, wire_dtype="int4", **GLOO), lr=0.5, beta=0.5
+        "DiLoCo, 4 bits",
+        lambda: DiLoCoStrategy(period=5, delay=2, wire_dtype="int4", outer_warmup=0, **GLOO),
+        lr=0.5,
+        beta=0.5,
     ),
     "elastic-gossip": Scheme(
         "elastic gossip, 8 bits",

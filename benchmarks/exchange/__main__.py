@@ -43,8 +43,9 @@ from benchmarks.shared.plain_loop import PlainSetup
 from benchmarks.shared.ranks import fork_ranks
 from benchmarks.shared.rows import append, find, read, rounds_missing
 from benchmarks.shared.side_by_side import LightningSetup, Plan, Setup, Values, run_rank
+from benchmarks.shared.trainer import plain_diloco
 from benchmarks.shared.workloads import TASKS
-from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy
+from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.rules.mixing import CHUNK, mix
 
@@ -111,7 +112,7 @@ def outer_steps() -> list[Setup]:
     def diloco(name: str, period: int = RARE, **arguments: Any) -> LightningSetup:
         common: dict[str, Any] = {"period": period, "evaluate": "replica", "timeout": TIMEOUT}
         blocks = long | {"whole": RARE - RARE % period}
-        return LightningSetup(name, lambda seed: DiLoCoStrategy(**common, **arguments), **blocks)
+        return LightningSetup(name, lambda seed: plain_diloco(**common, **arguments), **blocks)
 
     return [
         gossip(f"none, {RARE} steps", peers=Nobody(), **long),

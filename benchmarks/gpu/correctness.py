@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from benchmarks.gpu.ranks import TIMEOUT, gather, make_trainer
 from benchmarks.gpu.replay import STEPS, Batches, Regression, Replicas, flat
 from benchmarks.gpu.rows import Check, yes
+from benchmarks.shared.trainer import plain_diloco
 from lightning_gossip import (
-    DiLoCoStrategy,
     DownpourStrategy,
     ElasticGossipStrategy,
     GossipStrategy,
@@ -49,7 +49,7 @@ def all_checks(device: torch.device) -> Iterator[Check]:
 def exactness(device: torch.device) -> Iterator[Check]:
     """Compare replicas with the replay, in float64."""
     elastic, gossip = partial(ElasticGossipStrategy, **REPLICA), partial(GossipStrategy, **REPLICA)
-    local_sgd, diloco = partial(LocalSGDStrategy, period=4, **REPLICA), partial(DiLoCoStrategy, period=4, **REPLICA)
+    local_sgd, diloco = partial(LocalSGDStrategy, period=4, **REPLICA), partial(plain_diloco, period=4, **REPLICA)
     outer = partial(elastic, period=4, outer_lr=0.7, outer_momentum=0.9)
     bfloat16: dict[str, Any] = {"wire_dtype": torch.bfloat16}
     cases: list[tuple[str, ReplicaStrategy, float | str, Any]] = [
@@ -97,7 +97,7 @@ def consensus(device: torch.device) -> Iterator[Check]:
 def resume(device: torch.device) -> Iterator[Check]:
     """Compare resumed trainings with uninterrupted ones, bit for bit."""
     elastic = partial(ElasticGossipStrategy, period=4, delay=3, **REPLICA)
-    diloco = partial(DiLoCoStrategy, period=8, **REPLICA)
+    diloco = partial(plain_diloco, period=8, **REPLICA)
     cases: dict[str, Callable[[], Any]] = {
         "an exchange in flight": elastic,
         "elastic gossip with an outer step, in flight": partial(elastic, outer_lr=0.7, outer_momentum=0.9),

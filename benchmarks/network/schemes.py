@@ -11,7 +11,8 @@ from command_line import Nobody
 from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks.shared.ddp_hooks import HookedDDP, bfloat16, post_local_sgd, power_sgd
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
+from benchmarks.shared.trainer import plain_diloco
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 TIMEOUT = timedelta(minutes=2)
 
@@ -83,8 +84,8 @@ MACHINES: dict[str, Callable[[], Any]] = {
     "none again": lambda: _of_machines(peers=Nobody()),
     "ddp": lambda: make_strategy("ddp"),
     "post-local SGD, period 32": lambda: post_local_sgd(32, 0, TIMEOUT, subgroup_size=2),
-    "DiLoCo, period 32": lambda: DiLoCoStrategy(32, replica_size="node", evaluate="replica", timeout=TIMEOUT),
-    "DiLoCo, period 32, delay 31": lambda: DiLoCoStrategy(
+    "DiLoCo, period 32": lambda: plain_diloco(32, replica_size="node", evaluate="replica", timeout=TIMEOUT),
+    "DiLoCo, period 32, delay 31": lambda: plain_diloco(
         32, delay=31, replica_size="node", evaluate="replica", timeout=TIMEOUT
     ),
     "elastic, period 32, delay 31": lambda: _of_machines(period=32, delay=31),
@@ -129,7 +130,7 @@ def make_strategy(name: str, seed: int = 0, evaluate: str = "replica", shared_me
     if name in HOOKED:
         return HOOKED[name]()
     if name in OUTER and not name.startswith("elastic"):
-        return DiLoCoStrategy(**OUTER[name], evaluate="replica", timeout=TIMEOUT)
+        return plain_diloco(**OUTER[name], evaluate="replica", timeout=TIMEOUT)
     arguments = (
         {"peers": Nobody()} if name in ("none", "none again") else (GOSSIP | ASYNCHRONOUS | OUTER | DTYPES)[name]
     )

@@ -5,9 +5,15 @@ from __future__ import annotations
 import logging
 import os
 import warnings
+from functools import partial
 from typing import Any
 
 import lightning.pytorch as pl
+
+from lightning_gossip import DiLoCoStrategy
+
+plain_diloco = partial(DiLoCoStrategy, wire_dtype=None, outer_warmup=0)
+"""DiLoCo as in its paper: transfers are not rounded, and there is no warm-up."""
 
 _QUIET: dict[str, Any] = {
     "accelerator": "cpu",

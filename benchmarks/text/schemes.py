@@ -9,7 +9,8 @@ from typing import Any
 from lightning.pytorch.strategies import DDPStrategy, Strategy
 
 from benchmarks.shared.ddp_hooks import post_local_sgd, power_sgd
-from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGDStrategy
+from benchmarks.shared.trainer import plain_diloco
+from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
 
 TIMEOUT = timedelta(minutes=10)
 POWERSGD_START = 30
@@ -140,7 +141,7 @@ class Row:
         if self.scheme in OUTER:
             common |= {"outer_lr": choice.outer_lr, "outer_momentum": choice.outer_momentum}
         if self.scheme == "diloco":
-            return DiLoCoStrategy(**common)
+            return plain_diloco(**common)
         if self.scheme == "asynchronous":
             common |= {"asynchronous": True, "dealt": False}
         return ElasticGossipStrategy(**common, alpha=0.5, peers=choice.peers, seed=seed)

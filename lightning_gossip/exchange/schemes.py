@@ -7,6 +7,7 @@ Lightning's strategies, Fabric and ``Gossip`` all use them to create their excha
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -193,6 +194,7 @@ class PeriodicAveraging:
         self.fragments = check_integer("fragments", fragments, low=1, high=period, why="at most period")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         self.outer = outer or OuterStep()
+        self.make_rounds: Callable[..., Rounds] = Rounds
         self._arguments = {} if outer is None else _arguments_of(outer)
 
     def as_json(self) -> dict[str, Any]:
@@ -222,7 +224,7 @@ class PeriodicAveraging:
         coordinator, place = membership.coordinator, membership.place
         store = place.connect()
         votes = Votes(store, coordinator) if isinstance(coordinator, ElasticCoordinator) else None
-        rounds = Rounds(
+        rounds = self.make_rounds(
             place.rank,
             place.world_size,
             self.period,
@@ -238,25 +240,6 @@ class PeriodicAveraging:
         )
         rounds.on_heal = replica.on_heal
         return rounds
-
-
-def diloco(
-    period: int | None,
-    outer_lr: float,
-    outer_momentum: float,
-    delay: int,
-    fragments: int,
-    wire_dtype: torch.dtype | str | None,
-    outer_warmup: int | None,
-) -> PeriodicAveraging:
-    """Return the scheme of DiLoCo; a period or warm-up of None stands for the default."""
-    if (period, delay, fragments, wire_dtype) == (None, 0, 1, None):
-        period, wire_dtype = 15, "int4"
-        outer_warmup = 300 if outer_warmup is None else outer_warmup
-    # the defaults of version 0.2, whose programs give only some of these arguments
-    period = 100 if period is None else period
-    outer = OuterStep(outer_lr, outer_momentum, 0 if outer_warmup is None else outer_warmup)
-    return PeriodicAveraging(period, delay, fragments, wire_dtype, outer)
 
 
 def links_of(membership: Membership, store: Any) -> Links:

@@ -7,7 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from lightning_gossip.exchange.schemes import PeriodicAveraging, diloco
+from lightning_gossip.exchange.diloco import diloco
+from lightning_gossip.exchange.schemes import PeriodicAveraging
 from lightning_gossip.loops.replicas import Replicas
 
 
@@ -75,7 +76,7 @@ class DiLoCo(Replicas):
         outer_momentum: float = 0.9,
         delay: int = 0,
         fragments: int = 1,
-        wire_dtype: torch.dtype | str | None = None,
+        wire_dtype: torch.dtype | str | None = "auto",
         outer_warmup: int | None = None,
         **options: Any,
     ) -> None:

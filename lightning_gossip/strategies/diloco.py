@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from lightning_gossip.exchange.schemes import diloco
+from lightning_gossip.exchange.diloco import diloco
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.strategies.options import (
@@ -32,15 +32,17 @@ class DiLoCoStrategy(ReplicaStrategy):
     remaining rounds of the epoch. Besides the send and receive buffers, each rank keeps two copies of the exchanged
     parameters: the global parameters and the momentum.
 
-    ``DiLoCoStrategy()`` has a round every 15 steps, with ``wire_dtype="int4"`` and ``outer_warmup=300``. If ``period``,
-    ``delay``, ``fragments`` or ``wire_dtype`` is given, the others are 100, 0, 1 and None, without a warm-up.
+    The defaults suit pretrained and random weights: a round every 15 steps, in 4 bits, with a warm-up of 300 steps.
+    The paper's algorithm is ``DiLoCoStrategy(period=500, wire_dtype=None, outer_warmup=0)``.
+    A training that resumes its replicas from a checkpoint of version 0.3 keeps the defaults of that version.
 
     Args:
-        period: steps from one round to the next, at least 1.
+        period: steps from one round to the next, at least 1. None means 15, or 100 if ``delay`` or ``fragments`` does
+            not fit into 15 steps.
         outer_lr: η, above 0.
         outer_momentum: γ, at least 0 and below 1.
         outer_warmup: steps at the start of the training in which the outer momentum rises from 0, and the outer
-            learning rate goes from 1 to ``outer_lr``; for a start from random weights.
+            learning rate goes from 1 to ``outer_lr``. None means 300.
         delay: steps from the start of a round to its application, from 0 to ``period - 1``; a longer delay suits slower
             links. Steps made meanwhile are kept.
         fragments: number of parts into which the model is divided by layers, from 1 to ``period`` and at most the
@@ -48,7 +50,8 @@ class DiLoCoStrategy(ReplicaStrategy):
             network traffic (Streaming DiLoCo, Douillard et al. 2025, arXiv:2501.18512).
         wire_dtype: dtype (or its name) in which pseudo-gradients are sent if it is narrower than the parameter's.
             ``torch.bfloat16`` and ``torch.float16`` halve the bytes of float32.
-            ``"int8"`` and ``"int4"`` send a quarter and an eighth, with a common scale for each 128 values.
+            ``"int8"`` and ``"int4"`` send a quarter and an eighth, with a common scale for each 128 values. None sends
+            them as they are. ``"auto"`` means ``"int4"``.
         evaluate: ``"consensus"`` or ``"replica"``: the model that validation and test use, and that remains after
             ``fit``.
         timeout: longest duration of a round, including the wait for the slowest rank. If a round takes longer, the run
@@ -90,7 +93,7 @@ class DiLoCoStrategy(ReplicaStrategy):
         outer_momentum: float = 0.9,
         delay: int = 0,
         fragments: int = 1,
-        wire_dtype: torch.dtype | str | None = None,
+        wire_dtype: torch.dtype | str | None = "auto",
         evaluate: Evaluate = "consensus",
         timeout: timedelta = TIMEOUT,
         min_replicas: int | None = None,

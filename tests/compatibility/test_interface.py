@@ -119,7 +119,8 @@ def test_all_recorded_names_exist() -> None:
 
 @pytest.mark.parametrize("name", RECORDED["callables"])
 def test_callables_accept_the_recorded_arguments(name: str) -> None:
-    assert list(refusals(RECORDED["callables"][name], signature(named(name)))) == []
+    changed = ["`wire_dtype` was None by default"] if name == "DiLoCoStrategy" else []  # see the CHANGELOG
+    assert list(refusals(RECORDED["callables"][name], signature(named(name)))) == changed
 
 
 # -- members --------------------------------------------------------------------------------------------------------
@@ -177,5 +178,7 @@ def test_strategies_have_the_recorded_hyperparameters(construction: str) -> None
     """A run's ``metadata.json`` contains them."""
     now = json.loads(json.dumps(constructed(construction).hyperparameters))
     recorded = RECORDED["hyperparameters"][construction]
+    if construction.startswith("DiLoCoStrategy("):  # the warm-up does not depend on other arguments; see the CHANGELOG
+        recorded = recorded | {"outer_warmup": 300}
     assert {name: now.get(name, "is gone") for name in recorded} == recorded
     assert [type(now[name]) for name in recorded] == [type(value) for value in recorded.values()]

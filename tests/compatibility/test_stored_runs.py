@@ -50,7 +50,15 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 @pytest.mark.one_in(5)
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
-    check_end(run, fit(tmp_path, run.name))
+    earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if run.name == "diloco" else {}
+    check_end(run, fit(tmp_path, run.name, **earlier_defaults))
+
+
+@pytest.mark.processes
+def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) -> None:
+    run = Path("0.3.0/diloco")
+    fit(tmp_path, run.name, shutil.copytree(STORED / run, tmp_path / "before") / "middle.ckpt")
+    check_end(run, fit(tmp_path, run.name, tmp_path / "1.ckpt"))
 
 
 @pytest.mark.processes

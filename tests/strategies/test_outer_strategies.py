@@ -25,7 +25,7 @@ ROUNDS: dict[str, Any] = {"period": 4, "delay": 3}
 def strategies() -> dict[str, ReplicaStrategy]:
     return {
         "local_sgd": LocalSGDStrategy(**ROUNDS, start_method="fork"),
-        "diloco": DiLoCoStrategy(**ROUNDS, start_method="fork"),
+        "diloco": DiLoCoStrategy(**ROUNDS, wire_dtype=None, outer_warmup=0, start_method="fork"),
         "diloco, 16 bits": DiLoCoStrategy(**ROUNDS, wire_dtype="bfloat16", start_method="fork"),
         "elastic gossip": ElasticGossipStrategy(**ROUNDS, outer_lr=0.7, outer_momentum=0.9, start_method="fork"),
         "elastic gossip, 4 bits": ElasticGossipStrategy(**ROUNDS, wire_dtype="int4", start_method="fork"),
@@ -120,7 +120,7 @@ def test_a_resume_is_exact_during_a_round_and_a_transfer(tmp_path: Path, scheme:
 @pytest.mark.long
 def test_two_ranks_that_gossip_in_every_round_train_as_under_diloco(tmp_path: Path) -> None:
     """Two protocols give the same result: pairs over shared memory, and the all-reduce over links."""
-    diloco = run(tmp_path, DiLoCoStrategy(**ROUNDS, start_method="fork"), max_epochs=6)
+    diloco = run(tmp_path, DiLoCoStrategy(**ROUNDS, wire_dtype=None, outer_warmup=0, start_method="fork"), max_epochs=6)
     outer: Any = {"outer_lr": 0.7, "outer_momentum": 0.9}
     gossip = run(tmp_path, ElasticGossipStrategy(alpha=0.5, **outer, **ROUNDS, start_method="fork"), max_epochs=6)
     plain = run(tmp_path, ElasticGossipStrategy(alpha=0.5, **ROUNDS, start_method="fork"), max_epochs=6)
@@ -266,7 +266,7 @@ def test_hyperparameters_contain_the_arguments() -> None:
     assert gossip.items() >= {"outer_lr": 0.7, "outer_momentum": 0.9}.items()
 
 
-def test_diloco_has_frequent_rounds_in_4_bits_unless_rounds_are_given() -> None:
+def test_an_argument_of_diloco_leaves_the_other_defaults() -> None:
     names = ("period", "delay", "fragments", "wire_dtype", "outer_warmup")
 
     def rounds(**arguments: Any) -> tuple[Any, ...]:
@@ -274,10 +274,10 @@ def test_diloco_has_frequent_rounds_in_4_bits_unless_rounds_are_given() -> None:
 
     assert rounds() == rounds(outer_momentum=0.5, timeout=timedelta(hours=1)) == (15, 0, 1, "int4", 300)
     assert rounds(outer_warmup=0) == (15, 0, 1, "int4", 0)
-    assert rounds(period=15) == (15, 0, 1, None, 0)
-    assert rounds(delay=50) == (100, 50, 1, None, 0)
-    assert rounds(fragments=4, outer_warmup=500) == (100, 0, 4, None, 500)
-    assert rounds(wire_dtype="bfloat16") == (100, 0, 1, "bfloat16", 0)
+    assert rounds(period=50) == (50, 0, 1, "int4", 300)
+    assert rounds(delay=14, fragments=15) == (15, 14, 15, "int4", 300)
+    assert rounds(wire_dtype=None) == (15, 0, 1, None, 300)
+    assert rounds(delay=15)[0] == rounds(fragments=16)[0] == 100, "programs for version 0.3 keep running"
 
 
 def test_more_fragments_than_layers_are_refused(tmp_path: Path) -> None:
