@@ -37,7 +37,7 @@ def pack(value: Any) -> memoryview:
     return file.getbuffer()
 
 
-def unpack(data: memoryview | bytes, device: str | None = None) -> Any:
+def unpack(data: memoryview | bytes | io.BytesIO, device: str | None = None) -> Any:
     """Return the value that :func:`pack` made into ``data``.
 
     Args:
@@ -47,10 +47,11 @@ def unpack(data: memoryview | bytes, device: str | None = None) -> Any:
     Raises:
         pickle.UnpicklingError: if the value contains an object of another type.
     """
+    file = data if isinstance(data, io.BytesIO) else io.BytesIO(data)
     with _allowing:
         allowed = serialization.get_safe_globals()
         with serialization.safe_globals([item for item in _values() if item not in allowed]):
-            return torch.load(io.BytesIO(data), map_location=device, weights_only=True)
+            return torch.load(file, map_location=device, weights_only=True)
 
 
 def refused_type(value: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import pickle
 import zlib
@@ -49,7 +50,7 @@ def check_travels(name: str, state: dict[str, Any]) -> None:
         ValueError: with ``name``, the function that returned the state, and the allowed types.
     """
     try:
-        _unpacked(_packed(state))
+        unpack(pack(state), device="cpu")
     except UNREADABLE as error:
         raise ValueError(
             f"`{name}` must return tensors, numbers, strings and containers of them, as `torch.load(weights_only=True)`"
@@ -98,10 +99,10 @@ class StateTransfer:
 
     def serve(self, joining: tuple[int, int], step: int, state: dict[str, Any]) -> None:
         """Send ``state``, as it is now, to the joining process ``joining``: its rank and incarnation."""
-        copied = tree_map_only(Tensor, _on_host, state)
+        copied = [tree_map_only(Tensor, _on_host, state)]  # popped, so that it is not kept beside its bytes
         link = donor_link(self._store, self._coordinator.rank, *joining, self._coordinator.timeout)
         self._links = [link, *(before for before in self._links if not before.has_ended)]
-        serve(link, step, lambda: copied).add_done_callback(lambda _: copied.clear())
+        serve(link, step, copied.pop).add_done_callback(lambda _: copied.clear())
 
     def fetch(self, donor: Process) -> dict[str, Any] | None:
         """Return the state that ``donor`` sends to this process; see :func:`state_of`."""
@@ -151,14 +152,15 @@ def _fetch(link: Link) -> Future[dict[str, Any]]:
         header = link.receive_header()
         if header.kind != Kind.STATE:
             raise LinkError(f"{link.peer} sent {header}, not the state of a rank")
-        payload = torch.empty(header.nbytes, dtype=torch.uint8)
+        file = io.BytesIO(bytes(header.nbytes))  # receives in place: a file made afterwards would be another copy
+        payload = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
         for piece in payload.split(_PIECE):
             link.receive(piece)
         if _checksum(payload) != header.layout:
             raise TornState(f"the state that {link.peer} sent, {header.nbytes:,} bytes, did not arrive whole")
         link.send(Header(Kind.STATE, header.step, 0))
         link.flush()
-        return _unpacked(payload)
+        return _unpacked(file)
 
     return link.submit(receive)
 
@@ -171,8 +173,8 @@ def _packed(state: dict[str, Any]) -> Tensor:
     return torch.frombuffer(pack(state), dtype=torch.uint8)
 
 
-def _unpacked(payload: Tensor) -> dict[str, Any]:
-    state: dict[str, Any] = unpack(payload.numpy().data, device="cpu")
+def _unpacked(file: io.BytesIO) -> dict[str, Any]:
+    state: dict[str, Any] = unpack(file, device="cpu")
     return state
 
 
