@@ -81,11 +81,17 @@ class Dumped:
 
 def copied(state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[str, Any]:
     """Return ``state`` with copies of the tensors in changed storages (:meth:`ConsensusContext.changed_storages`)."""
-    return {name: _copy(value) if _lies_in(value, changed_storages) else value for name, value in state.items()}
+    copies: dict[tuple[Any, ...], Tensor] = {}
 
+    def copy(value: Tensor) -> Tensor:
+        if elements(value) is None:
+            return value.clone()
+        place = (value.data_ptr(), value.shape, value.dtype, value.stride())
+        if place not in copies:  # tied weights stay tied, so that a file has them once
+            copies[place] = value.clone()
+        return copies[place].detach()
 
-def _copy(value: Any) -> Any:
-    return value.clone() if isinstance(value, Tensor) else value
+    return {name: copy(value) if _lies_in(value, changed_storages) else value for name, value in state.items()}
 
 
 def _lies_in(value: Any, changed_storages: Collection[int]) -> bool:
