@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_gossip.exchange.flat import FlatBuffer
+from lightning_gossip.exchange.mean import MESSAGE, average_, take_first_
 from lightning_gossip.exchange.models import (
     agree,
     averaged_buffers,
@@ -29,10 +30,7 @@ from lightning_gossip.exchange.modes import Modes
 from lightning_gossip.exchange.tensors import elements, has_mean, wide
 from lightning_gossip.exchange.untrained import Untrained
 from lightning_gossip.exchange.updates import moving
-from lightning_gossip.membership.collectives import all_reduce_, broadcast_, collective_device, group_size
-
-_CHUNK = 2**22
-"""Number of elements averaged at a time; limits the memory for sums in a wider dtype."""
+from lightning_gossip.membership.collectives import all_reduce_, collective_device, group_size
 
 _ROUNDING = 16
 """Tolerance for unchanged parameters: norm of the difference, in units of the dtype's epsilon."""
@@ -250,9 +248,9 @@ class Consensus:
         distance, norm = self._build(copy.parameters).tolist()
         if group_size() > 1:
             for flat in copy.statistics.segments:
-                _average_(flat)
+                average_(flat)
             for flat in copy.others.segments:
-                _take_first_(flat)
+                take_first_(flat)
             total = torch.tensor([distance], dtype=torch.float64, device=collective_device())
             all_reduce_(total)
             distance = float(total) / group_size()
@@ -267,7 +265,7 @@ class Consensus:
         """
         squares = torch.zeros(2, dtype=torch.float64)
         for flat in parameters.segments:
-            squares += _average_(flat)
+            squares += average_(flat)
         return squares
 
 
@@ -371,41 +369,11 @@ def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> 
             copy = own.clone(memory_format=torch.contiguous_format)
             whole = copy.view(-1)
             if averaged(name) and has_mean(own):
-                _average_(whole)
+                average_(whole)
             else:
-                _take_first_(whole)
+                take_first_(whole)
             made_alike[name] = copy.expand(tensors[name].shape)
     return {name: made_alike.get(name, value) for name, value in state.items()}
-
-
-@torch.no_grad()
-def _average_(flat: Tensor) -> Tensor:
-    """Replace ``flat`` (1-D, of a dtype that has a mean) by the mean over ranks.
-
-    Computed as x_0 + mean(x_i − x_0) in float32 or wider, so that elements that are equal on all ranks, including
-    infinite ones, stay unchanged.
-
-    Returns:
-        ‖x_i − x̄‖² of this rank and ‖x̄‖², shape (2,), float64.
-    """
-    squares = torch.zeros(2, dtype=torch.float64)
-    for chunk in flat.split(_CHUNK):
-        first = chunk.clone()
-        broadcast_(first.view(torch.uint8))
-        base, own = first.to(wide(flat.dtype)), chunk.to(wide(flat.dtype))
-        offset = torch.where(own == base, 0, own - base)
-        all_reduce_(torch.view_as_real(offset) if offset.is_complex() else offset)
-        mean = torch.where(offset == 0, base, base + offset / group_size()).to(chunk.dtype)
-        squares += _squares(chunk, mean)
-        chunk.copy_(mean)
-    return squares
-
-
-@torch.no_grad()
-def _take_first_(flat: Tensor) -> None:
-    """Replace ``flat`` (1-D, any dtype) by rank 0's, sent as bytes."""
-    for chunk in flat.split(_CHUNK):
-        broadcast_(chunk.view(torch.uint8))
 
 
 def _fits(one: Tensor, other: Tensor) -> bool:
@@ -429,20 +397,5 @@ def _norm(tensor: Tensor) -> float:
     if own is None or not has_mean(own):
         return 0.0
     dtype = torch.complex128 if own.is_complex() else torch.float64
-    chunks = own.reshape(-1).split(_CHUNK)
+    chunks = own.reshape(-1).split(MESSAGE)
     return float(sum(float(torch.linalg.vector_norm(chunk.to(dtype))) ** 2 for chunk in chunks) ** 0.5)
-
-
-@torch.no_grad()
-def squares_to(flat: Tensor, consensus: Tensor) -> Tensor:
-    """Return ‖x_i − x̃‖² and ‖x̃‖², shape (2,), float64, of ``flat`` and ``consensus`` (both 1-D)."""
-    chunks = zip(flat.split(_CHUNK), consensus.split(_CHUNK), strict=True)
-    return sum((_squares(own, other) for own, other in chunks), torch.zeros(2, dtype=torch.float64))
-
-
-def _squares(chunk: Tensor, consensus: Tensor) -> Tensor:
-    own, mean = (x.to(wide(x.dtype)) for x in (chunk, consensus))
-    if own.is_complex():
-        own, mean = torch.view_as_real(own), torch.view_as_real(mean)
-    difference = torch.where(own == mean, 0, own - mean)
-    return torch.stack([torch.linalg.vector_norm(x.double()).cpu() ** 2 for x in (difference, mean)])

@@ -7,8 +7,9 @@ from collections.abc import Callable, Collection, Mapping
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_gossip.exchange.consensus import Consensus, squares_to
+from lightning_gossip.exchange.consensus import Consensus
 from lightning_gossip.exchange.flat import FlatBuffer
+from lightning_gossip.exchange.mean import squares_to
 from lightning_gossip.exchange.models import shared_parameters
 from lightning_gossip.exchange.tensors import digest
 from lightning_gossip.membership.collectives import broadcast_, group_rank

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
 import numpy as np
 import pytest
 import torch
 
-from lightning_gossip.exchange.consensus import squares_to
+from lightning_gossip.exchange import mean
+from lightning_gossip.exchange.mean import average_, squares_to
+from lightning_gossip.membership.collectives import over
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64])
@@ -23,3 +28,30 @@ def test_squares_count_imaginary_parts_and_are_taken_in_float32_at_least(dtype: 
 def test_infinite_elements_on_which_all_agree_are_no_distance() -> None:
     ours, theirs = torch.tensor([np.inf, 1.0]), torch.tensor([np.inf, 3.0])
     assert squares_to(ours, theirs).tolist() == [4.0, np.inf]
+
+
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize(("ranks", "dtype"), [(2, torch.float32), (2, torch.bfloat16), (3, torch.float32)])
+def test_the_mean_equals_its_formula_bit_for_bit(
+    ranks: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mean, "MESSAGE", 400)
+    monkeypatch.setattr(mean, "CHUNK", 128)
+    values = torch.randn(ranks, 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
+    expected = (values[0] + (values.float() - values[0]).sum(dim=0) / ranks).to(dtype)
+    values[:, :3] = expected[:3] = torch.tensor([-np.inf, -0.0, 0.1])
+    store = torch.distributed.HashStore()
+
+    def rank(number: int) -> None:
+        group = torch.distributed.ProcessGroup(store, number, ranks)
+        options = torch.distributed.ProcessGroupGloo._Options()
+        options._devices = [torch.distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+        options._timeout = timedelta(seconds=60)
+        backend = torch.distributed.ProcessGroupGloo(store, number, ranks, options)
+        group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)
+        with over(group):
+            average_(values[number])
+
+    with ThreadPoolExecutor(ranks) as pool:
+        list(pool.map(rank, range(ranks)))
+    assert all(torch.equal(own.view(torch.uint8), expected.view(torch.uint8)) for own in values)
