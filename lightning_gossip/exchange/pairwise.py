@@ -12,24 +12,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_gossip.arguments import check_choice, check_integer
-from lightning_gossip.exchange.anchor import WITHOUT_ANCHOR, Anchor, CurrentAnchor
-from lightning_gossip.exchange.consensus import Consensus
+from lightning_gossip.arguments import check_integer
+from lightning_gossip.exchange.anchor import WITHOUT_ANCHOR, Anchor
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
+from lightning_gossip.exchange.gossip import GossipExchange
 from lightning_gossip.exchange.in_flight import InFlight
-from lightning_gossip.exchange.interface import SynchronousExchange
-from lightning_gossip.exchange.mixer import Mixer
-from lightning_gossip.exchange.outer_gossip import OuterGossip
 from lightning_gossip.exchange.staging import Staging
-from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, mean_distance
-from lightning_gossip.exchange.trained import Trained
+from lightning_gossip.exchange.stats import ExchangeStats, NonFinite
+from lightning_gossip.membership.barrier import Barrier
 from lightning_gossip.rules.mixing import MixingRule, Transfers
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
@@ -37,7 +33,7 @@ from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.interface import PartnerLost, Staged, Transport
 
 
-class PairwiseExchange(SynchronousExchange):
+class PairwiseExchange(GossipExchange):
     """Synchronous exchanges of one rank during a training.
 
     Args:
@@ -86,25 +82,13 @@ class PairwiseExchange(SynchronousExchange):
         check_integer("delay", delay, low=0, high=schedule.period - 1, why="at most period - 1")
         self._everybody = tuple(range(world_size) if everybody is None else everybody)
         schedule.check_world_size(len(self._everybody))
-        self.rank = rank
-        self.world_size = world_size
-        self.step = 0
+        super().__init__(rank, world_size, schedule, rule, parameters, wire_dtype, outer, nonfinite, optimizers)
         self.stats = ExchangeStats()
-        self.on_heal: Callable[[], None] = lambda: None  # called after this replica took a partner's snapshot
         # may raise a more specific error
         self.on_partner_lost: Callable[[PartnerLost, int], None] = lambda lost, step: None
-        self.measure = False  # whether to compute `stats.partner_distance`, one more pass over the snapshots
-        self._schedule = schedule
-        self._rule = rule
         self._transport = transport
-        self._parameters = parameters
         self._delay = delay
-        self._anchor = CurrentAnchor(wire_dtype)
-        self.trained = Trained(lambda new: self._follow(new), optimizers)
-        self._outer = None if outer is None else OuterGossip(outer, self.trained)
         self._members = members
-        heals = check_choice("nonfinite", nonfinite, NONFINITE) == "heal"
-        self._mixer = Mixer(rank, rule, self._outer, heals)
         self._drawn: dict[int, Transfers] = {}  # by step
         self._drawn_among = self._everybody
         self._in_flight: InFlight | None = None
@@ -149,8 +133,14 @@ class PairwiseExchange(SynchronousExchange):
         if self._in_flight is not None and self.step >= self._in_flight.step + self._delay:
             self._apply()
 
+    def resume(self, barrier: Barrier) -> None:
+        """Set the step counter to the largest one of all ranks; reconnect if a transfer was skipped."""
+        self.continue_from(barrier.clock)
+        if barrier.skipped:
+            self.reset_links(barrier.number)
+
     def reset_links(self, generation: int) -> None:
-        """See :class:`SynchronousExchange`."""
+        """Reset all connections; called on all ranks after :meth:`pause`."""
         self._transport.reset(generation)
 
     def pause(self) -> None:
@@ -176,13 +166,7 @@ class PairwiseExchange(SynchronousExchange):
         """
         self.pause()
         self._in_flight = None
-        self._anchor.reset()
-        if self._outer is not None:
-            self._outer.reset()
-
-    def consensus(self, module: nn.Module) -> Consensus:
-        """Return the builder of the consensus model, which becomes the anchor of snapshots."""
-        return Consensus(module, lambda: self._anchor.renew(self._parameters(), self.trained.names))
+        super().discard()
 
     def finish(self) -> None:
         """Apply the exchange in flight at once, at the end of training.
@@ -231,15 +215,6 @@ class PairwiseExchange(SynchronousExchange):
             }
         return state
 
-    def _state(self, stats: ExchangeStats) -> dict[str, Any]:
-        state: dict[str, Any] = {"step": self.step, "stats": asdict(stats), "in_flight": None}
-        state |= self.trained.state_dict()
-        if self._outer is not None:
-            state["outer"] = self._outer.state_dict()
-        if self._anchor.used:
-            state["anchor"] = self._anchor.state_dict()
-        return state
-
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that :meth:`state_dict` returned on this rank; discard the current exchange in flight.
 
@@ -252,14 +227,8 @@ class PairwiseExchange(SynchronousExchange):
         self._transport.rewind()
         if "transport" in state:
             self._transport.restore(state["transport"])
-        self.step = int(state["step"])
-        self.stats = ExchangeStats.of(state["stats"])
-        self.trained.load_state_dict(state)
-        parameters = self._parameters()
-        self._anchor.load_state_dict(state.get("anchor"), parameters)
-        saved = state["in_flight"]
-        if self._outer is not None and "outer" in state:
-            self._outer.load_state_dict(state["outer"], parameters)
+        super().load_state_dict(state)
+        parameters, saved = self._parameters(), state["in_flight"]
         if saved is None:
             return
         if (self._outer is None) != ("outer" not in state):
@@ -355,12 +324,6 @@ class PairwiseExchange(SynchronousExchange):
             self.on_partner_lost(lost, self.step)
             raise
 
-    def _follow(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Take the values of new parameters, which are still the same on all ranks."""
-        self._anchor.follow(exchanged)
-        if self._outer is not None:
-            self._outer.follow(exchanged)
-
     def _layout_of(self, tensors: Mapping[str, Tensor]) -> FlatLayout:
         """Return the layout of these tensors; create a new one only if names, shapes, dtypes or the device changed."""
         wire_dtype = self._anchor.wire_dtype
@@ -419,24 +382,6 @@ class PairwiseExchange(SynchronousExchange):
         exchange, self._in_flight = self._in_flight, None
         if exchange is None:
             return
-        start = time.perf_counter()
-        self.stats.partner = exchange.partner
-        received = exchange.received
-        if received and self.measure:
-            own, *others = exchange.open((exchange.own, *received))
-            self.stats.partner_distance = mean_distance(own.segments, [other.segments for other in others])
-            start = time.perf_counter()  # the time of the measurement does not count as mixing
-        if (received or exchange.proposal is not None) and not self._mix(exchange, received or []):
-            received = self._mixer.mix_finite(exchange, received or [], self._note_healing)
-        self.stats.exchanges += len(received or ())
+        self._mix_in(exchange)
         if exchange.posted is not None:
             exchange.posted.release()
-        self.stats.mix_seconds += time.perf_counter() - start
-
-    def _mix(self, exchange: InFlight, received: Sequence[Tensor]) -> bool:
-        """Mix ``received`` in, or nothing if an element is not finite; see :meth:`Mixer.mix`."""
-        return self._mixer.mix(exchange, received)
-
-    def _note_healing(self) -> None:
-        self.stats.healed += 1
-        self.on_heal()

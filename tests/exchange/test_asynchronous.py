@@ -290,7 +290,7 @@ def test_asynchronous_outer_steps_and_mixing_equal_their_replay() -> None:
         outer = OuterStep(Outer.lr, Outer.momentum)
         schedule = Schedule("uniform", period=period, seed=3)
         exchange = rank.asynchronous(schedule, ElasticMixing(0.5), {"theta": parameter}, outer=outer)
-        mix = exchange._mix
+        mix = exchange._mix_agreed
 
         def mixing(agreed: Any) -> None:
             own, theirs = (
@@ -299,7 +299,7 @@ def test_asynchronous_outer_steps_and_mixing_equal_their_replay() -> None:
             moves[rank.rank].append((exchange.step, -0.5 * (own - theirs)))
             mix(agreed)
 
-        vars(exchange)["_mix"] = mixing
+        vars(exchange)["_mix_agreed"] = mixing
         for t in range(1, steps + 1):
             exchange.begin_step()
             time.sleep(rng.random() * 0.002)

@@ -18,31 +18,26 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed import Store
 from torch.optim import Optimizer
 
-from lightning_gossip.arguments import check_choice
-from lightning_gossip.exchange.anchor import Anchor, CurrentAnchor
+from lightning_gossip.exchange.anchor import Anchor
 from lightning_gossip.exchange.asynchronous.pairs import ElasticPeers
 from lightning_gossip.exchange.asynchronous.peers import PeerExchanges
 from lightning_gossip.exchange.asynchronous.push_pull import PullPeers, PushPeers
 from lightning_gossip.exchange.asynchronous.snapshot_lock import SnapshotLock
 from lightning_gossip.exchange.asynchronous.snapshots import Agreed, CurrentParameters
-from lightning_gossip.exchange.consensus import Consensus
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
+from lightning_gossip.exchange.gossip import GossipExchange
 from lightning_gossip.exchange.in_flight import InFlight
-from lightning_gossip.exchange.interface import Exchange
-from lightning_gossip.exchange.mixer import Mixer
-from lightning_gossip.exchange.outer_gossip import OuterGossip
-from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, mean_distance
-from lightning_gossip.exchange.trained import Trained
+from lightning_gossip.exchange.stats import ExchangeStats, NonFinite
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.rules import request_order
 from lightning_gossip.rules.mixing import MixingRule
@@ -101,7 +96,7 @@ class Applied:
     lag: float
 
 
-class AsynchronousExchange(Exchange):
+class AsynchronousExchange(GossipExchange):
     """Asynchronous exchanges of one rank during a training.
 
     Args:
@@ -135,21 +130,10 @@ class AsynchronousExchange(Exchange):
         optimizers: Callable[[], Iterable[Optimizer]] = tuple,
     ) -> None:
         schedule.check_world_size(world_size)
-        self.rank = rank
-        self.world_size = world_size
-        self.step = 0
+        super().__init__(rank, world_size, schedule, rule, parameters, wire_dtype, outer, nonfinite, optimizers)
         self.stats = AsynchronousStats()
-        self.on_heal: Callable[[], None] = lambda: None  # called after this replica took a partner's snapshot
-        self.measure = False  # whether to compute `stats.partner_distance`, one more pass over the snapshots
         self.records: list[Applied] | None = None
-        self._schedule = schedule
         self._coordinator = coordinator
-        self._parameters = parameters
-        self._anchor = CurrentAnchor(wire_dtype)
-        self.trained = Trained(lambda new: self._follow(new), optimizers)
-        self._outer = None if outer is None else OuterGossip(outer, self.trained)
-        heals = check_choice("nonfinite", nonfinite, NONFINITE) == "heal"
-        self._mixer = Mixer(rank, rule, self._outer, heals)
         self._still = SnapshotLock()
         self._current = CurrentParameters(1, 0, FlatLayout({}), {}, Anchor())
         self._signature: tuple[object, ...] = ()  # of the exchanged parameters
@@ -258,13 +242,7 @@ class AsynchronousExchange(Exchange):
             self._partners.await_settled()
             self._partners.release()
         self._proposal = None
-        self._anchor.reset()
-        if self._outer is not None:
-            self._outer.reset()
-
-    def consensus(self, module: nn.Module) -> Consensus:
-        """Return the builder of the consensus model, which becomes the anchor of snapshots."""
-        return Consensus(module, lambda: self._anchor.renew(self._parameters(), self.trained.names))
+        super().discard()
 
     def finish(self) -> None:
         """Complete exchanges in progress and apply the agreed one, at the end of training.
@@ -288,15 +266,6 @@ class AsynchronousExchange(Exchange):
         self.pause()
         return self._state(self.stats)
 
-    def _state(self, stats: AsynchronousStats) -> dict[str, Any]:
-        state: dict[str, Any] = {"step": self.step, "stats": asdict(stats), "in_flight": None}
-        state |= self.trained.state_dict()
-        if self._outer is not None:
-            state["outer"] = self._outer.state_dict()
-        if self._anchor.used:
-            state["anchor"] = self._anchor.state_dict()
-        return state
-
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state that :meth:`state_dict` returned on this rank; discard current exchanges.
 
@@ -311,12 +280,7 @@ class AsynchronousExchange(Exchange):
                 " `delay=0`."
             )
         self.discard()
-        self.step = int(state["step"])
-        self.stats = AsynchronousStats.of(state["stats"])
-        self.trained.load_state_dict(state)
-        self._anchor.load_state_dict(state.get("anchor"), self._parameters())
-        if self._outer is not None and "outer" in state:
-            self._outer.load_state_dict(state["outer"], self._parameters())
+        super().load_state_dict(state)
 
     def close(self) -> None:
         """Discard exchanges and release links and threads."""
@@ -337,12 +301,6 @@ class AsynchronousExchange(Exchange):
             if signature != self._signature:
                 layout, self._signature = FlatLayout(tensors, wire_dtype), signature
         self._current = CurrentParameters(self.step if step is None else step, self._version, layout, tensors, anchor)
-
-    def _follow(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Take the values of new parameters, which are still the same on all ranks."""
-        self._anchor.follow(exchanged)
-        if self._outer is not None:
-            self._outer.follow(exchanged)
 
     def _begin_round(self) -> None:
         partners, current = self._partners, self._current
@@ -380,8 +338,8 @@ class AsynchronousExchange(Exchange):
     @torch.no_grad()
     def _apply(self) -> None:
         """Apply the outer step, if one is due, and the agreed exchange, if there is one."""
-        start = time.perf_counter()
         if self._proposal is not None:
+            start = time.perf_counter()
             (exact, rounded), self._proposal = self._proposal, None
             current = self._current
             made = InFlight(
@@ -394,16 +352,16 @@ class AsynchronousExchange(Exchange):
                 anchor=current.anchor,
             )
             self._mixer.mix(made, [])
+            self.stats.mix_seconds += time.perf_counter() - start
         if self._partners is not None and (agreed := self._partners.take()) is not None:
-            self._mix(agreed)
+            self._mix_agreed(agreed)
             self._partners.release()
         if self._partners is not None:
             sent = self._partners.counts.bytes_sent
             self.stats.bytes_sent += sent - self._bytes_sent
             self._bytes_sent = sent
-        self.stats.mix_seconds += time.perf_counter() - start
 
-    def _mix(self, agreed: Agreed) -> None:
+    def _mix_agreed(self, agreed: Agreed) -> None:
         of, snapshot = agreed.own.of, agreed.own.buffer
         received = [theirs.payload for theirs in agreed.received]
         ranks = tuple(theirs.rank for theirs in agreed.received)
@@ -411,20 +369,10 @@ class AsynchronousExchange(Exchange):
         exchange = InFlight(
             of.step, of.tensors, snapshot.layout, snapshot.storage, None, received, ranks[0], None, ranks, of.anchor
         )
-        self.stats.partner = ranks[0]
         self.stats.partner_step_lag = lag
-        if self.measure:
-            own, *others = exchange.open((exchange.own, *received))
-            self.stats.partner_distance = mean_distance(own.segments, [other.segments for other in others])
-        if not self._mixer.mix(exchange, received):
-            received = self._mixer.mix_finite(exchange, received, self._note_healing)
-        self.stats.exchanges += len(received)
+        self._mix_in(exchange)
         if not self._in_step:
             self._version += 1
         if self.records is not None:
             versions = tuple((theirs.rank, theirs.version) for theirs in agreed.received)
             self.records.append(Applied(self._version, not self._in_step, of.version, versions, lag))
-
-    def _note_healing(self) -> None:
-        self.stats.healed += 1
-        self.on_heal()
