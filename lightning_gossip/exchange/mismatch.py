@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import json
+import time
 from collections.abc import Callable, Mapping
 
 from torch import Tensor
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
-from lightning_gossip.exchange.models import has_published_trained, publish_trained
+from lightning_gossip.exchange.models import differences
+from lightning_gossip.exchange.tensors import describe
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.transport.header import LayoutMismatch
 from lightning_gossip.transport.interface import PartnerLost
+
+_ON_ALL_RANKS = "A parameter must be unfrozen or renamed (pruned, parametrized) on all ranks."
+_OTHERWISE = (
+    "in their order, or with `wire_dtype='int4'` in their first values. Initialize added layers with the same seed on"
+    " all ranks."
+)
 
 
 def explain_loss(
@@ -20,12 +29,24 @@ def explain_loss(
 
     Both partners call this: one found that the snapshots do not fit, the other that its link was closed.
     """
-    if isinstance(lost.__cause__, LayoutMismatch) or _is_asked(store, lost, step):
-        raise RuntimeError(publish_trained(store, coordinator, trained(), lost.partner, step)) from lost
+    key = f"trained/{step}/{lost.partner}"
+    if not (isinstance(lost.__cause__, LayoutMismatch) or _exists(store, key)):
+        return
+    rank, own = coordinator.rank, {f"'{name}'": describe(p) for name, p in trained().items()}
+    store.set(f"trained/{step}/{rank}", json.dumps(own))
+    deadline = time.monotonic() + 5
+    while not (answered := _exists(store, key)) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    why = f"rank {rank} trains {', '.join(own)}"
+    if answered:
+        (first, one), (second, other) = sorted([(rank, own), (lost.partner, json.loads(store.get(key)))])
+        found = differences(one, other, f"on rank {first}", f"on rank {second}")
+        why = f"{found}. {_ON_ALL_RANKS}" if found else _OTHERWISE
+    raise RuntimeError(f"the ranks' trainable parameters differ at step {step}: {why}") from lost
 
 
-def _is_asked(store: Store, lost: PartnerLost, step: int) -> bool:
+def _exists(store: Store, key: str) -> bool:
     try:
-        return has_published_trained(store, lost.partner, step)
+        return bool(store.check([key]))
     except (DistNetworkError, DistStoreError):
         return False  # the store is lost together with the process that held it: that is the cause

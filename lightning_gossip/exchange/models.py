@@ -6,21 +6,18 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import logging
-import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain
+from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import Store
 
 from lightning_gossip.exchange.memory import distinct, outside
 from lightning_gossip.exchange.tensors import describe, digest, elements, has_mean
 from lightning_gossip.membership.collectives import broadcast_, gathered, gathered_bytes, group_size
-from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.retry import Disagreement
 
 log = logging.getLogger(__name__)
@@ -111,22 +108,29 @@ def check_models_agree(module: nn.Module) -> None:
     digests = gathered(hashlib.sha256(repr(list(own.items())).encode()).hexdigest())
     if len(set(digests)) == 1:
         return
-    raise Disagreement("the ranks have different models: " + "; ".join(_differences(gathered(own))))
+    first, *others = gathered(own)
+    found = [differences(first, other, "on rank 0", f"on rank {rank}") for rank, other in enumerate(others, start=1)]
+    why = "; ".join(filter(None, found)) or "their parameters and buffers have another order"
+    raise Disagreement(f"the ranks have different models: {why}")
 
 
-def _differences(manifests: list[Manifest]) -> list[str]:
-    first = manifests[0]
-    found = []
-    for rank, other in enumerate(manifests[1:], start=1):
-        for name in [*first, *(name for name in other if name not in first)]:
-            here, there = first.get(name, "missing"), other.get(name, "missing")
-            if here != there:
-                found.append(f"{name} is {here} on rank 0 but {there} on rank {rank}")
-                break
-        else:
-            if list(first) != list(other):
-                found.append(f"parameters and buffers have another order on rank {rank} than on rank 0")
-    return found
+def differences(one: Mapping[str, Any], other: Mapping[str, Any], here: str, there: str) -> str:
+    """Return the first five differences of two sets of values by name, in words; empty if there is none.
+
+    Args:
+        one, other: the values, for example a :func:`manifest`.
+        here, there: where each set is from, such as "on rank 0".
+    """
+    names = [name for name in {**other, **one} if one.get(name) != other.get(name)]
+    names.sort(key=lambda name: name not in one or name not in other)  # missing values come last
+    values = ((name, one.get(name, "missing"), other.get(name, "missing")) for name in names[:5])
+    return "; ".join(f"{name} is {ours} {here} but {theirs} {there}" for name, ours, theirs in values)
+
+
+def why_not_join(rank: int, own: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
+    """Return how the model and arguments of a joining rank differ from those of the others; empty if they do not."""
+    found = differences(own, theirs, "here", "there")
+    return found and f"rank {rank} cannot join: it differs from those that train. {found}"
 
 
 @dataclass(frozen=True)
@@ -270,51 +274,6 @@ def report_mismatches(agreement: Agreement, parameters: Collection[str]) -> None
         if name not in _reported:
             _reported.add(name)
             log.warning("Buffer '%s' is %s. Each rank keeps its own.", name, why)
-
-
-def has_published_trained(store: Store, rank: int, step: int) -> bool:
-    """Whether ``rank`` has called :func:`publish_trained` at ``step``."""
-    return bool(store.check([f"trained/{step}/{rank}"]))
-
-
-def publish_trained(
-    store: Store, coordinator: Coordinator, trained: Mapping[str, Tensor], partner: int, step: int
-) -> str:
-    """Return how this rank's trained parameters differ from those of ``partner``, which calls this function too.
-
-    Args:
-        store: store of the run.
-        coordinator: coordinator of the run.
-        trained: trained parameters of this rank, by name.
-        partner: the other rank.
-        step: step at which the snapshots did not fit.
-    """
-    own = {name: describe(p) for name, p in trained.items()}
-    store.set(f"trained/{step}/{coordinator.rank}", json.dumps(own))
-    deadline = time.monotonic() + 5
-    while not has_published_trained(store, partner, step):
-        if time.monotonic() > deadline:
-            return f"the ranks' trainable parameters differ at step {step}: rank {coordinator.rank} trains {list(own)}"
-        time.sleep(0.01)
-    theirs: Manifest = json.loads(store.get(f"trained/{step}/{partner}"))
-    (first, ours), (second, others) = sorted([(coordinator.rank, own), (partner, theirs)], key=lambda rank: rank[0])
-    found = []
-    for name in [*ours, *(name for name in others if name not in ours)]:
-        if name not in ours or name not in others:
-            rank, words = (first, ours[name]) if name in ours else (second, others[name])
-            found.append(f"'{name}' ({words}) is trained on rank {rank} only")
-        elif ours[name] != others[name]:
-            found.append(f"'{name}' is {ours[name]} on rank {first} but {others[name]} on rank {second}")
-    otherwise = (
-        "in their order, or with `wire_dtype='int4'` in their first values. Initialize added layers with the same seed"
-        " on all ranks."
-    )
-    renamed = (
-        ". A parameter that is renamed (pruned, parametrized) must be renamed on all ranks."
-        if set(ours) - set(others)
-        else ""
-    )
-    return f"the ranks' trainable parameters differ at step {step}: {'; '.join(found) or otherwise}{renamed}"
 
 
 def differ(module: nn.Module) -> bool:

@@ -19,14 +19,14 @@ from torch.nn.parallel import DistributedDataParallel
 from lightning_gossip.arguments import check_choice, check_integer, check_timeout
 from lightning_gossip.exchange.consensus import Consensus
 from lightning_gossip.exchange.interface import Replica, Scheme
-from lightning_gossip.exchange.models import check_models_agree, manifest
+from lightning_gossip.exchange.models import check_models_agree, manifest, why_not_join
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
 from lightning_gossip.membership.elastic_coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaSize, check_replica_size
-from lightning_gossip.transport.state_transfer import check_travels, differences
+from lightning_gossip.transport.state_transfer import check_travels
 
 T = TypeVar("T")
 
@@ -328,9 +328,8 @@ class Replicas:
         Raises:
             RuntimeError: if this process has another model or other arguments than the running ranks.
         """
-        if differing := differences(self._identity(), given["identity"]):
-            rank = self._membership.place.rank
-            raise RuntimeError(f"rank {rank} cannot join: it differs from those that train. {differing}")
+        if why := why_not_join(self._membership.place.rank, self._identity(), given["identity"]):
+            raise RuntimeError(why)
         self._module.load_state_dict(given["module"])
         self._running.load_state_dict(given["exchange"])
         own: dict[str, Any] = given["state"]

@@ -12,11 +12,10 @@ from typing import Any
 
 from torch import nn
 
-from lightning_gossip.exchange.models import manifest
+from lightning_gossip.exchange.models import manifest, why_not_join
 from lightning_gossip.integration import ranks
 from lightning_gossip.integration.names import MisconfigurationException, pl
 from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.transport import state_transfer
 
 Identity = dict[str, Any]
 """Properties that a process must have in common with the running ranks, by name."""
@@ -54,10 +53,8 @@ def _state_of_donor(membership: ElasticMembership, identity: Identity) -> dict[s
     Raises:
         MisconfigurationException: if this process has a different model, strategy or arguments than the others.
     """
-    if differing := state_transfer.differences(identity, membership.record.identity):
-        raise MisconfigurationException(
-            f"rank {membership.place.rank} cannot join: it differs from those that train. {differing}"
-        )
+    if why := why_not_join(membership.place.rank, identity, membership.record.identity):
+        raise MisconfigurationException(why)
     try:
         return membership.fetch_state()
     except (pickle.UnpicklingError, AttributeError) as error:

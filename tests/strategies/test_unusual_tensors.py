@@ -250,9 +250,9 @@ class Renamed(Unfreezes):
 @pytest.mark.parametrize(
     ("module", "message"),
     [
-        (Unfreezes, r"'layer.bias' \(shape \(1,\), torch.float64\) is trained on rank 0 only"),
+        (Unfreezes, r"'layer.bias' is shape \(1,\), torch.float64 on rank 0 but missing on rank 1"),
         (Wider, r"'spare' is shape \(2,\), torch.float32 on rank 0 but shape \(3,\), torch.float32 on rank 1"),
-        (Renamed, r"'layer.parametrizations.weight.original' \(.*\) is trained on rank 1 only.*renamed"),
+        (Renamed, r"'layer.parametrizations.weight.original' is missing on rank 0.*renamed"),
     ],
 )
 def test_the_error_names_trainable_parameters_that_differ_between_ranks(
