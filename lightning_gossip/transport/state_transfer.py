@@ -6,7 +6,7 @@ import io
 import math
 import pickle
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
@@ -29,18 +29,6 @@ _PIECE = 64 * 2**20
 
 class TornState(LinkError):
     """The received state does not match its checksum."""
-
-
-def differences(own: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
-    """Return the differences between a joining process and the others, in words, from their values by name."""
-    names = [*theirs, *(name for name in own if name not in theirs)]
-    names.sort(key=lambda name: (name in own) + (name in theirs), reverse=True)  # missing values come last
-    differing = [
-        f"{name} is {own.get(name, 'missing')!s} here but {theirs.get(name, 'missing')!s} there"
-        for name in names
-        if own.get(name) != theirs.get(name)
-    ]
-    return "; ".join(differing[:5])
 
 
 def check_travels(name: str, state: dict[str, Any]) -> None:
