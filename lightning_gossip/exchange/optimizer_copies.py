@@ -30,7 +30,7 @@ NEAR = 0.6
 """Largest ‖copy − θ‖ / ‖θ‖. Copies begin at 0 and reach 0.4 in 200 steps; moments of gradients are at about 1."""
 
 SETTLED = 10
-"""Step from which a decision is final. Before it, a velocity may be near parameters that began at zero."""
+"""Step after which decisions are final. At first, a velocity may be near parameters that began at zero."""
 
 _OF_GRADIENTS = frozenset(
     {"step", "momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "sum", "square_avg", "grad_avg"}
@@ -75,7 +75,7 @@ class OptimizerCopies:
         """End the updates of a step; raise ``RuntimeError`` if an optimizer overwrites exchanges."""
         for check in filter(None, self._seen.values()):
             check.after_update()
-        if step == SETTLED:
+        if step in (1, SETTLED):
             self._find(step)
 
     @contextmanager
@@ -123,10 +123,9 @@ class OptimizerCopies:
             pairs = [(p, state[key]) for p, state in states if isinstance(state, dict) and state.get(key) is not None]
             if pairs and all(_is_array(entry) and entry.numel() == p.numel() for p, entry in pairs):
                 name = f"{type(optimizer).__name__}.{key}"
-                is_copy = self.decided[name] if name in self.decided else _are_near(pairs)
-                if step >= SETTLED and is_copy is not None:
+                if (step <= SETTLED or name not in self.decided) and (is_copy := _are_near(pairs)) is not None:
                     self.decided[name] = is_copy
-                if is_copy:
+                if self.decided.get(name):
                     yield from pairs
 
 

@@ -268,3 +268,28 @@ def test_a_killed_process_returns(tmp_path: Path) -> None:
     [(steps, one), (same, other)] = [torch.load(tmp_path / f"rank_{rank}.pt") for rank in range(2)]
     assert steps == same
     assert_equal(one, other)
+
+
+@pytest.mark.long
+def test_an_optimizer_with_weights_for_evaluation_trains_as_without_evaluations(tmp_path: Path) -> None:
+    class Shifts(torch.optim.SGD):
+        shift = 0.0
+
+        def train(self, shift=0.0):
+            for p in self.param_groups[0]["params"]:
+                p.data += shift - self.shift
+            self.shift = shift
+
+        def eval(self):
+            self.train(0.01)
+
+    def train(**settings):
+        callback = lightning_gossip.ReplicaCallback(LocalSGD, period=4)
+        trainer = trainer_of(tmp_path, callback, max_steps=7, save_strategy="no", **settings)
+        trainer.optimizer = Shifts(trainer.model.parameters(), 0.1)
+        trainer.train()
+        trainer.optimizer.train()
+        return state_of(trainer.model)
+
+    for without, evaluated in run_ranks(tmp_path, lambda rank: (train(), train(eval_strategy="steps", eval_steps=3))):
+        torch.testing.assert_close(evaluated, without)

@@ -198,6 +198,26 @@ def test_a_loop_tells_gradients_that_undo_exchanges_from_hidden_copies(tmp_path,
         assert "The optimizer Hidden overwrites exchanges" in str(error)
 
 
+@pytest.mark.parametrize("kind", [Gossip, LocalSGD])
+def test_healing_and_adopting_reach_the_copies(tmp_path, kind):
+    def train(rank, optimizer):
+        model = nn.ParameterList([torch.ones(3)])
+        inner = optimizer(list(model))
+        with kind(model, period=3, nonfinite="heal") as replicas:
+            for step in range(1, 18):
+                with replicas.step():
+                    model[0].grad = torch.eye(3)[rank] * (torch.nan if (rank, step) == (1, 4) else 1)
+                    inner.step()
+                if step in (10, 16):
+                    replicas.adopt_first() if step == 10 else replicas.adopt_consensus()
+            assert replicas.stats.healed == rank
+        return model[0].detach()
+
+    optimizers = partial(torch.optim.SGD, lr=LR), InState, InGroups
+    for expected, *others in run_processes(tmp_path, 2, lambda rank: [train(rank, each) for each in optimizers]):
+        torch.testing.assert_close(others, [expected] * 2)
+
+
 def test_an_ordinary_training_does_not_touch_its_parameters_between_exchanges(tmp_path):
     class Operations(TorchDispatchMode):
         count = 0
