@@ -108,9 +108,9 @@ class Run:
     def begin_first_step(self) -> None:
         """Take part in the training from now on."""
         self._refuse(self._replica.optimizers())
+        self._untrained.note()  # first, so that no rank waits while a joining one reads its frozen parameters
         self.has_begun = True
         self._activate()
-        self._untrained.note()
 
     def _watch(self) -> None:
         """Follow the updates and exchanges of the current thread; other threads may train other replicas."""
