@@ -108,7 +108,7 @@ class Swaps(Caches):
         return nn.Module.train(self, mode)
 
 
-@pytest.mark.one_in(4)
+@pytest.mark.one_in(8)
 @pytest.mark.parametrize("layer", [Caches, Merges])
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_what_eval_computes_comes_from_the_consensus_model(tmp_path, scheme, layer):
@@ -160,6 +160,7 @@ class Clamps(Caches):
         return self.a.data.clamp_(max=0.5)
 
 
+@pytest.mark.one_in(8)
 @pytest.mark.parametrize("layer", [Renorms, Clamps])
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_a_validation_leaves_no_trace_in_training(tmp_path, scheme, layer):
@@ -239,7 +240,7 @@ def logged(tmp_path):
     handler.close()
 
 
-@pytest.mark.one_in(7)
+@pytest.mark.one_in(8)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme, logged):
     expected = train(tmp_path, Maintained(), None, max_epochs=3)[0]

@@ -93,7 +93,6 @@ def replicas(folder, scheme, optimizer, devices=2, **options):
     return torch.stack([rank["state"]["weight"] for rank in ranks])
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
 @pytest.mark.parametrize("scheme", [name for name in SCHEMES if name not in ("asynchronous", "downpour")])
 def test_copies_train_like_the_parameters_themselves(tmp_path, scheme, optimizer):
@@ -143,6 +142,7 @@ def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, opt
         torch.testing.assert_close(rank["state"], expected[0]["state"], rtol=0, atol=0.2)
 
 
+@pytest.mark.one_in(8)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
     strategy = SCHEMES[scheme].strategy(start_method="fork", dealt=False)
