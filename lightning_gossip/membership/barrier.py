@@ -74,16 +74,24 @@ def published_steps(store: Store, names: Iterable[str]) -> list[int]:
     return [int(told) for name in names if (told := value_of(store, f"clock/{name}")) is not None]
 
 
+_LONGEST_GAP = 3.0
+"""Seconds between two looks at a heartbeat that count at most; a rank that waits looks at least every two."""
+
+
 class Heartbeats:
-    """Time since the last heartbeat of each rank, measured by the clock of this process."""
+    """Time since the last heartbeat of each rank, measured by the clock of this process.
+
+    Time in which this process could not look does not count: if the store was cut off, no rank could write to it.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._seen: dict[int, tuple[int, float]] = {}
+        self._seen: dict[int, tuple[int, float, float]] = {}  # the heartbeat, the time of the look, the silence
 
     def silence(self, rank: int) -> float:
         """Return the seconds since the heartbeat of ``rank`` was last seen to change."""
         beat, now = self._store.add(f"alive/{rank}", 0), time.monotonic()
-        if rank not in self._seen or self._seen[rank][0] != beat:
-            self._seen[rank] = (beat, now)
-        return now - self._seen[rank][1]
+        last, looked, silence = self._seen.get(rank, (None, now, 0.0))
+        silence = silence + min(now - looked, _LONGEST_GAP) if beat == last else 0.0
+        self._seen[rank] = (beat, now, silence)
+        return silence

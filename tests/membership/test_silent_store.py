@@ -89,3 +89,19 @@ def test_connecting_to_a_stopped_store_ends(tmp_path, first):
         rank = machines.fork(1, join, **{VARIABLE: "True"})
         assert machines.exit_codes([rank], HANGS) == [1]
         assert "has not answered for 2 s" in rank.printed()
+
+
+@pytest.mark.long
+def test_an_outage_of_the_store_is_no_silence_of_the_ranks(tmp_path):
+    """One rank reaches the store again before the other, and finds a heartbeat that is older than `lost_after`."""
+    with Machines(3, tmp_path) as machines:
+        store = start_store(machines)
+        ranks = start_ranks(machines, "elastic", min_replicas=2, lost_after=timedelta(seconds=10))
+        os.kill(ranks[1].pid, signal.SIGSTOP)
+        time.sleep(1.5)
+        os.kill(store.pid, signal.SIGSTOP)
+        time.sleep(12)
+        os.kill(store.pid, signal.SIGCONT)
+        time.sleep(1.5)
+        os.kill(ranks[1].pid, signal.SIGCONT)
+        machines.finish(ranks)
