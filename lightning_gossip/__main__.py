@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
+from lightning_gossip import __version__
 from lightning_gossip.membership.addresses import add_public_flag
 
 
@@ -19,7 +21,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         argv: its arguments, without the program's name; ``None`` for the process'.
 
     Returns:
-        The exit status: 1 where nothing could be read.
+        The exit status: 1 where nothing could be read, or a problem was found.
     """
     parser = argparse.ArgumentParser(prog="lightning-gossip", description="Tools for runs of lightning-gossip.")
     commands = parser.add_subparsers(dest="command", required=True)
@@ -65,12 +67,52 @@ def main(argv: Sequence[str] | None = None) -> int:
         help="until a silent machine is disconnected; use the ranks' `timeout`; default: %(default)g",
     )
     add_public_flag(store)
+    check = commands.add_parser(
+        "check",
+        help="test the machines of a run and the network between them",
+        description="Run this on each machine, in the environment of the training. Prints addresses, versions, clocks, "
+        "free memory, round trip and rate of each pair, and a remedy for each problem.",
+    )
+    _add_check_arguments(check)
     arguments = parser.parse_args(argv)
+    if arguments.command == "check":
+        return _check(arguments)
     if arguments.command == "store":
         return _store(arguments.host, arguments.port, arguments.wait, arguments.timeout)
     if arguments.command == "plan":
         return _plan(plan, arguments)
     return _report(arguments.runs, arguments.out, arguments.accuracy_tag, arguments.loss_tag)
+
+
+def _add_check_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--nnodes", metavar="N", type=int, required=True, help="number of machines")
+    for flag, kind, default, text in (
+        ("--node-rank", int, "0", "of this machine"),
+        ("--master-addr", str, "127.0.0.1", "of node 0"),
+        ("--master-port", int, "29500", "of the store on node 0"),
+    ):
+        variable = flag.removeprefix("--").replace("-", "_").upper()
+        text += f"; default: {variable}, else {default}"
+        parser.add_argument(flag, type=kind, default=os.environ.get(variable, default), help=text)
+    parser.add_argument(
+        "--wait", metavar="SECONDS", type=float, default=60, help="for the other machines; default: %(default)g"
+    )
+    parser.add_argument("--seconds", type=float, default=2, help="of each measurement of a rate; default: %(default)g")
+    add_public_flag(parser)
+
+
+def _check(arguments: argparse.Namespace) -> int:
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # torch warns about each address without a name
+    from lightning_gossip.tools.check import check
+
+    place = (arguments.master_addr, arguments.master_port, arguments.node_rank, arguments.nnodes)
+    try:
+        findings = check(*place, arguments.wait, arguments.seconds, __version__)
+    except (OSError, ValueError, RuntimeError) as error:
+        print(f"problem: {error}")
+        return 1
+    print(findings.as_text())
+    return 1 if findings.problems() else 0
 
 
 def _add_plan_arguments(parser: argparse.ArgumentParser) -> None:

@@ -24,24 +24,25 @@ from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requ
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 
 STRATEGIES = {
-    "elastic": ElasticGossipStrategy,
+    "elastic": partial(ElasticGossipStrategy, shared_memory=False),
     "downpour": partial(DownpourStrategy, n_push=1, n_pull=1, warmup_steps=0),
     "local_sgd": partial(LocalSGDStrategy, period=1),
-    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True),
-    "gossip": GossipStrategy,
+    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True, shared_memory=False),
+    "gossip": partial(GossipStrategy, shared_memory=False),
     "diloco": partial(DiLoCoStrategy, period=2),
 }
+"""Without shared memory, which would get past the links between namespaces."""
 
 _OWN_HOST_NAME = 0x04000000  # CLONE_NEWUTS
 _OF_OTHER_RUNS = ("GLOO_SOCKET_IFNAME", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "RANK")
 
 
 class Machines(Network):
-    """A network that skips the test where it cannot be created."""
+    """A network that skips the test where it cannot be created, or one of the programs in ``needs`` is missing."""
 
-    def __init__(self, count, folder):
+    def __init__(self, count, folder, needs=()):
         try:
-            check_requirements()
+            check_requirements(*needs)
         except NetworkUnavailable as error:
             pytest.skip(str(error))
         super().__init__(count)

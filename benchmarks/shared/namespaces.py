@@ -17,6 +17,7 @@ import contextlib
 import ctypes
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -134,8 +135,13 @@ class Network:
         return process
 
     def run(self, rank: int, script: str, folder: Path | None = None) -> str:
-        """Run a shell script in the namespace of ``rank``, up to its first failing command; return its output."""
-        return _run("ip", "netns", "exec", self._of(rank), "env", "-C", str(folder or "."), "bash", "-ec", script)
+        """Run a shell script in the namespace of ``rank``, up to its first failing command; return its output.
+
+        With ``folder`` it runs there, and has it as ``/run``: WireGuard keeps sockets there, by an interface's name.
+        """
+        if folder is not None:
+            script = f"cd {shlex.quote(str(folder))}; mount --no-mtab --bind . /run\n{script}"
+        return _run("ip", "netns", "exec", self._of(rank), "bash", "-ec", script)
 
     def enter(self, rank: int) -> None:
         """Move this process, a fork of the network's owner, into the namespace of ``rank``."""
@@ -201,12 +207,14 @@ def burst_bytes(megabits: float) -> int:
     return max(128_000, int(megabits * 1e6 / 8 * 2e-3))
 
 
-def check_requirements() -> None:
-    """Raise :class:`NetworkUnavailable` with the reason if a network cannot be created."""
+def check_requirements(*programs: str) -> None:
+    """Raise :class:`NetworkUnavailable` with the reason if a network cannot be created, or a program is missing."""
     if os.geteuid() != 0:
         raise NetworkUnavailable("network namespaces need root")
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
         raise NetworkUnavailable(f"not found: {', '.join(missing)} (of iproute2 and util-linux)")
+    if missing := [program for program in programs if shutil.which(program) is None]:
+        raise NetworkUnavailable(f"not found: {', '.join(missing)}")
     _run("unshare", "--net", "true")  # root in a container may lack the permission
 
 
