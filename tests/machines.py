@@ -115,7 +115,8 @@ class Drift(pl.LightningModule):
 
     def training_step(self, batch, batch_idx):
         self.added += self.global_rank + 1
-        if self.global_step >= 4:
+        changes = self.trainer.strategy.changes
+        if self.global_step >= 4 and (not changes or changes[-1].kind == "joined"):
             (self.folder / f"training_{self.global_rank}").touch()
         if not (self.folder / "enough").exists():
             time.sleep(0.1)

@@ -1,0 +1,151 @@
+"""The commands of the guide, as printed: one reachable machine, and two behind routers that translate addresses."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from environments import LEAN
+from machines import Machines
+from test_docs import FENCE, ROOT
+from waiting import until
+
+from benchmarks.shared.namespaces import NetworkUnavailable
+
+pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(600)]
+
+NODES, ROUTERS = (0, 1, 2), {1: 3, 2: 4}
+WHERE = {"# on every node": NODES, "# on node 0": (0,), "# on nodes 1 and 2": (1, 2)}
+
+ROUTER = """
+ip link add lan type veth peer name eth0 netns {home}
+ip address add 192.168.1.1/24 dev lan
+ip link set lan up
+echo 1 > /proc/sys/net/ipv4/ip_forward
+nft 'add table ip router
+add chain ip router out {{ type nat hook postrouting priority 100; }}
+add rule ip router out oifname eth0 masquerade
+add chain ip router through {{ type filter hook forward priority 0; }}
+add rule ip router through iifname eth0 ct state != established drop'
+"""
+
+PROGRAM = """
+from functools import partial
+from pathlib import Path
+from machines import STRATEGIES, DataLoader, Drift, pl
+ElasticGossipStrategy = STRATEGIES["elastic"]
+Trainer = partial(pl.Trainer, barebones=True, max_epochs=1)
+{trainer}
+trainer.fit(Drift(Path(".."), 50_000), DataLoader(range(12_000)))
+"""
+
+
+def blocks(language):
+    guide = (ROOT / "docs/howto/between_places.md").read_text().partition("## With Tailscale")[0]
+    return [block["body"] for block in FENCE.finditer(guide) if block["info"] == language]
+
+
+def build_places(machines):
+    for k, outer in enumerate((0, *ROUTERS.values())):
+        machines.run(outer, f"ip address flush eth0; ip address add 203.0.113.{k + 1}/24 dev eth0")
+    for home, router in ROUTERS.items():
+        machines.run(home, "ip link delete eth0")
+        machines.run(router, ROUTER.format(home=machines._of(home)))
+        machines.run(home, "ip address add 192.168.1.2/24 dev eth0; ip link set eth0 up")
+        machines.run(home, "ip route add default via 192.168.1.1")
+
+
+def capture(machines, machine, file):
+    with file.open("wb") as packets:
+        command = ["tcpdump", "-ni", "eth0", "-s", "96", "-U", "-w", "-"]
+        process = machines.start(machine, command, os.environ, stdout=packets, stderr=subprocess.PIPE)
+    assert b"listening on eth0" in process.stderr.readline()
+    return process
+
+
+def packets(file, condition):
+    read = subprocess.run(["tcpdump", "-nr-", condition], input=file.read_bytes(), capture_output=True, check=True)
+    return read.stdout.decode().splitlines()
+
+
+def test_the_guide(tmp_path):
+    keys, *setup, train, remove = blocks("bash")
+    folders = [tmp_path / f"node{node}" for node in NODES]
+    for folder in folders:
+        folder.mkdir()
+        (folder / "train.py").write_text(PROGRAM.format(trainer=blocks("python")[0]))
+    environment = LEAN | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    environment["PYTHONPATH"] += f":{ROOT}:{ROOT / 'tests'}"
+
+    def follow(block):
+        for node in WHERE[block.splitlines()[0]]:
+            machines.run(node, f"NODE={node}\n{block}", folders[node])
+
+    def printed():
+        return "\n".join((folder / "printed").read_text() for folder in folders)
+
+    def sent(node):
+        return int(machines.run(node, "cat /sys/class/net/wg0/statistics/tx_bytes"))
+
+    def await_steps():
+        for mark in tmp_path.glob("training_*"):
+            mark.unlink()
+        until(lambda: len(list(tmp_path.glob("training_*"))) == 3 or any(n.poll() for n in nodes), 300, look=0.2)
+        assert [node.poll() for node in nodes] == [None] * 3, printed()
+
+    with Machines(5, tmp_path, needs=("wg-quick", "wireguard-go", "nft", "tcpdump")) as machines:
+        machines.set_rate(20)
+        build_places(machines)
+        files = {outer: tmp_path / f"{outer}.pcap" for outer in (0, *ROUTERS.values())}
+        captures = [capture(machines, outer, file) for outer, file in files.items()]
+        follow(keys)
+        for node in NODES:
+            for other in set(NODES) - {node}:
+                shutil.copy(folders[node] / f"node{node}.pub", folders[other])
+        for block in setup:
+            follow(block)
+        command = ["bash", "-ec", f"exec > printed 2>&1\n{train}"]
+        nodes = [machines.start(k, command, environment | {"NODE": str(k)}, cwd=folders[k]) for k in NODES]
+        await_steps()
+
+        before = sent(2)
+        until(lambda: sent(2) > before + 3 * 400_000, 120, look=0.2)  # snapshots pass the tunnel
+        assert [machines.listening(k) for k in (1, 2)] == [{"10.8.0.2"}, {"10.8.0.3"}]
+        outside = [row.split()[3] for row in machines.run(0, "ss -Hltn not src 10.8.0.1").splitlines()]
+        assert [address.rpartition(":")[2] for address in outside] == ["29500"], "only torchrun's own store"
+        machines.run(3, "ip address add 203.0.113.66/32 dev eth0")
+        stranger = "import socket; socket.create_connection(('203.0.113.1', 29500), 2, ('203.0.113.66', 0))"
+        machines.run(3, "nft insert rule ip router out ip saddr 203.0.113.66 accept")
+        with pytest.raises(NetworkUnavailable, match="timed out"):
+            machines.run(3, f'{sys.executable} -c "{stranger}"')
+
+        machines.run(4, "ip address flush eth0")  # a provider disconnects the router, and gives it another address
+        time.sleep(30)
+        machines.run(4, "ip address add 203.0.113.9/24 dev eth0")
+        await_steps()
+        (tmp_path / "enough").touch()
+        assert [node.wait(120) for node in nodes] == [0, 0, 0], printed()
+        assert "203.0.113.9:" in machines.run(0, "wg show wg0 endpoints", folders[0])
+        for process in captures:
+            process.terminate()
+            process.communicate(timeout=10)
+        follow(remove)
+
+    print((folders[0] / "printed").read_text())
+    assert len(re.findall("no problem found", printed())) == 3
+    results = [torch.load(tmp_path / f"result_{node}.pt") for node in NODES]
+    for result in results:
+        assert result["changes"] == []
+        assert torch.equal(result["weight"], results[0]["weight"])
+    assert results[0]["weight"].unique().item() == pytest.approx(sum(result["added"] for result in results) / 3)
+    for file in files.values():
+        assert len(packets(file, "udp port 51820")) > 1000
+        # ARP and IPv6's multicast find neighbours on the cable; the stranger's request must remain unanswered
+        assert packets(file, "not (udp port 51820 or arp or ip6 multicast or igmp or src 203.0.113.66)") == []
