@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
-from lightning_gossip.exchange.flat_mixing import Scratch, is_finite, mix_segments
+from lightning_gossip.exchange.flat_mixing import is_finite
 from lightning_gossip.exchange.updates import moving
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.protocol import DTYPES, Setup
@@ -96,12 +96,10 @@ class WorkerUpdate:
     def __init__(self, partition: Partition, device: torch.device) -> None:
         self.partition = partition
         self._layout = layout = partition.layout
-        self._on_host = device.type == "cpu"
         self.base, self.spare = (
-            FlatBuffer(layout, torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=not self._on_host))
+            FlatBuffer(layout, torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=device.type != "cpu"))
             for _ in range(2)
         )
-        self._scratch = Scratch()
         self._pulled = False  # whether a pull has changed the base since the last push
 
     def begin_from(self, base: Sequence[Tensor]) -> None:
@@ -126,12 +124,10 @@ class WorkerUpdate:
     @moving()
     def end_pull(self, parameters: Mapping[str, Tensor]) -> None:
         """Apply an answered pull: change ``parameters`` by θ̃ − R."""
-        storages = self.base.storage, [self.spare.storage]
-        # `mix_segments` declines values that are not finite; the next push has to find them in the replica
-        if not (self._on_host and mix_segments(self._layout, parameters, *storages, 1.0, self._scratch)):
-            for (name, pulled), before in zip(self.spare.views.items(), self.base.views.values(), strict=True):
-                own = parameters[name]
-                own.add_(pulled.to(own.device) - before.to(own.device))
+        for (name, pulled), base in zip(self.spare.views.items(), self.base.views.values(), strict=True):
+            own = parameters[name]
+            move = base.to(own.device)  # the old base is not needed afterwards
+            own.add_(torch.sub(pulled.to(own.device), move, out=move))
         self._swap(pulled=True)
 
     @moving()
