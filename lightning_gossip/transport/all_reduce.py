@@ -56,8 +56,9 @@ from lightning_gossip.membership.coordinator import LOOK, Coordinator
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.stop import RunStopped
 from lightning_gossip.membership.votes import Vote, Votes
+from lightning_gossip.transport.blame import Blame
 from lightning_gossip.transport.header import Header, LayoutMismatch, LinkError
-from lightning_gossip.transport.interface import Connections, PartnerLost, Staged
+from lightning_gossip.transport.interface import Connections, Staged
 from lightning_gossip.transport.link import Link, Links, reason_of
 from lightning_gossip.transport.link_transport import end_of_rank
 from lightning_gossip.transport.reduce_scatter import UNIT, Combine, Failure, ReduceScatter
@@ -295,27 +296,23 @@ class Reduction:
             RunStopped: if some rank stopped.
         """
         deadline = self._coordinator.deadline()
+        blame = Blame(self._coordinator, self._step, "lost rank {} in the all-reduce of step {}")
         try:
             while not self._coordinator.wait(self._done, min(deadline, time.monotonic() + LOOK)):
                 self._look_elsewhere()
                 if time.monotonic() >= deadline:
-                    limit = self._coordinator.timeout.total_seconds()
-                    silence = TimeoutError(f"it stayed silent for {limit:g} s")
-                    self._failure = self._reduce_scatter.waits_for, silence
+                    self._failure = self._reduce_scatter.waits_for, blame.silence()
                     break
             if self._failure is not None and self._is_dropped():
                 self._failure = None
             if self._failure is not None:
-                self._coordinator.check_cause(self._failure[0])
-        except RunStopped as stopped:
-            if (lost := stopped.stop.lost) in self._reduce_scatter.others:
-                raise self._lost(lost, stopped.stop.cause) from stopped
-            raise
-        if self._failure is not None:
-            rank, error = self._failure
-            if rank not in self._reduce_scatter.others:
+                rank, error = self._failure
+                if rank in self._reduce_scatter.others:
+                    blame.explain(rank, error)
+                self._coordinator.check_cause(rank)
                 raise error
-            raise self._lost(rank, reason_of(error)) from error
+        except RunStopped as stopped:
+            blame.explain_stop(stopped, self._reduce_scatter.others)
         if self._result is None:
             self._coordinator.note_skip()  # ranks that have not begun it have older links: reset all at the barrier
         return self._result
@@ -335,10 +332,6 @@ class Reduction:
             if not self._is_lost(rank) and self._coordinator.has_left(rank, self._step):
                 self._reducer.waits_elsewhere = rank
                 return
-
-    def _lost(self, rank: int, why: str) -> PartnerLost:
-        me = self._coordinator.rank
-        return PartnerLost(f"rank {me} lost rank {rank} in the all-reduce of step {self._step}: {why}", rank)
 
 
 def _reason(failure: Failure) -> str:

@@ -14,16 +14,16 @@ from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.membership.coordinator import LOOK, Coordinator
 from lightning_gossip.membership.stop import RunStopped
+from lightning_gossip.transport.blame import Blame
 from lightning_gossip.transport.channels import GLANCE, Channel, Transfer
 from lightning_gossip.transport.header import Header, LayoutMismatch, LinkError, SendFailed
-from lightning_gossip.transport.interface import BufferPool, PartnerLost, Posted, Staged, Transferred, Transport
+from lightning_gossip.transport.interface import BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link import Links, reason_of
 from lightning_gossip.transport.shared_memory import (
     AVAILABLE,
@@ -109,7 +109,7 @@ class LinkTransport(Transport):
             reader, when = next(iter(readers.items()))
             limit = self._coordinator.timeout.total_seconds()
             why = f"it did not read this rank's snapshot of that step for {limit:g} s"
-            raise _lost(self._coordinator.rank, reader, step_of(when), why)
+            raise Blame(self._coordinator, step_of(when)).lost(reader, why)
         return slot
 
     def post(
@@ -223,6 +223,7 @@ class _PostedOnLinks(Posted):
         self._header = header
         self._acquire = acquire
         self._coordinator = coordinator
+        self._blame = Blame(coordinator, header.step)
         self._part = part
         self._skip = skip
         self._announced = announced
@@ -247,9 +248,7 @@ class _PostedOnLinks(Posted):
                 if payload is not None:
                     received[partner] = payload
         except RunStopped as stopped:
-            if (lost := stopped.stop.lost) in self._transfers:
-                raise self._lost(lost, stopped.stop.cause) from stopped
-            raise
+            self._blame.explain_stop(stopped, self._transfers)
         finally:
             for transfer in self._transfers.values():
                 transfer.given_up = True
@@ -271,7 +270,7 @@ class _PostedOnLinks(Posted):
                 self._continue_without(partner, ConnectionError("its process is gone"))
                 return None
             if time.monotonic() >= deadline:
-                self._explain(partner, self._silence())
+                self._blame.explain(partner, self._blame.silence())
         if transfer.job is None and not self._is_lost(partner):
             self._part(partner)  # the link is not needed: the two exchanged addresses in an earlier step
         if transfer.sends and self._acquire is not None:
@@ -282,7 +281,7 @@ class _PostedOnLinks(Posted):
             landed = transfer.landing.result() if transfer.landing is not None else None
             payload = transfer.take(remote_buffer, self._header) if landed is None else landed
         except LinkError as error:
-            self._explain(partner, error)
+            self._blame.explain(partner, error)
         self._remote_buffers.append(remote_buffer)
         return payload
 
@@ -300,7 +299,7 @@ class _PostedOnLinks(Posted):
                 elif overdue and not job.done():
                     self._drop_if_lost(partner)
             if time.monotonic() >= deadline and (late := self._waiting()):
-                self._explain(next(iter(late)), self._silence())
+                self._blame.explain(next(iter(late)), self._blame.silence())
 
     def _waiting(self) -> dict[int, Future[Tensor | None]]:
         """Return the jobs that are not done or have failed, by partner."""
@@ -340,7 +339,7 @@ class _PostedOnLinks(Posted):
         if isinstance(error, LayoutMismatch) or not self._coordinator.continues_without(
             partner, reason_of(error), incarnation
         ):
-            self._explain(partner, error)
+            self._blame.explain(partner, error)
         if not self._is_lost(partner):
             self._transfers.pop(partner).given_up = True
             self._skip(partner)
@@ -350,23 +349,7 @@ class _PostedOnLinks(Posted):
             self._left_whole[partner] = error.received if copy_to_device is None else copy_to_device(error.received)
         self._drop_if_lost(partner)
 
-    def _explain(self, partner: int, error: BaseException) -> NoReturn:
-        """Raise the cause that a rank reported when it stopped, or else the loss of ``partner``."""
-        if not isinstance(error, LayoutMismatch):  # then both ranks are alive and report the mismatch
-            self._coordinator.check_cause(partner)
-        raise self._lost(partner, reason_of(error)) from error
-
-    def _silence(self) -> TimeoutError:
-        return TimeoutError(f"it stayed silent for {self._coordinator.timeout.total_seconds():g} s")
-
-    def _lost(self, partner: int, why: str) -> PartnerLost:
-        return _lost(self._coordinator.rank, partner, self._header.step, why)
-
 
 def _announce_staged(staged: Staged, announce: Callable[[], None]) -> None:
     staged.ready()
     announce()
-
-
-def _lost(rank: int, partner: int, step: int, why: str) -> PartnerLost:
-    return PartnerLost(f"rank {rank} lost its partner rank {partner} at step {step}: {why}", partner)
