@@ -42,12 +42,11 @@ from lightning_gossip.integration.ownership import unshare_parameters
 from lightning_gossip.integration.processes import (
     POLL,
     AsIndex,
-    Restarts,
+    Children,
     alive,
     end_processes,
     folder_of_script,
     grace_of,
-    how_ended,
     start_again,
     traceback_of,
 )
@@ -115,7 +114,8 @@ class ReplicaSubprocessLauncher(_SubprocessScriptLauncher):
         atexit.register(self._await_children)
         first_rank = self.cluster_environment.node_rank() * self.num_processes
         again = partial(start_again, [proc.args for proc in self.procs], environment, folder_of_script())
-        _Observer(_started, first_rank + 1, Restarts(self.restarts), again).start()
+        children = Children(_started, first_rank + 1, self.restarts, again)
+        threading.Thread(target=_observe, args=(children,), name="child-observer", daemon=True).start()
 
     @override
     def launch(self, function: Callable, *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
@@ -241,26 +241,21 @@ class ReplicaMultiProcessingLauncher(_MultiProcessingLauncher):
         self.procs = []
         for index in range(strategy.num_processes):
             self.procs.append(start(index))
-        output, failures = None, dict[int, str]()
-        restarts = Restarts(self.restarts)
+        output, children = None, Children(self.procs, 0, self.restarts, start)
         pause = threading.Event()
         running = True
         while running:
             running = any(map(alive, self.procs))
             while not queue.empty():
                 output = queue.get()
-            for index, process in enumerate(self.procs):
-                if process.exitcode and index not in failures:
-                    failures[index] = f"its process (pid {process.pid}) {how_ended(process.exitcode)}"
-                    log.warning("rank %d: %s%s", index, failures[index], traceback_of(tracebacks[index]))
-                    restarts.note(index)
-            for index in restarts.due() if running else ():
-                log.warning("rank %d: its process is started again", index)
-                self.procs[index] = start(index)
-                del failures[index]
+            for index, how in children.unreported().items():
+                log.warning("rank %d: %s%s", index, how, traceback_of(tracebacks[index]))
+                children.note(index, how)
+            if running:
+                children.restart_due()
             pause.wait(POLL / 4)
         if output is None:
-            endings = "; ".join(f"rank {index}: {how}" for index, how in failures.items())
+            endings = "; ".join(f"rank {index}: {how}" for index, how in children.reported.items())
             raise RuntimeError(f"no rank came to the end of the run: {endings}")
         return output
 
@@ -324,72 +319,28 @@ def until_it_stays(function: Callable, trainer: Any, *args: Any, **kwargs: Any) 
             trainer.strategy.leave_to_come_again(lost, trainer)
 
 
-class _Observer(threading.Thread):
-    """Reports failed child processes to the running launcher, and kills the launching process if it then hangs.
-
-    Args:
-        procs: the child processes; a restarted process replaces the earlier one.
-        first_rank: rank of the first process.
-        restarts: schedule of the restarts.
-        start_again: restarts the process with the given index.
-    """
-
-    def __init__(
-        self,
-        procs: list[subprocess.Popen],
-        first_rank: int,
-        restarts: Restarts,
-        start_again: Callable[[int], subprocess.Popen],
-    ) -> None:
-        super().__init__(daemon=True, name="child-observer")
-        self._procs = procs
-        self._first_rank = first_rank
-        self._restarts = restarts
-        self._start_again = start_again
-        self._pause = threading.Event()
-
-    @override
-    def run(self) -> None:
-        told: ReplicaSubprocessLauncher | None = None
-        reported: set[int] = set()
-        deadline = math.inf
-        while not self._have_ended():
-            failed = self._failed()
-            launcher = _running[-1] if _running else None
-            if launcher is not told:  # the exception has reached the earlier caller of the Trainer
-                told, reported, deadline = launcher, set(), math.inf
-            if launcher is not None and failed - reported:
-                if not launcher.survives:
-                    deadline = min(deadline, time.monotonic() + launcher.timeout)
-                self._pause.wait(1.0)  # the report of the rank itself or of its partners is more precise
-                reported_now = {k for k in failed - reported if launcher.report(self._first_rank + k, self._how(k))}
-                reported |= reported_now
-                for index in reported_now if launcher.survives else ():
-                    self._restarts.note(index)
-            for index in self._restarts.due() if launcher is not None and not launcher.left else ():
-                log.warning("rank %d: its process is started again", self._first_rank + index)
-                self._procs[index] = self._start_again(index)
-                reported.discard(index)
-            if launcher is not None and time.monotonic() > deadline:
-                break
-            self._pause.wait(POLL)
-        else:
-            return
-        log.error(
-            "the launching process has not ended %.0f s after a child failed; killing it", told.timeout if told else 0
-        )
-        end_processes(self._procs, 0)
-        os.kill(os.getpid(), SIGKILL)
-
-    def _have_ended(self) -> bool:
-        return all(proc.poll() == 0 for proc in self._procs)
-
-    def _failed(self) -> set[int]:
-        return {index for index, proc in enumerate(self._procs) if proc.poll()}
-
-    def _how(self, index: int) -> str:
-        return _ending(self._procs[index])
-
-
-def _ending(proc: subprocess.Popen) -> str:
-    return f"its process (pid {proc.pid}) {how_ended(proc.returncode)}"
+def _observe(children: Children) -> None:
+    """Report failed child processes to the running launcher, and kill the launching process if it then hangs."""
+    told: ReplicaSubprocessLauncher | None = None
+    deadline = math.inf
+    while any(proc.poll() != 0 for proc in children.procs):
+        time.sleep(POLL)
+        launcher = _running[-1] if _running else None
+        if launcher is not told:  # the exception has reached the earlier caller of the Trainer
+            told, deadline = launcher, math.inf
+            children.reported.clear()
+        if launcher is None:
+            continue
+        if failed := children.unreported():
+            if not launcher.survives:
+                deadline = min(deadline, time.monotonic() + launcher.timeout)
+            time.sleep(1.0)  # the report of the rank itself or of its partners is more precise
+        for rank, how in failed.items():
+            if launcher.report(rank, how):
+                children.note(rank, how, restart=launcher.survives)
+        if not launcher.left:
+            children.restart_due()
+        if time.monotonic() > deadline:
+            log.error("the launching process has not ended %.0f s after a child failed; killing it", launcher.timeout)
+            end_processes(children.procs, 0)
+            os.kill(os.getpid(), SIGKILL)

@@ -24,30 +24,48 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 0.5, 60.0
 """Seconds from the end of a process to its restart: the initial and the maximum delay."""
 
 
-class Restarts:
-    """Schedules restarts of failed processes: a limited number for each, after a delay that doubles every time.
+class Children:
+    """The processes of a launcher. Failed ones are started again, after a delay that doubles every time.
 
     Args:
-        limit: maximum number of restarts of a process.
+        procs: of :mod:`subprocess` or :mod:`multiprocessing`; a restarted process replaces the earlier one in the list.
+        first_rank: rank of the first process.
+        restarts: maximum number of restarts of each.
+        start: starts the process with the given index.
+
+    Attributes:
+        reported: how the failed processes ended that were reported and are not yet replaced, by rank.
     """
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    def __init__(self, procs: list[Any], first_rank: int, restarts: int, start: Callable[[int], Any]) -> None:
+        self.procs, self.start = procs, start
+        self.reported: dict[int, str] = {}
+        self._first_rank, self._limit = first_rank, restarts
         self._counts: Counter[int] = Counter()
         self._when: dict[int, float] = {}
 
-    def note(self, index: int) -> None:
-        """Record that a process has just failed."""
-        if self._counts[index] < self._limit:
-            self._when[index] = time.monotonic() + min(_FIRST_PAUSE * 2 ** self._counts[index], _LONGEST_PAUSE)
-            self._counts[index] += 1
+    def unreported(self) -> dict[int, str]:
+        """Return how the failed processes ended that were not reported yet, by rank."""
+        return {
+            rank: f"its process (pid {proc.pid}) {how_ended(code)}"
+            for rank, proc in enumerate(self.procs, self._first_rank)
+            if (code := exit_code(proc)) and rank not in self.reported
+        }
 
-    def due(self) -> list[int]:
-        """Return the processes to restart now, each of them once."""
-        due = [index for index, when in self._when.items() if time.monotonic() >= when]
-        for index in due:
-            del self._when[index]
-        return due
+    def note(self, rank: int, how: str, restart: bool = True) -> None:
+        """Record that a failure was reported, and schedule the restart."""
+        self.reported[rank] = how
+        if restart and self._counts[rank] < self._limit:
+            self._when[rank] = time.monotonic() + min(_FIRST_PAUSE * 2 ** self._counts[rank], _LONGEST_PAUSE)
+            self._counts[rank] += 1
+
+    def restart_due(self) -> None:
+        """Start the processes again whose delay is over."""
+        for rank in [rank for rank, when in self._when.items() if time.monotonic() >= when]:
+            log.warning("rank %d: its process is started again", rank)
+            self.procs[rank - self._first_rank] = self.start(rank - self._first_rank)
+            del self._when[rank]
+            self.reported.pop(rank, None)
 
 
 @dataclass(frozen=True)
@@ -116,4 +134,10 @@ def end_processes(procs: Sequence[Any], grace: float) -> None:
 
 def alive(proc: Any) -> bool:
     """Whether a process of :mod:`subprocess` or :mod:`multiprocessing` is still running."""
-    return proc.poll() is None if isinstance(proc, subprocess.Popen) else proc.is_alive()
+    return exit_code(proc) is None
+
+
+def exit_code(proc: Any) -> int | None:
+    """Return the exit code of a process of :mod:`subprocess` or :mod:`multiprocessing`; None while it runs."""
+    code: int | None = proc.poll() if hasattr(proc, "poll") else proc.exitcode
+    return code

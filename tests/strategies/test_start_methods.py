@@ -7,6 +7,7 @@ import sys
 from datetime import timedelta
 from multiprocessing import forkserver
 from pathlib import Path
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
@@ -79,12 +80,12 @@ def test_a_script_is_started_again_in_the_folder_of_its_first_start(
 
     for module in (subprocess_script, processes):
         monkeypatch.setattr(module, "subprocess", SimpleNamespace(Popen=popen))
-    observers: list[Any] = []
-    monkeypatch.setattr(launchers, "_Observer", lambda *given: observers.append(given) or SimpleNamespace(start=int))
+    observed = SimpleQueue()
+    monkeypatch.setattr(launchers, "_observe", observed.put)
     monkeypatch.setattr(launchers, "_started", [])
     for variable in ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE"):
         monkeypatch.setenv(variable, "0")
     ReplicaSubprocessLauncher(LightningEnvironment(), 2, 1, lambda rank, how: True, 1)._call_children_scripts()
     monkeypatch.chdir("/")
-    observers[0][-1](0)
+    observed.get(timeout=10).start(0)
     assert folders == [str(tmp_path)] * 2
