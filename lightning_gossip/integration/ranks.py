@@ -144,8 +144,8 @@ def dumped(trainer: pl.Trainer) -> dict[str, Any]:
 def share_log_folders(trainer: pl.Trainer, broadcast: Callable[[Any], Any]) -> None:
     """Set rank 0's log folder in the loggers of every rank, because another rank may have to continue in it."""
     for logger in trainer.loggers:
-        if isinstance(logger, (TensorBoardLogger, CSVLogger)) and logger._version is None:
-            logger._version = broadcast(logger.version if trainer.is_global_zero else None)
+        if isinstance(logger, (TensorBoardLogger, CSVLogger)):  # with a version too: rank 0 alone may have one by now
+            logger._version = broadcast(logger.version)
 
 
 def reload_data_on_change(

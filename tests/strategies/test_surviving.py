@@ -18,7 +18,7 @@ import torch.distributed as dist
 from curves import scalars
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from lightning.pytorch.loggers import TensorBoardLogger
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -307,10 +307,11 @@ def test_loggers_keep_their_folders_and_reports_mark_the_lost_rank(
     monkeypatch.setenv("LIGHTNING_GOSSIP_RUN_FOLDERS", "{}")
     monkeypatch.setattr(run_folder, "_handed_on", {})
     loggers = [TensorBoardLogger(tmp_path, name="plain"), RankTensorBoardLogger(tmp_path, name="ranks")]
+    loggers.append(CSVLogger(tmp_path, name="later"))
     fault = Fault(0, hook="on_train_batch_end", batch=2)
     survivors = run(tmp_path, fault, GossipMonitor(every_n_steps=2), lost=(0,), logger=loggers)
     check(survivors, (1, 2, 3))
-    assert os.listdir(tmp_path / "plain") == ["version_0"]
+    assert os.listdir(tmp_path / "plain") == os.listdir(tmp_path / "later") == ["version_0"]
     assert [value for _, value in scalars(tmp_path / "plain" / "version_0", "val_loss")] == [
         pytest.approx(loss) for loss in survivors[0]["losses"]
     ], "logged by rank 0, and by rank 1 after it took over"
