@@ -166,3 +166,12 @@ def test_the_number_of_connections_is_zero_without_any(tmp_path: Path, monkeypat
     (tmp_path / "tcp").unlink()
     with pytest.raises(RuntimeError, match="/proc/net/tcp, which this system does not have"):
         run_store._count(29500, "01")
+
+
+def test_a_later_process_group_shares_the_store_that_an_earlier_one_has_left() -> None:
+    timeout = timedelta(seconds=20)
+    first = run_store.listen("127.0.0.1", 0, timeout, share=True)
+    first.add("groups", 1)
+    assert run_store.listen("127.0.0.1", first.port, timeout, share=True).add("groups", 1) == 2
+    with pytest.raises(OSError, match="is in use"):
+        run_store.listen("127.0.0.1", first.port, timeout)
