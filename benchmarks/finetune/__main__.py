@@ -33,7 +33,7 @@ from benchmarks.shared.tables import show, spread
 from lightning_gossip.rules.outer import OuterStep
 
 FILE = "finetune.csv"
-MODELS = {"text": "EleutherAI/pythia-31m", "images": "resnet18.a1_in1k"}
+MODELS = {"text": "distilbert/distilgpt2", "images": "resnet18.a1_in1k"}
 """The pretrained models by task."""
 SCHEMES = {
     "ddp": "",
@@ -58,14 +58,22 @@ def scheme(text: str) -> str:
     return text
 
 
-def run_of(text: str, model: str, ranks: int, steps: int, lr: float, momentum: float, seed: int) -> Run:
-    """Return the training with a scheme from the command line."""
-    name, *given = text.split(":")
-    peers = {"alone": "alone", "gossip": "matching"}.get(name, "all")
-    period = int(given[0]) if given else 1 if name == "ddp" else steps
+def run_of(row: dict[str, Any]) -> Run:
+    """Return the training that the columns of a row describe."""
+    name, *given = row["scheme"].split(":")
     outer = OuterStep(*map(float, given[1:]))
-    exchange = (peers, "float32", "even", ranks, steps, period, 0, outer.lr, outer.momentum, 0)
-    return Run(model, "adamw", *exchange, lr, momentum, seed, after=0, final_lr=0.0)
+    return Run(
+        **{key: row[key] for key in ("model", "wire", "ranks", "steps", "delay", "lr", "momentum", "seed")},
+        optimizer="adamw",
+        peers={"alone": "alone", "gossip": "matching"}.get(name, "all"),
+        rounds="even",
+        period=int(given[0]) if given else 1 if name == "ddp" else row["steps"] + 1,
+        outer_lr=outer.lr,
+        outer_momentum=outer.momentum,
+        outer_warmup=row["warmup"],
+        after=0,
+        final_lr=0.0,
+    )
 
 
 def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
@@ -73,8 +81,11 @@ def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
     options = args.seeds, args.ranks, args.momenta, args.lrs, args.schemes
     for seed, ranks, momentum, lr, name in itertools.product(*options):
         columns = {"task": args.task, "model": args.model, "lora": args.lora, "steps": args.steps, "scheme": name}
+        has_rounds = name.startswith(("local-sgd", "diloco"))
+        columns |= {"wire": args.wire, "delay": args.delay} if has_rounds else {"wire": "float32", "delay": 0}
+        columns |= {"warmup": args.outer_warmup if name.startswith("diloco") else 0}
         columns |= {"ranks": ranks, "momentum": momentum, "lr": lr, "seed": seed}
-        yield columns, run_of(name, args.model, ranks, args.steps, lr, momentum, seed)
+        yield columns, run_of(columns)
 
 
 def table(rows: list[Row]) -> None:
@@ -120,11 +131,14 @@ def main() -> None:
     add("--model", help="a causal language model of Hugging Face, or a model of timm; a small one by default")
     add("--lora", type=at_least(0), help="rank of the adapters on text, 8 by default; 0 trains all weights")
     add("--data-dir", type=Path, help="folder with CIFAR-10; downloaded by default")
-    add("--steps", type=at_least(0), default=200, help="number of updates; 0 measures the pretrained model")
+    add("--steps", type=at_least(0), default=100, help="number of updates; 0 measures the pretrained model")
     add("--schemes", type=listed(scheme), default=["ddp"], help="some of " + ", ".join(SCHEMES))
+    add("--wire", choices=("float32", "int8", "int4"), default="float32", help="transfers of LocalSGD and DiLoCo")
+    add("--delay", type=at_least(0), default=0, help="updates until a round of LocalSGD and DiLoCo is applied")
+    add("--outer-warmup", type=at_least(0), default=0, help="updates in which DiLoCo's outer momentum rises")
     add("--lrs", type=listed(float), default=[2e-3], help="learning rates of the replicas")
     add("--momenta", type=listed(float), default=[0.9], help="AdamW's beta1 in the replicas")
-    add("--ranks", type=listed(at_least(1)), default=[4], help="numbers of replicas")
+    add("--ranks", type=listed(at_least(1)), default=[2], help="numbers of replicas")
     add("--seeds", type=listed(int), default=[0], help="seeds of the order of the data, and of new weights")
     add("--processes", type=at_least(1), default=os.cpu_count(), help="trainings at a time")
     add("--out", type=Path, default=RESULTS, help="folder of the results")

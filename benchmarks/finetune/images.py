@@ -16,11 +16,11 @@ from torch.nn.functional import cross_entropy, interpolate
 from benchmarks.finetune.tasks import FineTuning
 from benchmarks.shared.replicas import Batch
 
-BATCH = 32
+BATCH = 16
 """Images per update."""
 SIZE = 48
 """Width and height to which images are enlarged."""
-MEASURED = 2000
+MEASURED = 1000
 """Test images: the same for all trainings."""
 
 

@@ -43,7 +43,7 @@ class FineTuning(Task):
         torch.manual_seed(run.seed)
         network = self.network()
         trained = [parameter for parameter in network.parameters() if parameter.requires_grad]
-        optimizer = torch.optim.AdamW(trained, run.lr, betas=(run.momentum, 0.999), weight_decay=0.0, fused=True)
+        optimizer = torch.optim.AdamW(trained, run.lr, betas=(run.momentum, 0.95), weight_decay=0.0, fused=True)
         warm = max(1, round(WARMUP * run.steps))
 
         def factor(step: int) -> float:

@@ -15,13 +15,13 @@ from benchmarks.finetune.tasks import FineTuning
 from benchmarks.shared.replicas import Batch
 from benchmarks.shared.workloads import loss
 
-CONTEXT = 64
+CONTEXT = 32
 """Tokens that a window predicts."""
-BATCH = 8
+BATCH = 4
 """Windows per update."""
-TEXT_BYTES = 2**19
-"""Size of the text: enough that 200 updates use no window twice."""
-MEASURED = 256
+TEXT_BYTES = 2**18
+"""Size of the text: enough that 400 updates use no window twice."""
+MEASURED = 128
 """Windows of held-out text: the same for all trainings."""
 
 
