@@ -12,6 +12,7 @@ from lightning_gossip.integration.distribution import use_lightning
 from lightning_gossip.integration.registration import STRATEGIES, register_with_lightning
 
 if TYPE_CHECKING:
+    from lightning_gossip.epochs.schedules import scheduler_steps
     from lightning_gossip.loops.averaging import DiLoCo, LocalSGD
     from lightning_gossip.loops.gossip import Gossip
     from lightning_gossip.loops.hugging_face import ReplicaCallback as ReplicaCallback
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from lightning_gossip.strategies.fabric import ReplicaFabricStrategy
     from lightning_gossip.strategies.gossip import GossipStrategy
     from lightning_gossip.strategies.local_sgd import LocalSGDStrategy
-    from lightning_gossip.strategies.schedules import scheduler_steps
 
 __version__ = "0.3.0"
 
@@ -55,7 +55,7 @@ _HOMES = {
     "ReplicaCallback": "loops.hugging_face",
     "ReplicaFabricStrategy": "strategies.fabric",
     "WeightedPeers": "rules.schedule",
-    "scheduler_steps": "strategies.schedules",
+    "scheduler_steps": "epochs.schedules",
 } | {class_name: f"strategies.{name}" for name, class_name in STRATEGIES.items()}
 """The module of each public name. ``ReplicaCallback`` is not in ``__all__``, because it needs transformers."""
 

@@ -1,4 +1,4 @@
-"""An independent numpy version of `exchange/blocks.py`, for replays."""
+"""An independent numpy version of `replica/snapshots/blocks.py`, for replays."""
 
 from __future__ import annotations
 

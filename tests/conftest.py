@@ -28,7 +28,7 @@ from lightning.fabric.utilities.rank_zero import rank_zero_only as fabric_rank_z
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from ports import free_port
 
-from lightning_gossip.integration import launchers
+from lightning_gossip.integration.launch import launchers
 from lightning_gossip.membership import store
 from lightning_gossip.monitoring import loggers, run_folder
 from lightning_gossip.monitoring.run_folder import GroupStore

@@ -19,14 +19,14 @@ from survivors import Killed, Life, Mortal, Run, initial, update
 from torch import nn
 from torch.distributed import Store
 
-from lightning_gossip.exchange.pairwise import PairwiseExchange
-from lightning_gossip.membership import claims as joining
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.membership import coordinator as run
-from lightning_gossip.membership import elastic_coordinator as member_control
-from lightning_gossip.membership import failure_detection as watching
 from lightning_gossip.membership import stop
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import RunOver
+from lightning_gossip.membership.elastic import claims as joining
+from lightning_gossip.membership.elastic import coordinator as member_control
+from lightning_gossip.membership.elastic import failure_detection as watching
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import RunOver
 from lightning_gossip.membership.members import JOINED, JOINING
 from lightning_gossip.transport import state_transfer
 from lightning_gossip.transport.link import Link

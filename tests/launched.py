@@ -24,7 +24,7 @@ from environments import ENVIRONMENT, LEAN
 from ports import free_port
 from running import kill, members
 
-from lightning_gossip.strategies import checkpoint_files as files
+from lightning_gossip.checkpoints import files
 
 PROGRAMS = Path(__file__).parent / "programs"
 

@@ -25,11 +25,11 @@ from torch import nn
 from torch.distributed import HashStore
 
 from lightning_gossip import Gossip
-from lightning_gossip.exchange import consensus
 from lightning_gossip.exchange.asynchronous.exchange import Applied
 from lightning_gossip.loops import replicas as common
-from lightning_gossip.membership.failure_detection import FaultTolerance
+from lightning_gossip.membership.elastic.failure_detection import FaultTolerance
 from lightning_gossip.membership.stop import DeclaredLost
+from lightning_gossip.replica.consensus import model as consensus
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.transport import custom_loop, link_transport
 from lightning_gossip.transport.state_transfer import Header, Kind, StateTransfer, donor_link

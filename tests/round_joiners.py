@@ -20,10 +20,10 @@ from round_survivors import SHAPES, Life, Mortal, Run, check_kept, initial, upda
 from survivors import Killed
 from torch import Tensor, nn
 
-from lightning_gossip.exchange.rounds import Rounds
-from lightning_gossip.membership.admission import ADMISSION, admit_together
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import RunOver
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.membership.elastic.admission import ADMISSION, admit_together
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import RunOver
 from lightning_gossip.membership.members import Change
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.transport import state_transfer

@@ -17,10 +17,10 @@ from survivors import Killed, all_at_once, control_of
 from torch import Tensor, nn
 from torch.distributed import HashStore
 
-from lightning_gossip.exchange.round_buffers import Round
-from lightning_gossip.exchange.rounds import Rounds
-from lightning_gossip.membership.elastic_coordinator import FaultTolerance
-from lightning_gossip.membership.votes import Vote, Votes, Word
+from lightning_gossip.exchange.rounds.buffers import Round
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.membership.elastic.coordinator import FaultTolerance
+from lightning_gossip.membership.elastic.votes import Vote, Votes, Word
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport.all_reduce import AllReduce

@@ -16,10 +16,10 @@ import torch
 from torch import nn
 from torch.distributed import HashStore, PrefixStore
 
-from lightning_gossip.exchange.pairwise import PairwiseExchange
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.membership.barrier import Barrier
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
-from lightning_gossip.membership.retry import collective_with_retry
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.retry import collective_with_retry
 from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.interface import Posted, Transferred

@@ -17,12 +17,15 @@ PACKAGE = "lightning_gossip"
 
 LAYERS_BELOW = {
     "monitoring": ["strategies"],
-    "strategies": ["integration", "parameter_server"],
+    "strategies": ["checkpoints", "parameter_server"],
+    "checkpoints": ["epochs"],
+    "epochs": ["integration"],
     "integration": ["exchange"],
     "parameter_server": ["exchange"],
     "loops": ["exchange"],
     "tools": ["exchange"],
-    "exchange": ["rules", "transport"],
+    "exchange": ["replica"],
+    "replica": ["rules", "transport"],
     "rules": ["arguments"],
     "transport": ["membership"],
     "membership": ["arguments"],
@@ -34,7 +37,7 @@ LIGHTNING = {"lightning", "pytorch_lightning", "lightning_fabric"}
 IMPORTS_LIGHTNING = f"{PACKAGE}.integration.names"
 """The only module that imports Lightning, under either of its two names; all others import the names from here."""
 
-MAY_USE_LIGHTNING = {"integration", "monitoring", "strategies"}
+MAY_USE_LIGHTNING = {"checkpoints", "epochs", "integration", "monitoring", "strategies"}
 MOVED = {
     "control.__init__",
     "control.stop",
@@ -43,6 +46,10 @@ MOVED = {
     "gossip",
     "monitoring.event_files",
     "strategies.checkpoint",
+    "strategies.checkpoint_files",
+    "strategies.checkpoints",
+    "strategies.options",
+    "strategies.parts",
 }
 """Modules of earlier versions, which re-export their names from the new modules in any layer."""
 
@@ -135,7 +142,7 @@ def test_layers_import_only_lower_layers() -> None:
     ("module", "source"),
     [
         ("rules.new", "from lightning_gossip.transport.link import Link"),
-        ("transport.new", "import lightning_gossip.exchange.pairwise"),
+        ("transport.new", "import lightning_gossip.exchange.gossip.pairwise"),
         ("membership.new", "def later():\n    from lightning_gossip.strategies import base"),
         ("exchange.new", "if TYPE_CHECKING:\n    from lightning_gossip.parameter_server.client import DownpourClient"),
         ("strategies.new", "monitor = import_module('lightning_gossip.monitoring.monitor')"),

@@ -35,8 +35,8 @@ TERMS = {
 
 KEPT = {
     "seat": ("lightning_gossip/control/stop.py", "lightning_gossip/membership/members.py"),  # names of version 0.2
-    "horizon": ("lightning_gossip/membership/member_log.py",),  # a key in the store
-    "sick": ("lightning_gossip/exchange/round_buffers.py",),  # a key in checkpoints
+    "horizon": ("lightning_gossip/membership/elastic/member_log.py",),  # a key in the store
+    "sick": ("lightning_gossip/exchange/rounds/buffers.py",),  # a key in checkpoints
 }
 
 NOT_READ = ("tests/test_words.py", "tests/compatibility/", "benchmarks/results/")

@@ -46,7 +46,7 @@ from benchmarks.shared.side_by_side import LightningSetup, Plan, Setup, Values, 
 from benchmarks.shared.trainer import plain_diloco
 from benchmarks.shared.workloads import TASKS
 from lightning_gossip import ElasticGossipStrategy
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.rules.mixing import CHUNK, mix
 
 TIMEOUT = timedelta(minutes=1)

@@ -20,8 +20,8 @@ from torch import Tensor
 from torch.distributed import HashStore
 
 from benchmarks.gpu.rows import Check, yes
-from lightning_gossip.exchange.pairwise import PairwiseExchange
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep

@@ -34,7 +34,7 @@ from benchmarks.shared.rows import write
 from benchmarks.shared.trainer import make_trainer
 from benchmarks.shared.workloads import Model, SameBatch, perceptron
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
-from lightning_gossip.exchange import pairwise as exchange
+from lightning_gossip.exchange.gossip import pairwise as exchange
 
 Times = NDArray[np.float64]
 """Seconds of each block, and those spent in the monitor and in measuring distances; shape ``(2, blocks)``."""

@@ -16,8 +16,8 @@ from lightning.pytorch.loops.optimization.automatic import _AutomaticOptimizatio
 
 from benchmarks.shared.side_by_side import Meter, Values
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy
-from lightning_gossip.exchange.flat import FlatBuffer
-from lightning_gossip.exchange.pairwise import PairwiseExchange
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
 
 MB = 1e6
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.arguments import check_wire_dtype
-from lightning_gossip.exchange import blocks
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots import blocks
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from lightning_gossip.arguments import check_integer
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.schemes import PeriodicAveraging
 from lightning_gossip.rules.outer import OuterStep
 

@@ -9,7 +9,7 @@ Lightning's strategies, Fabric's loops and ``Gossip`` call in this order::
     finish()                       training ends; exchanges in flight are applied
     close()                        always called at the end, also after an error
 
-An exchange writes to the replica's parameters within :func:`~lightning_gossip.exchange.updates.moving`.
+An exchange writes to the replica's parameters within :func:`~lightning_gossip.replica.updates.moving`.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from lightning_gossip.exchange.consensus import Consensus
-from lightning_gossip.exchange.models import shared_parameters
 from lightning_gossip.exchange.stats import NonFinite
 from lightning_gossip.membership.barrier import Barrier
 from lightning_gossip.membership.membership import Membership
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.models import shared_parameters
 
 
 @dataclass(frozen=True)

@@ -24,18 +24,18 @@ from torch import nn
 from torch.distributed import DistNetworkError
 from torch.optim import Optimizer
 
-from lightning_gossip.exchange.consensus import Consensus
-from lightning_gossip.exchange.consensus_context import ConsensusContext
-from lightning_gossip.exchange.first_step import FROM_DATA, FirstStep
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
-from lightning_gossip.exchange.models import rank_zeros, take
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
-from lightning_gossip.exchange.refusals import refusal
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
-from lightning_gossip.exchange.untrained import Untrained
-from lightning_gossip.exchange.updates import around_moves, before_updates, moving
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
+from lightning_gossip.replica.consensus.context import ConsensusContext
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.consensus.untrained import Untrained
+from lightning_gossip.replica.first_step import FROM_DATA, FirstStep
+from lightning_gossip.replica.models import rank_zeros, take
+from lightning_gossip.replica.refusals import refusal
+from lightning_gossip.replica.updates import around_moves, before_updates, moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
 
 

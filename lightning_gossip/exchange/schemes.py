@@ -16,13 +16,13 @@ import torch.distributed as dist
 
 from lightning_gossip.arguments import check_choice, check_integer, check_number, check_wire_dtype
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
+from lightning_gossip.exchange.gossip.mismatch import explain_loss
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.interface import Replica
-from lightning_gossip.exchange.mismatch import explain_loss
-from lightning_gossip.exchange.pairwise import PairwiseExchange
-from lightning_gossip.exchange.rounds import Rounds
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
+from lightning_gossip.membership.elastic.votes import Votes
 from lightning_gossip.membership.membership import Membership
-from lightning_gossip.membership.votes import Votes
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Chooser, Peers, Schedule, stability_limit
@@ -185,6 +185,7 @@ class PeriodicAveraging:
     """
 
     synchronous = True
+    make_rounds: Callable[..., Rounds] = Rounds
 
     def __init__(
         self, period: int, delay: int, fragments: int, wire_dtype: torch.dtype | str | None, outer: OuterStep | None
@@ -194,7 +195,6 @@ class PeriodicAveraging:
         self.fragments = check_integer("fragments", fragments, low=1, high=period, why="at most period")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         self.outer = outer or OuterStep()
-        self.make_rounds: Callable[..., Rounds] = Rounds
         self._arguments = {} if outer is None else _arguments_of(outer)
 
     def as_json(self) -> dict[str, Any]:

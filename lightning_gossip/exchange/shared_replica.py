@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.interface import Exchange, Replica, SynchronousExchange
 from lightning_gossip.exchange.stats import ExchangeStats
-from lightning_gossip.exchange.updates import moving
 from lightning_gossip.membership.membership import Membership
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.updates import moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
 
 _UNCHANGED, _CHANGED, _HEALED, _FAILED = range(4)

@@ -11,7 +11,7 @@ from typing import Any, Literal, Self, get_args
 import torch
 from torch import Tensor
 
-from lightning_gossip.exchange.tensors import wide
+from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.mixing import CHUNK
 
 NonFinite = Literal["heal", "error"]

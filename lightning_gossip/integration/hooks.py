@@ -18,8 +18,6 @@ from typing import Any
 
 from torch.distributed import Store, distributed_c10d
 
-from lightning_gossip.exchange.consensus_context import ConsensusContext
-from lightning_gossip.exchange.updates import followed_by
 from lightning_gossip.integration.names import (
     AsyncCheckpointIO,
     CheckpointIO,
@@ -34,6 +32,8 @@ from lightning_gossip.integration.names import (
     pl,
 )
 from lightning_gossip.integration.patches import patch, unpatch
+from lightning_gossip.replica.consensus.context import ConsensusContext
+from lightning_gossip.replica.updates import followed_by
 
 log = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ from transformers import Trainer
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
-from lightning_gossip.exchange.models import take
 from lightning_gossip.loops.replicas import Replicas
+from lightning_gossip.replica.models import take
 
 log = logging.getLogger(__name__)
 

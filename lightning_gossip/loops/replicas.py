@@ -17,12 +17,12 @@ from torch.distributed import Store
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_gossip.arguments import check_choice, check_integer, check_timeout
-from lightning_gossip.exchange.consensus import Consensus
 from lightning_gossip.exchange.interface import Replica, Scheme
-from lightning_gossip.exchange.models import check_models_agree, manifest, why_not_join
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
-from lightning_gossip.membership.elastic_coordinator import LOST_AFTER, FaultTolerance, check_lost_after
+from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.models import check_models_agree, manifest, why_not_join
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaSize, check_replica_size

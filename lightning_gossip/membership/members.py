@@ -1,7 +1,7 @@
 """Protocol for the members of a run: which ranks take part, from which step on, and what happens if one is lost.
 
 A *member* is a rank whose process takes part. This file has the protocol as plain data and transitions.
-:mod:`.member_log` connects it with the run's store, :mod:`.failure_detection` and :mod:`.elastic_coordinator` with a
+:mod:`.member_log` connects it with the run's store, :mod:`.failure_detection` and :mod:`.elastic.coordinator` with a
 rank's threads. Different processes can have the same rank in turn; their *incarnation* tells them apart.
 
 A process of the next *incarnation* can take a lost rank. Store keys of a member contain both numbers, so that no
@@ -31,7 +31,7 @@ joining    when the donor has appended "joining":    wait for it at barriers, fr
                                                      from which that entry is effective
 =========  ========================================  =================================================================
 
-**Joining**, message by message (:mod:`.elastic_coordinator` has both sides). There is no barrier between the donor's
+**Joining**, message by message (:mod:`.elastic.coordinator` has both sides). There is no barrier between the donor's
 entry and its snapshot, and the donor reaches the next one after it. So every barrier after the snapshot counts the
 joining rank, and the state that it received tells it what to do there. Members are ordered by seniority: first those of
 the start, then joined ones in the order of the log. A rank that joins therefore never takes over duties of another one.

@@ -26,10 +26,9 @@ from torch.distributed import Store
 from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_choice, check_integer
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.exchange.stats import NONFINITE, NonFinite, NotFinite
 from lightning_gossip.membership.coordinator import Coordinator
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
 from lightning_gossip.parameter_server import snapshot
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.pending_requests import Answered, DownpourStats, PendingRequests
@@ -37,6 +36,7 @@ from lightning_gossip.parameter_server.protocol import Message
 from lightning_gossip.parameter_server.server_parameters import ServerParameters
 from lightning_gossip.parameter_server.shard_links import ShardLinks, check_addresses, connect_store
 from lightning_gossip.parameter_server.updates import Partition
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 
 log = logging.getLogger(__name__)
 

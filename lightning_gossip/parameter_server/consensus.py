@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Mapping
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_gossip.exchange.consensus import Consensus
-from lightning_gossip.exchange.flat import FlatBuffer
-from lightning_gossip.exchange.mean import squares_to
-from lightning_gossip.exchange.models import shared_parameters
-from lightning_gossip.exchange.tensors import digest
 from lightning_gossip.membership.collectives import broadcast_, group_rank
 from lightning_gossip.parameter_server.client import DownpourClient
+from lightning_gossip.replica.consensus.mean import squares_to
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.models import shared_parameters
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.tensors import digest
 
 
 class ServerConsensus(Consensus):

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.exchange.flat import FlatBuffer
-from lightning_gossip.exchange.flat_mixing import is_finite
 from lightning_gossip.parameter_server.messages import Answer
 from lightning_gossip.parameter_server.protocol import Message
 from lightning_gossip.parameter_server.shard_links import Request, ShardLinks
 from lightning_gossip.parameter_server.updates import Partition, WorkerUpdate
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.snapshots.flat_mixing import is_finite
 
 
 @dataclass

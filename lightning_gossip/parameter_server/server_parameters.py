@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_gossip.exchange.flat import FlatLayout
-from lightning_gossip.exchange.trained import Trained
+from lightning_gossip.replica.snapshots.flat import FlatLayout
+from lightning_gossip.replica.trained import Trained
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from torch.distributed import Store
 
 from lightning_gossip.membership.addresses import own_address
 from lightning_gossip.membership.coordinator import Coordinator
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.store_watch import client, tcp_store_of
 from lightning_gossip.parameter_server.messages import Answer, Refused, ask

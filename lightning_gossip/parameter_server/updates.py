@@ -17,11 +17,11 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
-from lightning_gossip.exchange.flat_mixing import is_finite
-from lightning_gossip.exchange.updates import moving
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.protocol import DTYPES, Setup
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.flat_mixing import is_finite
+from lightning_gossip.replica.updates import moving
 
 
 class Partition:

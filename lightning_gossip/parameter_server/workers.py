@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from lightning_gossip.membership.coordinator import Coordinator
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
 from lightning_gossip.membership.members import JOINING
 
 

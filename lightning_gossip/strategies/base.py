@@ -11,7 +11,7 @@ part                   responsibility
 ``checkpoints``        saving and loading; exists longer than a call of the Trainer
 =====================  ================================================================================================
 
-What programs read from a strategy, and its collectives, are in :mod:`~lightning_gossip.strategies.run_strategy`.
+What programs read from a strategy, and its collectives, are in :mod:`~lightning_gossip.integration.run_strategy`.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
+from lightning_gossip.checkpoints import files
+from lightning_gossip.checkpoints.requeue import Requeue
+from lightning_gossip.checkpoints.saving import Checkpoints
+from lightning_gossip.epochs.batches import BatchDistribution
 from lightning_gossip.exchange.interface import Replica, Scheme
-from lightning_gossip.exchange.models import check_models_agree
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.integration import counters as counters
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import patches as patches
 from lightning_gossip.integration import ranks as ranks
-from lightning_gossip.integration.launchers import ReplicaSubprocessLauncher
+from lightning_gossip.integration.launch.launchers import ReplicaSubprocessLauncher
 from lightning_gossip.integration.loaders import LOADING
 from lightning_gossip.integration.metrics import synchronize_metrics
 from lightning_gossip.integration.names import (
@@ -49,16 +52,7 @@ from lightning_gossip.integration.names import (
     pl,
     rank_zero_warn,
 )
-from lightning_gossip.membership.collectives import gathered
-from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.membership.membership import Membership, Place
-from lightning_gossip.membership.stop import DeclaredLost, RunStopped
-from lightning_gossip.strategies import checkpoint_files as files
-from lightning_gossip.strategies import joining
-from lightning_gossip.strategies.batches import BatchDistribution
-from lightning_gossip.strategies.checkpoints import Checkpoints
-from lightning_gossip.strategies.evaluation import ConsensusEvaluation
-from lightning_gossip.strategies.options import (
+from lightning_gossip.integration.options import (
     LOST_AFTER,
     TIMEOUT,
     CommonOptions,
@@ -68,10 +62,16 @@ from lightning_gossip.strategies.options import (
     ReplicaSize,
     StartMethod,
 )
-from lightning_gossip.strategies.requeue import Requeue
-from lightning_gossip.strategies.run_strategy import RunStrategy, T
+from lightning_gossip.integration.run_strategy import RunStrategy, T
+from lightning_gossip.integration.usage_errors import StrategyClass
+from lightning_gossip.membership.collectives import gathered
+from lightning_gossip.membership.elastic.membership import ElasticMembership
+from lightning_gossip.membership.membership import Membership, Place
+from lightning_gossip.membership.stop import DeclaredLost, RunStopped
+from lightning_gossip.replica.models import check_models_agree
+from lightning_gossip.strategies import joining
+from lightning_gossip.strategies.evaluation import ConsensusEvaluation
 from lightning_gossip.strategies.start import START_TIMEOUT, join_elastic_run, join_run, make_launcher
-from lightning_gossip.strategies.usage_errors import StrategyClass
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaGroup, ranks_per_replica
 

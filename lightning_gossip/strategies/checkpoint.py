@@ -1,5 +1,5 @@
-"""Old name of :mod:`lightning_gossip.strategies.checkpoint_files`, as in version 0.2."""
+"""Old name of :mod:`lightning_gossip.checkpoints.files`, as in version 0.2."""
 
-from lightning_gossip.strategies.checkpoint_files import AtomicCheckpointIO
+from lightning_gossip.checkpoints.files import AtomicCheckpointIO
 
 __all__ = ["AtomicCheckpointIO"]

@@ -9,10 +9,7 @@ from typing import Any
 import torch
 
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.parameter_server.pending_requests import DownpourStats
-from lightning_gossip.parameter_server.scheme import Downpour
-from lightning_gossip.strategies.base import ReplicaStrategy
-from lightning_gossip.strategies.options import (
+from lightning_gossip.integration.options import (
     LOST_AFTER,
     TIMEOUT,
     CommonOptions,
@@ -21,6 +18,9 @@ from lightning_gossip.strategies.options import (
     NonFinite,
     StartMethod,
 )
+from lightning_gossip.parameter_server.pending_requests import DownpourStats
+from lightning_gossip.parameter_server.scheme import Downpour
+from lightning_gossip.strategies.base import ReplicaStrategy
 
 
 class DownpourStrategy(ReplicaStrategy):

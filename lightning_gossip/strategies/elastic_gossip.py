@@ -9,10 +9,7 @@ import torch
 
 from lightning_gossip.exchange.schemes import PairwiseGossip
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Chooser, Peers
-from lightning_gossip.strategies.base import ReplicaStrategy
-from lightning_gossip.strategies.options import (
+from lightning_gossip.integration.options import (
     LOST_AFTER,
     TIMEOUT,
     CommonOptions,
@@ -22,6 +19,9 @@ from lightning_gossip.strategies.options import (
     ReplicaSize,
     StartMethod,
 )
+from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.schedule import Chooser, Peers
+from lightning_gossip.strategies.base import ReplicaStrategy
 
 
 class ElasticGossipStrategy(ReplicaStrategy):

@@ -11,14 +11,14 @@ from torch.distributed import ProcessGroup
 from torchmetrics import Metric
 from torchmetrics.utilities.distributed import gather_all_tensors
 
-from lightning_gossip.exchange.consensus import Consensus
-from lightning_gossip.exchange.consensus_context import ConsensusContext
-from lightning_gossip.exchange.models import differ
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration.names import pl
+from lightning_gossip.integration.options import Evaluate
 from lightning_gossip.integration.patches import SharedPatch
-from lightning_gossip.strategies.options import Evaluate
+from lightning_gossip.replica.consensus.context import ConsensusContext
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.models import differ
 
 
 class ConsensusEvaluation:

@@ -23,11 +23,11 @@ from torch import nn
 from typing_extensions import override
 
 from lightning_gossip.arguments import check_choice
-from lightning_gossip.integration.connecting import connect_ranks
-from lightning_gossip.integration.launchers import ReplicaSubprocessLauncher
+from lightning_gossip.integration.launch.connecting import connect_ranks
+from lightning_gossip.integration.launch.launchers import ReplicaSubprocessLauncher
 from lightning_gossip.integration.names import FabricDDPStrategy
+from lightning_gossip.integration.options import TIMEOUT
 from lightning_gossip.membership.collectives import gathered
-from lightning_gossip.strategies.options import TIMEOUT
 from lightning_gossip.transport.replica_group import ReplicaGroup, ReplicaSize, check_replica_size, ranks_per_replica
 
 

@@ -10,9 +10,7 @@ import torch
 from lightning_gossip.arguments import check_choice
 from lightning_gossip.exchange.schemes import PairwiseGossip
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.rules.schedule import Chooser, Peers
-from lightning_gossip.strategies.base import ReplicaStrategy
-from lightning_gossip.strategies.options import (
+from lightning_gossip.integration.options import (
     LOST_AFTER,
     TIMEOUT,
     CommonOptions,
@@ -22,6 +20,8 @@ from lightning_gossip.strategies.options import (
     ReplicaSize,
     StartMethod,
 )
+from lightning_gossip.rules.schedule import Chooser, Peers
+from lightning_gossip.strategies.base import ReplicaStrategy
 
 
 class GossipStrategy(ReplicaStrategy):

@@ -1,7 +1,7 @@
 """Start of a process that joins a running training: it resumes from a checkpoint that a donor sends over a link.
 
 Until its first step, the process runs the start of the Trainer alone: collectives return the recorded results of the
-other ranks' start (:mod:`~lightning_gossip.membership.start_record`).
+other ranks' start (:mod:`~lightning_gossip.membership.elastic.start_record`).
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Any
 
 from torch import nn
 
-from lightning_gossip.exchange.models import manifest, why_not_join
 from lightning_gossip.integration import ranks
 from lightning_gossip.integration.names import MisconfigurationException, pl
-from lightning_gossip.membership.elastic import ElasticMembership
+from lightning_gossip.membership.elastic.membership import ElasticMembership
+from lightning_gossip.replica.models import manifest, why_not_join
 
 Identity = dict[str, Any]
 """Properties that a process must have in common with the running ranks, by name."""

@@ -9,8 +9,7 @@ import torch
 
 from lightning_gossip.exchange.schemes import PeriodicAveraging
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.strategies.base import ReplicaStrategy
-from lightning_gossip.strategies.options import (
+from lightning_gossip.integration.options import (
     LOST_AFTER,
     TIMEOUT,
     CommonOptions,
@@ -20,6 +19,7 @@ from lightning_gossip.strategies.options import (
     ReplicaSize,
     StartMethod,
 )
+from lightning_gossip.strategies.base import ReplicaStrategy
 
 
 class LocalSGDStrategy(ReplicaStrategy):

@@ -13,17 +13,21 @@ from torch.distributed import PrefixStore, Store
 
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
-from lightning_gossip.integration.connecting import connect_ranks
-from lightning_gossip.integration.launchers import ReplicaMultiProcessingLauncher, ReplicaSubprocessLauncher, grace_of
+from lightning_gossip.integration.launch.connecting import connect_ranks
+from lightning_gossip.integration.launch.launchers import (
+    ReplicaMultiProcessingLauncher,
+    ReplicaSubprocessLauncher,
+    grace_of,
+)
 from lightning_gossip.integration.names import DDPStrategy, MisconfigurationException, SIGTERMException
+from lightning_gossip.integration.options import NO_NCCL, CommonOptions
 from lightning_gossip.membership import store as run_store
-from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.membership.elastic_coordinator import FaultTolerance
+from lightning_gossip.membership.elastic.coordinator import FaultTolerance
+from lightning_gossip.membership.elastic.membership import ElasticMembership
+from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.membership import Membership, Place
-from lightning_gossip.membership.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.stop import DeclaredLost, RunStopped, Stop
 from lightning_gossip.membership.store_watch import clone
-from lightning_gossip.strategies.options import NO_NCCL, CommonOptions
 from lightning_gossip.transport.group import DefaultGroup, OwnGroup
 from lightning_gossip.transport.replica_group import ranks_per_replica
 from lightning_gossip.transport.state_transfer import StateTransfer

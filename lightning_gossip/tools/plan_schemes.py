@@ -15,7 +15,7 @@ from functools import cached_property
 import torch
 
 from lightning_gossip.arguments import check_integer, check_number, check_wire_dtype
-from lightning_gossip.exchange.blocks import BITS, blocks_of, bytes_of
+from lightning_gossip.replica.snapshots.blocks import BITS, blocks_of, bytes_of
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.tools.event_simulation import Events
 from lightning_gossip.tools.simulation import Clocks, Replicas, Setting, Uneven, all_reduce_step, growth, simulate

@@ -53,9 +53,9 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.membership.coordinator import LOOK, Coordinator
+from lightning_gossip.membership.elastic.votes import Vote, Votes
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.stop import RunStopped
-from lightning_gossip.membership.votes import Vote, Votes
 from lightning_gossip.transport.blame import Blame
 from lightning_gossip.transport.header import Header, LayoutMismatch, LinkError
 from lightning_gossip.transport.interface import Connections, Staged

@@ -15,10 +15,10 @@ from torch.distributed import PrefixStore, Store, distributed_c10d
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.membership import attempts
 from lightning_gossip.membership.collectives import gathered, over
-from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.membership.elastic_coordinator import FaultTolerance
+from lightning_gossip.membership.elastic.coordinator import FaultTolerance
+from lightning_gossip.membership.elastic.membership import ElasticMembership
+from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.membership import Membership, Place
-from lightning_gossip.membership.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.store import listen_towards
 from lightning_gossip.membership.store_watch import clone
 from lightning_gossip.transport.group import OwnGroup

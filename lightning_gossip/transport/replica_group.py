@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from lightning_gossip.arguments import check_integer
-from lightning_gossip.membership.replica_ranks import ReplicaRanks
+from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 
 ReplicaSize = int | Literal["node"]
 

@@ -18,7 +18,7 @@ from torch.distributed import Store
 from torch.utils._pytree import tree_map_only
 
 from lightning_gossip.membership.barrier import Process
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
 from lightning_gossip.membership.plain_data import UNREADABLE, pack, unpack
 from lightning_gossip.transport.header import Header, Kind, LinkError
 from lightning_gossip.transport.link import Link, gloo_device

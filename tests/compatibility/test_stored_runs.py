@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import forked
 import pandas as pd
 import pytest
 import torch
@@ -70,6 +71,15 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
     end = torch.load(STORED / run / "end.pt", weights_only=True)
     for seen, replica in zip(ranks, end["replicas"], strict=True):
         equal(run, seen["replica"], replica)
+
+
+@pytest.mark.processes
+def test_strategies_among_stored_hyperparameters_load_and_train(tmp_path: Path) -> None:
+    """Some libraries pickle the Trainer's arguments into their checkpoints."""
+    stored = torch.load(STORED / "strategies_0.3.0.ckpt", weights_only=False)
+    for strategy in stored["hyper_parameters"]["strategies"]:
+        first, second = forked.fit(tmp_path, forked.Linear(), strategy, max_epochs=1)
+        torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
 
 
 def check_end(run: Path, ranks: list[dict[str, dict[str, Tensor]]]) -> None:

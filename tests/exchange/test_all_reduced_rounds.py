@@ -16,9 +16,9 @@ from ranks import Rank, run_ranks
 from torch import Tensor, nn
 
 from benchmarks.shared.outer_replay import exactly
-from lightning_gossip.exchange.flat import FlatBuffer
-from lightning_gossip.exchange.round_buffers import Round
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.buffers import Round
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport.all_reduce import AllReduce

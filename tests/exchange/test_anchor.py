@@ -11,7 +11,7 @@ import torch
 from ranks import Rank, run_ranks
 from torch import Tensor, nn
 
-from lightning_gossip.exchange import anchor
+from lightning_gossip.replica.snapshots import anchor
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 

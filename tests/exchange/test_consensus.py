@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_gossip.exchange import mean
-from lightning_gossip.exchange.mean import average_, squares_to
 from lightning_gossip.membership.collectives import over
+from lightning_gossip.replica.consensus import mean
+from lightning_gossip.replica.consensus.mean import average_, squares_to
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64])

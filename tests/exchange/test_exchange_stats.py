@@ -197,7 +197,7 @@ def test_mix_seconds_do_not_include_measuring_the_distance(monkeypatch: pytest.M
         time.sleep(0.5)
         return 0.0
 
-    monkeypatch.setattr("lightning_gossip.exchange.gossip.mean_distance", slow)
+    monkeypatch.setattr("lightning_gossip.exchange.gossip.base.mean_distance", slow)
 
     def body(rank: Rank) -> float:
         exchange = rank.exchange(Schedule(), ElasticMixing(0.5), {"w": torch.zeros(8).requires_grad_()})

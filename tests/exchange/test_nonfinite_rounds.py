@@ -13,7 +13,7 @@ import torch
 from ranks import Rank, run_ranks
 from torch import Tensor, nn
 
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.rules.mixing import CHUNK
 from lightning_gossip.rules.outer import OuterStep

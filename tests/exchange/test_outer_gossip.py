@@ -17,8 +17,8 @@ from ranks import Rank, run_ranks
 from torch import nn
 
 from benchmarks.shared.outer_replay import exactly
-from lightning_gossip.exchange.pairwise import PairwiseExchange
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

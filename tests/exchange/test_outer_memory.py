@@ -14,7 +14,7 @@ import torch
 from ranks import Rank, run_ranks
 from torch import nn
 
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

@@ -1,5 +1,5 @@
 """Ranks that rejoin under LocalSGD and DiLoCo get the global parameters, whichever ranks are killed
-(membership/admission.py).
+(membership/elastic/admission.py).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from joiners import let_all_come_soon
 from round_joiners import OF_A_DONOR, OF_A_JOINER, Returns, check
 from round_survivors import OF_AN_ALL_REDUCE
 
-from lightning_gossip.membership import votes
+from lightning_gossip.membership.elastic import votes
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport import all_reduce, reduce_scatter
 

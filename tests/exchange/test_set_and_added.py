@@ -17,7 +17,7 @@ from ranks import Rank, run_ranks
 from torch import nn
 
 from benchmarks.shared.outer_replay import AllReduced, Gossip
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

@@ -11,10 +11,10 @@ import torch
 from ranks import Rank, Script, run_ranks
 from torch import Tensor
 
-from lightning_gossip.exchange import pairwise
-from lightning_gossip.exchange.pairwise import PairwiseExchange
-from lightning_gossip.exchange.rounds import Rounds
-from lightning_gossip.exchange.staging import Staging
+from lightning_gossip.exchange.gossip import pairwise
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.replica.snapshots.staging import Staging
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

@@ -14,7 +14,7 @@ from block_rounding import around, to_blocks
 from ranks import Rank, run_ranks
 from torch import nn
 
-from lightning_gossip.exchange.pairwise import PairwiseExchange
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.schedule import Schedule
 

@@ -18,9 +18,9 @@ from waiting import until
 from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.membership.barrier import tell_clock
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
-from lightning_gossip.membership.member_log import MemberLog
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.member_log import MemberLog
 from lightning_gossip.membership.members import JOINED, JOINING, LOST
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule

@@ -10,8 +10,8 @@ import pytest
 from joiners import let_all_come_soon
 from torch.distributed import HashStore
 
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance, RunOver
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance, RunOver
 from lightning_gossip.membership.stop import RunStopped
 
 LONG = timedelta(seconds=60)

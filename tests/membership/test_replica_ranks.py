@@ -8,9 +8,9 @@ from datetime import timedelta
 import pytest
 from torch.distributed import HashStore
 
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
-from lightning_gossip.membership.member_log import MemberLog
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.member_log import MemberLog
 from lightning_gossip.membership.members import JOINING, LOST
 
 TIMEOUT = timedelta(seconds=20)

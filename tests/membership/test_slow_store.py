@@ -15,8 +15,10 @@ from ranks import Rank, run_ranks
 from torch import nn
 from torch.distributed import HashStore
 
+from lightning_gossip.epochs import queue_client
 from lightning_gossip.exchange.asynchronous import peers
-from lightning_gossip.membership import actions, coordinator, member_log, queue_client
+from lightning_gossip.membership import actions, coordinator
+from lightning_gossip.membership.elastic import member_log
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import listener

@@ -17,7 +17,7 @@ from torch.distributed import HashStore, TCPStore
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.membership import store as run_store
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
 from lightning_gossip.membership.store import VARIABLE, connect, value_of
 
 pytestmark = pytest.mark.faults

@@ -10,8 +10,8 @@ from survivors import all_at_once
 from torch.distributed import HashStore
 
 from lightning_gossip.membership.barrier import Barrier
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
-from lightning_gossip.membership.retry import Disagreement, collective_with_retry
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.retry import Disagreement, collective_with_retry
 
 
 def outcomes(size: int, attempt: object, min_replicas: int = 1) -> list[BaseException | object]:

@@ -18,7 +18,7 @@ from torch.distributed import HashStore
 from waiting import until
 
 from lightning_gossip.exchange.stats import NotFinite
-from lightning_gossip.membership.elastic_coordinator import ElasticCoordinator, FaultTolerance
+from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
 from lightning_gossip.parameter_server import messages, shard_links
 from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.process import shares

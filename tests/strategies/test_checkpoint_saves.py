@@ -17,8 +17,8 @@ from forked import fit
 from lightning.pytorch.callbacks import ModelCheckpoint
 from test_checkpoint import Noisy, make, replica_of
 
+from lightning_gossip.checkpoints import files
 from lightning_gossip.integration import ranks
-from lightning_gossip.strategies import checkpoint_files as files
 
 pytestmark = pytest.mark.faults
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy
-from lightning_gossip.strategies.epoch_decisions import who_waited
+from lightning_gossip.epochs.decisions import who_waited
 
 
 @pytest.mark.long

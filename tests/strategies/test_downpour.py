@@ -27,9 +27,9 @@ from torch.utils.data import DataLoader
 from waiting import until
 
 from lightning_gossip import DownpourStrategy, GossipMonitor
+from lightning_gossip.checkpoints import files
 from lightning_gossip.parameter_server import process
 from lightning_gossip.parameter_server.process import ShardProcess
-from lightning_gossip.strategies import checkpoint_files as files
 
 LR = 0.01
 State = dict[str, Tensor]

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.strategies import checkpoint_files as files
+from lightning_gossip.checkpoints import files
 
 
 class Adapted(Linear):

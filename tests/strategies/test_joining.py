@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader
 from waiting import until
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy, RankTensorBoardLogger
-from lightning_gossip.membership import elastic
-from lightning_gossip.membership.claims import claim_rank
-from lightning_gossip.membership.elastic_coordinator import OVER
+from lightning_gossip.membership.elastic import membership as elastic
+from lightning_gossip.membership.elastic.claims import claim_rank
+from lightning_gossip.membership.elastic.coordinator import OVER
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.transport import state_transfer
 

@@ -27,10 +27,10 @@ from test_surviving_downpour import (
 from torch.utils.data import DataLoader
 from waiting import until
 
+from lightning_gossip.checkpoints import files
 from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.process import ShardProcess
 from lightning_gossip.parameter_server.shard_links import ShardLost
-from lightning_gossip.strategies import checkpoint_files as files
 
 pytestmark = pytest.mark.faults
 

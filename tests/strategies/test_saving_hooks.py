@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.strategies import checkpoint_files as files
+from lightning_gossip.checkpoints import files
 
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:

@@ -19,7 +19,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
-from lightning_gossip.strategies import checkpoint_files as files
+from lightning_gossip.checkpoints import files
 
 pytestmark = pytest.mark.faults
 

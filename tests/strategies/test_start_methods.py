@@ -19,8 +19,8 @@ from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies.launchers import subprocess_script
 
 from lightning_gossip import ElasticGossipStrategy
-from lightning_gossip.integration import launchers, processes
-from lightning_gossip.integration.launchers import ReplicaSubprocessLauncher
+from lightning_gossip.integration.launch import launchers, processes
+from lightning_gossip.integration.launch.launchers import ReplicaSubprocessLauncher
 
 pytestmark = pytest.mark.processes
 

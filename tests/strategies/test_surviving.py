@@ -23,8 +23,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
+from lightning_gossip.checkpoints import files
 from lightning_gossip.monitoring import run_folder
-from lightning_gossip.strategies import checkpoint_files as files
 from lightning_gossip.tools import report_plots
 from lightning_gossip.tools.event_files import read_run
 

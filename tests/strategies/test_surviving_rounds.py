@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, LocalSGDStrategy
-from lightning_gossip.strategies import checkpoint_files as files
+from lightning_gossip.checkpoints import files
 
 pytestmark = pytest.mark.faults
 

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.exchange.tensors import digest
-from lightning_gossip.strategies import checkpoints
+from lightning_gossip.checkpoints import saving as checkpoints
+from lightning_gossip.replica.tensors import digest
 
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:

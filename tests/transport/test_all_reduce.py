@@ -13,7 +13,7 @@ import torch
 from ranks import Rank, run_ranks
 from torch import Tensor, nn
 
-from lightning_gossip.exchange.rounds import Rounds
+from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.stop import RunStopped
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport.all_reduce import AllReduce

@@ -13,8 +13,8 @@ import pytest
 import torch
 from ranks import Rank, Script, run_ranks
 
-from lightning_gossip.exchange import staging
-from lightning_gossip.exchange.pairwise import PairwiseExchange
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.replica.snapshots import staging
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import link_transport

@@ -28,17 +28,17 @@ from torch import Tensor
 from torch.distributed import Store
 from torch.optim import Optimizer
 
-from lightning_gossip.exchange.anchor import Anchor
 from lightning_gossip.exchange.asynchronous.pairs import ElasticPeers
 from lightning_gossip.exchange.asynchronous.peers import PeerExchanges
 from lightning_gossip.exchange.asynchronous.push_pull import PullPeers, PushPeers
 from lightning_gossip.exchange.asynchronous.snapshot_lock import SnapshotLock
 from lightning_gossip.exchange.asynchronous.snapshots import Agreed, CurrentParameters
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
-from lightning_gossip.exchange.gossip import GossipExchange
-from lightning_gossip.exchange.in_flight import InFlight
+from lightning_gossip.exchange.gossip.base import GossipExchange
+from lightning_gossip.exchange.gossip.in_flight import InFlight
 from lightning_gossip.exchange.stats import ExchangeStats, NonFinite
 from lightning_gossip.membership.coordinator import Coordinator
+from lightning_gossip.replica.snapshots.anchor import Anchor
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.rules import request_order
 from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.outer import OuterStep
@@ -101,7 +101,7 @@ class AsynchronousExchange(GossipExchange):
 
     Args:
         rank, world_size, schedule, rule, parameters, wire_dtype, outer, nonfinite, optimizers: as in
-            :class:`~lightning_gossip.exchange.pairwise.PairwiseExchange`. The rank applies ``schedule`` at its own
+            :class:`.PairwiseExchange`. The rank applies ``schedule`` at its own
             steps.
         coordinator: coordinator of the run.
         store: store of the run, on a connection that no other thread blocks.

@@ -31,9 +31,9 @@ from lightning_gossip.exchange.asynchronous.agreement import Message, Phase, Sid
 from lightning_gossip.exchange.asynchronous.payloads import transfer_payloads
 from lightning_gossip.exchange.asynchronous.snapshot_lock import SnapshotLock
 from lightning_gossip.exchange.asynchronous.snapshots import Agreed, CurrentParameters, Mismatches, Received, Snapshot
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
 from lightning_gossip.membership.barrier import Process
 from lightning_gossip.membership.coordinator import LOOK, Coordinator
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.transport.header import Header, LinkError
 from lightning_gossip.transport.interface import PartnerLost
 from lightning_gossip.transport.link import Link, reason_of

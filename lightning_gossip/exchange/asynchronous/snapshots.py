@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from lightning_gossip.exchange.anchor import Anchor
 from lightning_gossip.exchange.asynchronous.agreement import Message
-from lightning_gossip.exchange.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.anchor import Anchor
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.transport.header import Header
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ class CurrentParameters:
         version: number of changes so far, by the end of a step or by an exchange applied between two steps.
         layout: layout of a snapshot.
         tensors: parameters by name.
-        anchor: see :mod:`~lightning_gossip.exchange.anchor`.
+        anchor: see :mod:`~lightning_gossip.replica.snapshots.anchor`.
     """
 
     step: int

@@ -1,0 +1,1 @@
+"""What is saved, and how a training resumes. Read ``files`` for the format, then ``saving``."""

@@ -1,0 +1,189 @@
+"""One rank's access to the queue of batches in the run's store (protocol: :mod:`.batch_queue`)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from torch.distributed import DistNetworkError, DistStoreError, Store
+
+from lightning_gossip.epochs.batch_queue import BatchQueue, ClaimedBatches
+from lightning_gossip.membership.coordinator import Coordinator
+from lightning_gossip.membership.helper_thread import HelperThread
+from lightning_gossip.membership.store import set_once, value_of
+
+_CURRENT = "deal/current"
+
+
+class QueueClient:
+    """Client that claims batches for one rank; a helper thread sends the requests while the rank trains.
+
+    Args:
+        connect: returns a new connection to the run's store.
+        coordinator: of this rank.
+    """
+
+    def __init__(self, connect: Callable[[], Store], coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._store = connect()
+        self._thread_store = connect()
+        self._lock = threading.Lock()  # for the claimed batches
+        self._claimed: ClaimedBatches | None = None
+        self._key = ""  # of the current queue
+        self._queues = 0
+        self._wanted = threading.Event()
+        self._answered = threading.Event()
+        self._closing = False
+        self._error: Exception | None = None
+        self._thread = HelperThread(self._ask, f"batches-{coordinator.rank}", self._ask_to_end)
+
+    @property
+    def claimed(self) -> ClaimedBatches:
+        """The batches that this rank has claimed from the current queue.
+
+        Raises:
+            RuntimeError: if no queue is open.
+        """
+        if self._claimed is None:
+            raise RuntimeError("no queue of batches is open. Call `open` first")
+        return self._claimed
+
+    def shuffle(self) -> int:
+        """Start a new series of queues, and return its number. All ranks call this at the same point.
+
+        A joining rank takes part in the current series of the others.
+        """
+        self._queues = max(self._queues + 1, int(value_of(self._store, _CURRENT) or 0))
+        return self._queues
+
+    def open(self, epoch: int, queue: BatchQueue, joins: bool = False) -> BatchQueue:
+        """Open the queue of an epoch, and return it: ``queue``, or that of the rank that opened it first.
+
+        Args:
+            epoch: its number.
+            queue: the batches, and the first ticket of each member.
+            joins: whether this process joins within the epoch, so that it has no fixed ticket.
+
+        Raises:
+            RuntimeError: if the store is gone.
+        """
+        key = f"deal/{self._queues}/{epoch}"
+        try:
+            self._tell_current()
+            held = BatchQueue.from_json(set_once(self._store, key, queue.to_json()))
+            if self._key not in ("", key):  # there was a barrier since the last claim from it
+                self._store.delete_key(_counter(self._key))
+                self._store.delete_key(self._key)
+        except (DistNetworkError, DistStoreError) as error:
+            self._coordinator.await_stop(1.0)
+            self._coordinator.check()
+            raise RuntimeError(f"cannot open the batch queue of epoch {epoch} in the run's store: {error}") from error
+        with self._lock:
+            self._claimed, self._key = ClaimedBatches(held, None if joins else self._coordinator.rank), key
+        self._wanted.set()
+        return held
+
+    def _tell_current(self) -> None:
+        """Publish the current series for joining ranks. A rank that is late never sets an earlier one."""
+        number = str(self._queues)
+        there = self._store.compare_set(_CURRENT, "", number)
+        while int(there) < int(number):
+            there = self._store.compare_set(_CURRENT, there.decode(), number)
+
+    def next(self) -> int | None:
+        """Return the number of the next batch; None if there is none. Afterwards ``claimed.ended`` is known.
+
+        Raises:
+            RunStopped: if some rank stops meanwhile.
+            RuntimeError: if the store does not answer in time.
+        """
+        self._await(lambda claimed: claimed.knows_next)
+        with self._lock:
+            number = self.claimed.issue()
+        self._wanted.set()
+        if number is not None:
+            self._await(lambda claimed: claimed.knows_next)
+        return number
+
+    def issue_again(self, trained: int) -> None:
+        """See :meth:`.ClaimedBatches.issue_again`."""
+        with self._lock:
+            self.claimed.issue_again(trained)
+
+    def even_out(self) -> None:
+        """See :meth:`.ClaimedBatches.even_out`."""
+        with self._lock:
+            self.claimed.even_out()
+        self._answered.set()
+
+    def held(self, trained: int) -> list[int]:
+        """Return the batches that this rank has claimed and not trained, after any request in progress.
+
+        Raises:
+            RunStopped, RuntimeError: as :meth:`next`.
+        """
+        self._await(lambda claimed: not claimed.asking and not claimed.wants)
+        with self._lock:
+            return self.claimed.held(trained)
+
+    def count(self) -> int:
+        """Return the current value of the counter."""
+        return self._store.add(_counter(self._key), 0)
+
+    def close(self) -> None:
+        """End the thread."""
+        self._ask_to_end()
+        self._thread.join(timeout=5)
+
+    def _ask_to_end(self) -> None:
+        self._closing = True
+        self._wanted.set()
+
+    def _await(self, known: Callable[[ClaimedBatches], bool]) -> None:
+        timeout = self._coordinator.timeout.total_seconds()
+        deadline = time.monotonic() + timeout
+        while True:
+            self._answered.clear()
+            with self._lock:
+                if known(self.claimed):
+                    return
+            if self._error is not None:
+                self._coordinator.await_stop(1.0)
+                self._coordinator.check()
+                raise RuntimeError(f"cannot claim a batch from the run's store: {self._error}") from self._error
+            if not self._coordinator.wait(self._answered, deadline):
+                raise RuntimeError(
+                    f"rank {self._coordinator.rank} got no batch from the run's store within {timeout:g} s"
+                )
+
+    # -- the thread -------------------------------------------------------------------------------------------------
+
+    def _ask(self) -> None:
+        try:
+            while True:
+                self._wanted.wait()
+                self._wanted.clear()
+                if self._closing:
+                    return
+                while (asked := self._question()) is not None:
+                    claimed, counter = asked
+                    count = self._thread_store.add(counter, 1)
+                    with self._lock:
+                        claimed.answer(count)
+                    self._answered.set()
+        except (DistNetworkError, DistStoreError) as error:
+            self._error = error
+            self._answered.set()
+
+    def _question(self) -> tuple[ClaimedBatches, str] | None:
+        with self._lock:
+            claimed = self._claimed
+            if claimed is None or not claimed.wants or self._closing:
+                return None
+            claimed.ask()
+            return claimed, _counter(self._key)
+
+
+def _counter(key: str) -> str:
+    return f"{key}/count"

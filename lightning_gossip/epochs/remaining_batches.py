@@ -1,0 +1,111 @@
+"""Training data of a rank that joins during an epoch: from its donor's position, as many batches as the donor has left.
+
+Ranks that make their steps together must finish an epoch at the same step, or agree in advance that they do not. The
+other ranks have already agreed. The joining rank therefore uses the share of its own rank slot, but only as many
+batches of it as its donor has left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from lightning_gossip.epochs.batches_on_demand import put_source, source_of
+
+
+@dataclass(frozen=True)
+class EpochPosition:
+    """Position of a rank in an epoch.
+
+    Attributes:
+        taken: number of batches that the rank has begun.
+        lengths: number of batches of each of its loaders; None if unknown.
+    """
+
+    taken: int
+    lengths: tuple[int | None, ...]
+
+
+class RemainingBatches:
+    """Iterates over the batches or samples of ``own`` from position ``taken`` to ``length``.
+
+    ``own`` is restarted if it is shorter. All other attributes are those of ``own``.
+
+    Args:
+        own: the original source of batches or samples.
+        taken: number of items to skip.
+        length: total number of items, including the skipped ones.
+    """
+
+    def __init__(self, own: Iterable[Any], taken: int, length: int) -> None:
+        self.own = own
+        self._taken = taken % max(length, 1)  # the shorter one of several loaders is iterated more than once
+        self._length = length
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        return islice(_around(self.own), self._taken, self._length)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "own":  # an object that is being copied has no attributes yet
+            raise AttributeError(name)
+        return getattr(self.own, name)
+
+
+class TrainingData:
+    """Training loaders of a rank, with their lengths."""
+
+    def __init__(self) -> None:
+        self._lengths: list[int | None] = []
+        self._changed: list[tuple[DataLoader[Any], Any]] = []
+
+    def begin_loading(self) -> None:
+        """Forget the earlier loaders and restore them. Called before Lightning loads data."""
+        self._lengths.clear()
+        for loader, own in self._changed:
+            put_source(loader, own)
+        self._changed.clear()
+
+    def take(self, loader: Any, donors: EpochPosition | None) -> Any:
+        """Record the next loader and return it; with a donor, the loader starts at the donor's position."""
+        length = _length(loader)
+        index = len(self._lengths)
+        wanted = donors.lengths[index] if donors is not None and index < len(donors.lengths) else None
+        if donors is not None and length is not None and wanted is not None:
+            loader, length = self._from(loader, donors.taken, wanted), wanted
+        self._lengths.append(length)
+        return loader
+
+    def _from(self, loader: Any, taken: int, length: int) -> Any:
+        if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+            return RemainingBatches(loader, taken, length)
+        own = source_of(loader)
+        self._changed.append((loader, own))
+        put_source(loader, RemainingBatches(own, taken, length))
+        return loader
+
+    def lengths(self) -> tuple[int | None, ...]:
+        """Return the number of batches of each loader."""
+        return tuple(self._lengths)
+
+
+def _around(batches: Iterable[Any]) -> Iterator[Any]:
+    found = True
+    while found:
+        found = False
+        for batch in batches:
+            found = True
+            yield batch
+
+
+def _length(loader: Any) -> int | None:
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return None

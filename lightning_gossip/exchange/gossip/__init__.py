@@ -1,0 +1,1 @@
+"""Synchronous gossip (``pairwise``), and the parts that it shares with asynchronous gossip."""

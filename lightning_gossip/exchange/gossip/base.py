@@ -1,0 +1,108 @@
+"""What synchronous and asynchronous gossip have in common: all but finding partners and transferring snapshots."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from lightning_gossip.arguments import check_choice
+from lightning_gossip.exchange.gossip.in_flight import InFlight
+from lightning_gossip.exchange.gossip.mixer import Mixer
+from lightning_gossip.exchange.gossip.outer import OuterGossip
+from lightning_gossip.exchange.interface import Exchange
+from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, mean_distance
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.snapshots.anchor import CurrentAnchor
+from lightning_gossip.replica.trained import Trained
+from lightning_gossip.rules.mixing import MixingRule
+from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.schedule import Schedule
+
+
+class GossipExchange(Exchange):
+    """Anchor, outer step and mixing of one replica; for the arguments see :class:`~.pairwise.PairwiseExchange`."""
+
+    def __init__(
+        self,
+        rank: int,
+        world_size: int,
+        schedule: Schedule,
+        rule: MixingRule,
+        parameters: Callable[[], Mapping[str, Tensor]],
+        wire_dtype: torch.dtype | None,
+        outer: OuterStep | None,
+        nonfinite: NonFinite,
+        optimizers: Callable[[], Iterable[Optimizer]],
+    ) -> None:
+        self.rank = rank
+        self.world_size = world_size
+        self.step = 0
+        self.on_heal: Callable[[], None] = lambda: None  # called after this replica took a partner's snapshot
+        self.measure = False  # whether to compute `stats.partner_distance`, one more pass over the snapshots
+        self._schedule = schedule
+        self._rule = rule
+        self._parameters = parameters
+        self._anchor = CurrentAnchor(wire_dtype)
+        self.trained = Trained(lambda new: self._follow(new), optimizers)
+        self._outer = None if outer is None else OuterGossip(outer, self.trained)
+        heals = check_choice("nonfinite", nonfinite, NONFINITE) == "heal"
+        self._mixer = Mixer(rank, rule, self._outer, heals)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue with the step counter, counts, anchor and outer state of ``state``."""
+        self.step, self.stats = int(state["step"]), self.stats.of(state["stats"])
+        self.trained.load_state_dict(state)
+        self._anchor.load_state_dict(state.get("anchor"), self._parameters())
+        if self._outer is not None and "outer" in state:
+            self._outer.load_state_dict(state["outer"], self._parameters())
+
+    def discard(self) -> None:
+        """Forget anchor and outer state, because the parameters are about to be replaced."""
+        self._anchor.reset()
+        if self._outer is not None:
+            self._outer.reset()
+
+    def consensus(self, module: nn.Module) -> Consensus:
+        """Return the builder of the consensus model, which becomes the anchor of snapshots."""
+        return Consensus(module, lambda: self._anchor.renew(self._parameters(), self.trained.names))
+
+    def _state(self, stats: ExchangeStats) -> dict[str, Any]:
+        state: dict[str, Any] = {"step": self.step, "stats": asdict(stats), "in_flight": None}
+        state |= self.trained.state_dict()
+        if self._outer is not None:
+            state["outer"] = self._outer.state_dict()
+        if self._anchor.used:
+            state["anchor"] = self._anchor.state_dict()
+        return state
+
+    def _follow(self, exchanged: Mapping[str, Tensor]) -> None:
+        """Take the values of new parameters, which are still the same on all ranks."""
+        self._anchor.follow(exchanged)
+        if self._outer is not None:
+            self._outer.follow(exchanged)
+
+    def _note_healing(self) -> None:
+        self.stats.healed += 1
+        self.on_heal()
+
+    def _mix_in(self, exchange: InFlight) -> None:
+        """Apply an exchange that has arrived, without the snapshots that are not finite, and count it."""
+        received, self.stats.partner = exchange.received or [], exchange.partner
+        if received and self.measure:
+            own, *others = exchange.open((exchange.own, *received))
+            self.stats.partner_distance = mean_distance(own.segments, [other.segments for other in others])
+        start = time.perf_counter()  # the time of the measurement does not count as mixing
+        if (received or exchange.proposal is not None) and not self._mix(exchange, received):
+            received = self._mixer.mix_finite(exchange, received, self._note_healing)
+        self.stats.exchanges += len(received)
+        self.stats.mix_seconds += time.perf_counter() - start
+
+    def _mix(self, exchange: InFlight, received: Sequence[Tensor]) -> bool:
+        """Mix ``received`` in, or nothing if an element is not finite; see :meth:`Mixer.mix`."""
+        return self._mixer.mix(exchange, received)

@@ -1,0 +1,80 @@
+"""Application of an exchange to a replica: the mixing rule, the outer step, and replicas that are not finite."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
+
+from lightning_gossip.exchange.gossip.in_flight import InFlight
+from lightning_gossip.exchange.gossip.outer import OuterGossip
+from lightning_gossip.exchange.stats import NotFinite
+from lightning_gossip.replica.snapshots.flat_mixing import Scratch, is_finite, mix_segments
+from lightning_gossip.replica.updates import moving
+from lightning_gossip.rules.mixing import MixingRule
+
+log = logging.getLogger(__name__)
+
+
+class Mixer:
+    """Applies exchanges to one replica.
+
+    Args:
+        rank: rank of the replica.
+        rule: defines the mixing weight.
+        outer: outer step of the replica; None without one.
+        heals: whether a replica that is not finite copies a partner's snapshot. If not, :class:`NotFinite` is raised.
+    """
+
+    def __init__(self, rank: int, rule: MixingRule, outer: OuterGossip | None, heals: bool) -> None:
+        self._rank = rank
+        self._rule = rule
+        self._outer = outer
+        self._heals = heals
+        self._scratch = Scratch()
+
+    @moving()
+    def mix(self, exchange: InFlight, received: Sequence[Tensor]) -> bool:
+        """Mix ``received`` in and return True. If a difference is not finite, mix nothing in and return False.
+
+        In both cases the outer step, if there is one, is applied once.
+        """
+        layout, parameters = exchange.layout, exchange.parameters
+        weight = self._rule.weight(len(received)) if received else 0.0
+        if self._outer is None:
+            return mix_segments(layout, parameters, exchange.own, received, weight, self._scratch)
+        own, *others = exchange.open((exchange.own, *received))
+        if exchange.proposal is None:
+            return self._outer.mix(parameters, own, others, weight)
+        proposal, exchange.proposal = exchange.proposal, None
+        return self._outer.apply(parameters, proposal, own, others, weight)
+
+    def mix_finite(self, exchange: InFlight, received: Sequence[Tensor], on_heal: Callable[[], None]) -> list[Tensor]:
+        """Mix in only the finite snapshots and return them. If this replica is not finite, copy the first one instead.
+
+        ``on_heal`` is called after such a copy.
+
+        Raises:
+            NotFinite: if a snapshot is not finite, unless this replica heals.
+        """
+        finite = [is_finite(payload, exchange.layout) for payload in received]
+        healthy = is_finite(exchange.own, exchange.layout)
+        whose = [rank for rank, good in zip(exchange.received_from, finite, strict=False) if not good]
+        for rank in [*whose, *(() if healthy else (self._rank,))]:
+            found = NotFinite(rank, exchange.step, self._rank)
+            if not self._heals:
+                raise found
+            log.warning("%s. Its parameters are not mixed into other replicas.", found)
+        left = [payload for payload, good in zip(received, finite, strict=True) if good]
+        if left and healthy:
+            self.mix(exchange, left)
+        elif left:
+            [snapshot] = exchange.open(left[:1])
+            with moving():
+                if self._outer is None:
+                    snapshot.copy_to(exchange.parameters)
+                else:
+                    self._outer.take(exchange.parameters, snapshot)
+            on_heal()
+        return left

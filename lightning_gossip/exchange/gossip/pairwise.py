@@ -1,0 +1,387 @@
+"""Synchronous gossip: a rank posts a snapshot, waits for its partners' snapshots, and mixes them in.
+
+Usable from any training loop::
+
+    exchange.begin_step()  # increment the step counter; post the snapshot of θ(t)
+    ...                    # forward, backward, the optimizer's step: θ(t) + u(t)
+    exchange.end_step()    # wait; θ(t+1) = θ(t) + u(t) − weight · Σ (s_i − s_k)
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_gossip.arguments import check_integer
+from lightning_gossip.exchange.gossip.base import GossipExchange
+from lightning_gossip.exchange.gossip.in_flight import InFlight
+from lightning_gossip.exchange.stats import ExchangeStats, NonFinite
+from lightning_gossip.membership.barrier import Barrier
+from lightning_gossip.replica.snapshots.anchor import WITHOUT_ANCHOR, Anchor
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.staging import Staging
+from lightning_gossip.rules.mixing import MixingRule, Transfers
+from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.transport.header import Header, Kind
+from lightning_gossip.transport.interface import PartnerLost, Staged, Transport
+
+
+class PairwiseExchange(GossipExchange):
+    """Synchronous exchanges of one rank during a training.
+
+    Args:
+        rank: rank of this replica.
+        world_size: number of replicas.
+        schedule: draws the partners of each round.
+        rule: defines the direction of the transfers and the mixing weight.
+        transport: sends and receives snapshots.
+        parameters: returns this replica's parameters by name, with the same names, shapes and dtypes as on its
+            partners. Those that have been trained are exchanged (:class:`~lightning_gossip.replica.trained.Trained`).
+        delay: steps from posting to applying, from 0 to ``schedule.period - 1``, so that at most one exchange is in
+            flight.
+        wire_dtype: dtype to which snapshots are rounded, on both sides, if it is narrower than the parameter's.
+        outer: outer step that every rank makes in each round with the change of its parameters since the last round.
+            Ranks then exchange the results (:mod:`~lightning_gossip.rules.outer`; needs :class:`ElasticMixing`, whose
+            mixing sums to zero). None exchanges the replicas as they are.
+        members: returns the ranks among which the round of a step is drawn, in ascending order; None for all ranks. If
+            the schedule does not support this number of ranks, the round is drawn among all, and the transport skips
+            lost ranks.
+        nonfinite: handling of a replica with NaN or infinite parameters: it copies a partner's snapshot (``"heal"``),
+            or the rank that finds it raises an error (``"error"``).
+        everybody: the ranks that exchange if no rank is lost, in ascending order; None for all ranks.
+        optimizers: returns the optimizers of the replica, as far as they are known. The outer step leaves out other
+            parameters than theirs.
+
+    Raises:
+        ValueError: if ``delay`` or the world size does not suit the schedule.
+    """
+
+    def __init__(
+        self,
+        rank: int,
+        world_size: int,
+        schedule: Schedule,
+        rule: MixingRule,
+        transport: Transport,
+        parameters: Callable[[], Mapping[str, Tensor]],
+        delay: int = 0,
+        wire_dtype: torch.dtype | None = None,
+        outer: OuterStep | None = None,
+        members: Callable[[int], tuple[int, ...]] | None = None,
+        nonfinite: NonFinite = "error",
+        everybody: Sequence[int] | None = None,
+        optimizers: Callable[[], Iterable[Optimizer]] = tuple,
+    ) -> None:
+        check_integer("delay", delay, low=0, high=schedule.period - 1, why="at most period - 1")
+        self._everybody = tuple(range(world_size) if everybody is None else everybody)
+        schedule.check_world_size(len(self._everybody))
+        super().__init__(rank, world_size, schedule, rule, parameters, wire_dtype, outer, nonfinite, optimizers)
+        self.stats = ExchangeStats()
+        # may raise a more specific error
+        self.on_partner_lost: Callable[[PartnerLost, int], None] = lambda lost, step: None
+        self._transport = transport
+        self._delay = delay
+        self._members = members
+        self._drawn: dict[int, Transfers] = {}  # by step
+        self._drawn_among = self._everybody
+        self._in_flight: InFlight | None = None
+        self._layout: FlatLayout | None = None
+        self._signature: tuple[object, ...] = ()
+        self._most_bytes = 0  # size of a snapshot of all parameters; 0 while unknown
+        self._snapshots: dict[int, FlatBuffer] = {}  # by the address of the transport's buffer; there are few
+        self._staging: Staging | None = None  # if the transport's buffers are on the host and the replica is not
+
+    @property
+    def in_flight(self) -> bool:
+        """Whether an exchange was posted and is not applied yet."""
+        return self._in_flight is not None
+
+    def begin_step(self) -> None:
+        """Begin a step: increment the step counter and, in a round with partners, take a snapshot and post it."""
+        self.step += 1
+        self.stats.wait_seconds = self.stats.mix_seconds = 0.0
+        self.stats.partner = -1
+        self.stats.partner_distance = None
+        if self._in_flight is not None and self.step > self._in_flight.step + self._delay:
+            self._apply()  # the step counter was increased beyond the step at which it was due
+        if self._outer is not None or self._anchor.used:
+            self._follow(self.trained.among(self._parameters()))
+        elif not self.trained.names:
+            self.trained.among(self._parameters())
+        if self.step % self._schedule.period:  # the common case, kept cheap
+            return
+        transfers = self._transfers()
+        if transfers or self._outer is not None:
+            with self._explaining():
+                self._post(transfers)
+
+    def end_step(self) -> None:
+        """End a step, after the optimizer's update: apply the exchange that is due.
+
+        Raises:
+            PartnerLost: if a partner died or did not answer within the timeout, and the run cannot continue without it.
+            RunStopped: if another rank stopped.
+            NotFinite: if a replica has NaN or infinite parameters, and ``nonfinite`` is ``"error"``.
+        """
+        if self._in_flight is not None and self.step >= self._in_flight.step + self._delay:
+            self._apply()
+
+    def resume(self, barrier: Barrier) -> None:
+        """Set the step counter to the largest one of all ranks; reconnect if a transfer was skipped."""
+        self.continue_from(barrier.clock)
+        if barrier.skipped:
+            self.reset_links(barrier.number)
+
+    def reset_links(self, generation: int) -> None:
+        """Reset all connections; called on all ranks after :meth:`pause`."""
+        self._transport.reset(generation)
+
+    def pause(self) -> None:
+        """Wait until the exchange in flight has arrived, and keep a copy of it until it is due.
+
+        Afterwards no transfer is running, and no partner still reads this rank's snapshot. This rank may therefore wait
+        for others.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self._receive()
+        if (exchange := self._in_flight) is not None and exchange.posted is not None:
+            exchange.received = [payload.clone() for payload in exchange.received or ()]
+            exchange.posted.release()
+            exchange.posted = None
+
+    def discard(self) -> None:
+        """Discard the exchange in flight, on all ranks, because the parameters are about to be replaced.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        self._in_flight = None
+        super().discard()
+
+    def finish(self) -> None:
+        """Apply the exchange in flight at once, at the end of training.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self._apply()
+
+    def state_to_join(self) -> dict[str, Any]:
+        """Return the state for a rank that joins with a copy of this replica.
+
+        It contains zero counts and no exchange in flight, and the call does not wait for other ranks. Pass the result
+        to :meth:`load_state_dict`.
+        """
+        state = self._state(ExchangeStats())
+        if self._outer is not None and self._in_flight is not None:
+            # only this rank takes part in that round; the joining rank's first round begins now
+            here = self.trained.among(self._parameters())
+            state["outer"]["starts"] = {name: p.detach().clone() for name, p in here.items()}
+        return state | {"transport": self._transport.position()}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return step counter, counts and the exchange in flight, as tensors and numbers.
+
+        It waits for the transfers of that exchange.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        state = self._state(self.stats)
+        if (exchange := self._in_flight) is not None and (exchange.received or exchange.proposal is not None):
+            state["in_flight"] = {
+                "step": exchange.step,
+                "partner": exchange.partner,
+                "names": list(exchange.parameters),
+                "layout": exchange.layout.fingerprint,
+                "own": exchange.own.clone(),
+                "received": exchange.received,
+                "anchor": dict(exchange.anchor.tensors),
+                # if nothing is rounded, the snapshot is the proposal
+                "proposal": exchange.proposal.storage.clone()
+                if exchange.proposal and exchange.layout.narrows
+                else None,
+            }
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state that :meth:`state_dict` returned on this rank; discard the current exchange in flight.
+
+        Raises:
+            ValueError: if the saved exchange does not fit this replica's parameters.
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        self._in_flight = None
+        self._transport.rewind()
+        if "transport" in state:
+            self._transport.restore(state["transport"])
+        super().load_state_dict(state)
+        parameters, saved = self._parameters(), state["in_flight"]
+        if saved is None:
+            return
+        if (self._outer is None) != ("outer" not in state):
+            raise ValueError(
+                "the checkpoint was saved while an exchange was in flight, and only one of the two runs has an outer"
+                " step. Resume with the same `outer_lr` and `outer_momentum`."
+            )
+        missing = [name for name in saved["names"] if name not in parameters]
+        if missing:
+            raise ValueError(
+                "the checkpoint was saved while an exchange was in flight, with parameters that this model does not"
+                f" have: {missing}. Resume with the same model."
+            )
+        tensors = {name: parameters[name] for name in saved["names"]}
+        device = next(iter(tensors.values())).device
+        anchor = Anchor({name: value.to(device) for name, value in saved.get("anchor", {}).items()})
+        had_none = self._anchor.used and not anchor.tensors
+        layout = FlatLayout(tensors, WITHOUT_ANCHOR) if had_none else self._layout_of(tensors)
+        # old checkpoints contain only the size, not the layout
+        if saved.get("layout", layout.fingerprint) != layout.fingerprint or saved["own"].numel() != layout.nbytes:
+            raise ValueError(
+                "the checkpoint was saved while an exchange was in flight, and its snapshot"
+                f" ({saved['own'].numel()} bytes) does not fit this model ({layout.nbytes} bytes). Resume with the same"
+                " `wire_dtype`, `precision` and parameter shapes."
+            )
+        own, *received = (payload.to(device) for payload in (saved["own"], *saved["received"]))
+        partner = int(saved.get("partner", -1))
+        proposal = None
+        if self._outer is not None:
+            proposal = FlatBuffer(layout.unrounded, saved["proposal"].to(device) if layout.narrows else own)
+        self._in_flight = InFlight(
+            int(saved["step"]), tensors, layout, own, None, received, partner, proposal, anchor=anchor
+        )
+
+    def close(self) -> None:
+        """Discard the exchange in flight and release the transport."""
+        self._in_flight = None
+        self._snapshots.clear()
+        self._transport.close()
+
+    def _transfers(self) -> Transfers:
+        """Return this rank's transfers in the current step.
+
+        The transfers of several rounds are drawn together: a forward and backward pass evicts the caches, so that a
+        single draw after it takes ten times as long as one that follows another draw.
+        """
+        if self._members is not None and (members := self._members(self.step)) != self._drawn_among:
+            self._drawn_among = members
+            self._drawn.clear()
+        if self.step not in self._drawn:
+            period = self._schedule.period
+            steps = range(self.step, self.step + self._schedule.drawn_together * period, period)
+            self._drawn = {step: self._draw(step, self._drawn_among) for step in steps}
+        return self._drawn[self.step]
+
+    def _draw(self, step: int, members: tuple[int, ...]) -> Transfers:
+        """Return this rank's transfers in a round among ``members``; the schedule sees their indices in ``members``."""
+        if self.rank not in members:
+            return Transfers((), ())
+        if not self._schedule.serves(len(members)):
+            members = self._everybody  # transfers with lost ranks are skipped
+        drawn = self._rule.transfers(self._schedule.choices(step, len(members)), members.index(self.rank))
+        return Transfers(*(tuple(members[k] for k in ranks) for ranks in (drawn.send_to, drawn.receive_from)))
+
+    def _post(self, transfers: Transfers) -> None:
+        parameters = self._parameters()
+        tensors = self.trained.among(parameters)
+        if not tensors:
+            return
+        start = time.perf_counter()
+        self._anchor.note_round(self.rank)
+        layout = self._layout_of(tensors)
+        if not self._most_bytes:
+            self._most_bytes = FlatLayout(parameters, self._anchor.wire_dtype).nbytes
+        buffer = self._transport.send_buffer(layout.nbytes, self._most_bytes)
+        ready = time.perf_counter()
+        own, proposal, staged = self._snapshot(layout, tensors, buffer)
+        self._in_flight = exchange = InFlight(
+            self.step, tensors, layout, own, None, [], proposal=proposal, anchor=self._anchor.value
+        )
+        if transfers:
+            header = Header(Kind.SNAPSHOT, self.step, layout.nbytes, layout.fingerprint ^ exchange.anchor.fingerprint)
+            exchange.posted = self._transport.post(header, transfers.send_to, transfers.receive_from, staged)
+            exchange.received = None
+        self.stats.wait_seconds += ready - start
+        self.stats.mix_seconds += time.perf_counter() - ready
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
+        try:
+            yield
+        except PartnerLost as lost:
+            self.on_partner_lost(lost, self.step)
+            raise
+
+    def _layout_of(self, tensors: Mapping[str, Tensor]) -> FlatLayout:
+        """Return the layout of these tensors; create a new one only if names, shapes, dtypes or the device changed."""
+        wire_dtype = self._anchor.wire_dtype
+        signature = (wire_dtype, *((name, p.dtype, p.shape, p.device) for name, p in tensors.items()))
+        if self._layout is None or signature != self._signature:
+            self._layout = FlatLayout(tensors, wire_dtype)
+            self._signature = signature
+            self._snapshots.clear()
+        return self._layout
+
+    def _snapshot(
+        self, layout: FlatLayout, tensors: Mapping[str, Tensor], buffer: Tensor
+    ) -> tuple[Tensor, FlatBuffer | None, Staged | None]:
+        """Copy ``tensors``, or the result of the outer step on them, to ``buffer``.
+
+        Returns:
+            The snapshot on the tensors' device (1-D, uint8); the unrounded result of the outer step, or None without
+            one; and, if ``buffer`` is on the host and the tensors are not, the copy to it that runs during training.
+        """
+        device = next(iter(tensors.values())).device
+        staging = None if buffer.device == device else self._staging_of(device)
+        address = buffer.data_ptr() if staging is None else 0
+        if (snapshot := self._snapshots.get(address)) is None:
+            snapshot = FlatBuffer(layout, buffer) if staging is None else FlatBuffer.empty(layout, device)
+            self._snapshots[address] = snapshot
+        if staging is not None:
+            staging.before_packing()
+        proposal = None
+        if self._outer is None:
+            snapshot.pack(tensors, self._anchor.value.tensors)
+        else:
+            proposal = self._outer.propose(self.step, tensors, snapshot, self._anchor.value.tensors)
+        return snapshot.storage, proposal, None if staging is None else staging.stage(snapshot.storage, buffer)
+
+    def _staging_of(self, device: torch.device) -> Staging:
+        if self._staging is None:
+            self._staging = Staging(device)
+        return self._staging
+
+    def _receive(self) -> None:
+        """Wait until the exchange in flight has arrived."""
+        if (exchange := self._in_flight) is None or exchange.posted is None:
+            return
+        start = time.perf_counter()
+        with self._explaining():
+            done = exchange.posted.wait()
+        exchange.received = [done.received[partner] for partner in sorted(done.received)]
+        exchange.received_from = tuple(sorted(done.received))
+        exchange.partner = min({*done.received, *done.sent_to}, default=-1)
+        self.stats.bytes_sent += len(done.sent_to) * exchange.layout.nbytes
+        self.stats.wait_seconds += time.perf_counter() - start
+
+    @torch.no_grad()
+    def _apply(self) -> None:
+        self._receive()
+        exchange, self._in_flight = self._in_flight, None
+        if exchange is None:
+            return
+        self._mix_in(exchange)
+        if exchange.posted is not None:
+            exchange.posted.release()

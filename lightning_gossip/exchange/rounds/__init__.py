@@ -1,0 +1,1 @@
+"""LocalSGD and DiLoCo: rounds in which all replicas average their changes."""

@@ -1,0 +1,391 @@
+"""LocalSGD and DiLoCo: rounds after which all replicas continue from common global parameters.
+
+Used like pairwise exchanges::
+
+    rounds.begin_step()  # increment the step counter; if a round is due, post the pseudo-gradient a − θ(t)
+    ...                  # forward, backward, the optimizer's step: θ(t) + u(t); meanwhile the all-reduce, and a → a'
+    rounds.end_step()    # wait; θ(t+1) = θ(t) + u(t) + (a' − θ(t))
+
+Replicas send pseudo-gradients, not parameters. Only the pseudo-gradients are rounded to the wire dtype, so a narrow
+dtype costs little accuracy.
+
+**States of a round** of one part of the model, in which a are the global parameters and v the momentum:
+
+========  ==============================  ===================================  ====================================
+state     values                          used by                              operations that wait for the next state
+========  ==============================  ===================================  ====================================
+posted    a, v and a − θ(t)               the all-reduce, in a helper thread   a checkpoint, a barrier, a replica
+                                                                               that returns to the global parameters
+made      a', v' and a' − θ(t)            none                                 none
+applied   a', v'; θ has moved by a' − θ   training, which may post the next
+========  ==============================  ===================================  ====================================
+
+If parameters are on a GPU, the outer step is made in the training thread when the mean is received.
+
+Either all ranks apply a round or none does, so the global parameters are always the same on all replicas:
+
+===========================  ==========================================================================================
+event                        result
+===========================  ==========================================================================================
+all ranks have the mean      the round is applied in the step in which it is due
+a rank is lost, or has not   the round is discarded (:mod:`~lightning_gossip.transport.all_reduce`). Global
+begun the round              parameters and momentum stay. The replicas keep their changes, which are part of the next
+                             round's pseudo-gradient
+the mean is not finite       the same; all ranks see it, because they have the same mean
+this replica's own           this replica returns to the global parameters once, and its other rounds in flight do not
+pseudo-gradient is not       move it; or it raises an error, depending on ``nonfinite``
+finite
+===========================  ==========================================================================================
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_gossip.arguments import check_choice, check_integer
+from lightning_gossip.exchange.interface import SynchronousExchange
+from lightning_gossip.exchange.outer_state import OuterState
+from lightning_gossip.exchange.rounds.buffers import BackgroundStep, MeanOver, Round, RoundBuffers
+from lightning_gossip.exchange.rounds.new_parameters import NewParameters
+from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, NotFinite
+from lightning_gossip.replica.snapshots.flat import FlatLayout
+from lightning_gossip.replica.snapshots.staging import Staging
+from lightning_gossip.replica.trained import Trained
+from lightning_gossip.replica.updates import moving
+from lightning_gossip.rules.fragments import due, layers_of, strided
+from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.transport.all_reduce import AllReduce
+from lightning_gossip.transport.header import Header, Kind
+from lightning_gossip.transport.reduce_scatter import bytes_sent
+
+log = logging.getLogger(__name__)
+
+
+class Rounds(SynchronousExchange):
+    """Rounds of one rank during a training.
+
+    Args:
+        rank: rank of this replica.
+        world_size: number of replicas.
+        period: steps from one round to the next, at least 1.
+        outer: outer step with the mean pseudo-gradient.
+        reducer: averages pseudo-gradients over the ranks.
+        parameters: returns this replica's parameters by name, with the same names, shapes and dtypes on all ranks.
+            Those that have been trained are exchanged (:class:`~lightning_gossip.replica.trained.Trained`). They are
+            equal on all ranks at the start.
+        delay: steps from posting to applying, from 0 to ``period - 1``.
+        fragments: number of parts of the model, at most ``period``. Each part has its own rounds, and the rounds of two
+            parts are period / fragments steps apart.
+        wire_dtype: dtype to which pseudo-gradients are rounded if it is narrower than the parameter's.
+        members: returns the ranks that take part in the round of a step, in ascending order; None for all ranks.
+        nonfinite: handling of a replica with NaN or infinite parameters: it returns to the global parameters
+            (``"heal"``), or raises an error (``"error"``).
+        optimizers: returns the optimizers of the replica, as far as they are known. Parameters that none owns continue
+            from their mean, without an outer step.
+
+    Raises:
+        ValueError: if ``delay`` or ``fragments`` does not suit the period, or ``fragments`` exceeds the model's layers.
+    """
+
+    joins_together = True
+
+    def __init__(
+        self,
+        rank: int,
+        world_size: int,
+        period: int,
+        outer: OuterStep,
+        reducer: AllReduce,
+        parameters: Callable[[], Mapping[str, Tensor]],
+        delay: int = 0,
+        fragments: int = 1,
+        wire_dtype: torch.dtype | None = None,
+        members: Callable[[int], tuple[int, ...]] | None = None,
+        nonfinite: NonFinite = "error",
+        optimizers: Callable[[], Iterable[Optimizer]] = tuple,
+    ) -> None:
+        self.period = check_integer("period", period, low=1)
+        check_integer("delay", delay, low=0, high=period - 1, why="at most period - 1")
+        check_integer("fragments", fragments, low=1, high=period, why="at most period")
+        if fragments > max(1, layers := len(layers_of(_sizes(parameters())))):
+            raise ValueError(f"`fragments` must be at most {layers}, the layers of this model, got {fragments!r}")
+        self.rank = rank
+        self.world_size = world_size
+        self.step = 0
+        self.stats = ExchangeStats(partner=None)
+        self.on_heal: Callable[[], None] = lambda: None  # called after this replica returned to the global parameters
+        self._reducer = reducer
+        self._parameters = parameters
+        self._delay = delay
+        self._fragments = fragments
+        self._wire_dtype = wire_dtype
+        self._members = members or (lambda step: tuple(range(world_size)))
+        self._heals = check_choice("nonfinite", nonfinite, NONFINITE) == "heal"
+        self._state = OuterState(outer)
+        self._new = NewParameters(reducer)
+        self.trained = Trained(lambda new: self._follow(new), optimizers)
+        self._in_flight: list[Round] = []  # in the order of posting and applying
+        self._buffers: dict[int, RoundBuffers] = {}  # by part
+
+    @property
+    def in_flight(self) -> bool:
+        """Whether a round was posted and is not applied yet."""
+        return bool(self._in_flight)
+
+    @property
+    def global_parameters(self) -> Mapping[str, Tensor]:
+        """Global parameters of all replicas, by name. Read-only; valid after :meth:`pause`."""
+        return self._state.global_parameters
+
+    def begin_step(self) -> None:
+        """Begin a step: increment the step counter, and post the pseudo-gradient of every part whose round is due."""
+        self.step += 1
+        self.stats.wait_seconds = self.stats.mix_seconds = 0.0
+        self._apply(before=self.step - self._delay)  # rounds that became due when the step counter was increased
+        tensors = self.trained.among(self._parameters())
+        self._follow(tensors)
+        if parts := due(self.step, self.period, self._fragments):
+            names_of = strided(_sizes(tensors), self._fragments)
+            members = self._members(self.step)
+            for part in parts:
+                self._post(part, {name: tensors[name] for name in names_of[part]}, members)
+
+    def end_step(self) -> None:
+        """End a step, after the optimizer's update: apply the rounds that are due.
+
+        Raises:
+            PartnerLost: if a rank died or did not answer within the timeout, and the run cannot continue without it.
+            RunStopped: if another rank stopped.
+            NotFinite: if this replica has NaN or infinite parameters, and ``nonfinite`` is ``"error"``.
+        """
+        self._apply(before=self.step - self._delay + 1)
+
+    def reset_links(self, generation: int) -> None:
+        """See :class:`SynchronousExchange`."""
+        self._reducer.reset(generation)
+
+    def pause(self) -> None:
+        """Wait until the outer steps of all rounds in flight are made, so that this rank may wait for others.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        for round_ in list(self._in_flight):
+            self._receive(round_)
+
+    def discard(self) -> None:
+        """Discard rounds in flight, global parameters and momentum, on all ranks.
+
+        Called because the parameters are about to be replaced.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        self._in_flight.clear()
+        self._state = OuterState(self._state.step)
+        self._new.names.clear()
+
+    def finish(self) -> None:
+        """Apply rounds in flight at once, at the end of training.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self._apply(before=self.step + 1)
+
+    def state_to_join(self) -> dict[str, Any]:
+        """Return the state for a rank that joins with a copy of this replica; called after a barrier.
+
+        Rounds posted from now on include the joining rank. Rounds in flight do not include it, but it applies them too,
+        because its parameters are a copy of this replica's. Pass the result to :meth:`load_state_dict`.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        return self.state_dict() | {"stats": asdict(ExchangeStats(partner=None)), "reducer": self._reducer.position()}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return step counter, counts, global parameters, momentum and rounds in flight, after waiting for transfers.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        in_flight = [round_.state_dict() for round_ in self._in_flight]
+        return {
+            "step": self.step,
+            "stats": asdict(self.stats),
+            "new": sorted(self._new.names),
+            "outer": self._state.state_dict(),
+            "in_flight": in_flight,
+            **self.trained.state_dict(),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state that :meth:`state_dict` returned on this rank; discard the current rounds in flight.
+
+        Raises:
+            ValueError: if the state does not fit this replica's parameters.
+            PartnerLost, RunStopped: as :meth:`end_step`.
+        """
+        self.pause()
+        self._in_flight.clear()
+        self._reducer.rewind()
+        if "reducer" in state:
+            self._reducer.restore(state["reducer"])
+        self.step = int(state["step"])
+        self.stats = ExchangeStats.of(state["stats"])
+        self.trained.load_state_dict(state)
+        self._new.names = set(state.get("new", ()))
+        parameters = self._parameters()
+        self._state.load_state_dict(state["outer"], parameters)
+        for saved in state["in_flight"]:
+            if missing := [name for name in saved["names"] if name not in parameters]:
+                raise ValueError(
+                    "the checkpoint was saved while a round was in flight, with parameters that this model does not"
+                    f" have: {missing}. Resume with the same model."
+                )
+            tensors = {name: parameters[name] for name in saved["names"]}
+            buffers = self._buffers_of(int(saved["part"]), tensors)
+            self._in_flight.append(Round.from_state(saved, tensors, buffers, self._state))
+
+    def close(self) -> None:
+        """Discard rounds in flight and release the transport."""
+        self._reducer.close()
+        self._in_flight.clear()
+        self._buffers.clear()
+
+    def _follow(self, exchanged: Mapping[str, Tensor]) -> None:
+        """Take the current values of new parameters as their global values."""
+        known = self._state.global_parameters
+        if new := self._state.new_among(exchanged):
+            if new.keys() & known.keys():  # a round in flight needs the old value of a parameter that was replaced
+                self.pause()
+            if known:
+                self._new.names |= new.keys()
+            self._state.follow(new)
+
+    def _post(self, part: int, tensors: dict[str, Tensor], members: tuple[int, ...]) -> None:
+        # after parameters were unfrozen, a parameter may belong to another part than in its round in flight
+        under_way = {name for round_ in self._in_flight for name in round_.parameters}
+        tensors = {name: p for name, p in tensors.items() if name not in under_way}
+        start = time.perf_counter()
+        new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
+        if new and not self._new.make_common(new, self.step, self._fragments + 2 * part, members):
+            tensors = {name: p for name, p in tensors.items() if name not in new}
+        if not tensors:
+            return
+        buffers = self._buffers_of(part, tensors)
+        staged = buffers.fill(self._state.global_parameters, tensors)
+        layout = buffers.layout
+        averaged = self.trained.without_optimizer(tensors)
+        round_ = Round(self.step, part, tensors, buffers, members, averaged=averaged)
+        if members == (self.rank,):
+            round_.make_step(buffers.rounded.storage.clone(), self._state)
+        else:
+            # ranks that disagree about this would get different global parameters
+            fingerprint = layout.fingerprint ^ zlib.crc32(repr(sorted(averaged)).encode())
+            header = Header(Kind.REDUCTION, self.step, layout.nbytes, fingerprint, part)
+            mean, background = MeanOver(layout), staged or BackgroundStep(round_, self._state)
+            round_.reduction = self._reducer.post(
+                header, buffers.sent, buffers.received, mean, background, members, layout.unit
+            )
+        self._in_flight.append(round_)
+        self.stats.mix_seconds += time.perf_counter() - start
+
+    def _buffers_of(self, part: int, tensors: Mapping[str, Tensor]) -> RoundBuffers:
+        """Return the buffers of a part; create new ones only if names, shapes, dtypes or the device changed."""
+        layout = FlatLayout(tensors, self._wire_dtype)
+        device = next(iter(tensors.values())).device
+        kept = self._buffers.get(part)
+        same = (
+            kept is not None
+            and list(kept.layout.shapes) == list(tensors)
+            and kept.pseudo_gradient.storage.device == device
+        )
+        if kept is None or not same or kept.layout.fingerprint != layout.fingerprint:
+            kept = self._buffers[part] = RoundBuffers(layout, self.world_size, device, self._staging_of(device))
+        return kept
+
+    def _staging_of(self, device: torch.device) -> Staging | None:
+        """Return the copies between device and host for one part, whose rounds never overlap; None if not needed."""
+        return Staging(device) if self.world_size > 1 and device.type != "cpu" else None
+
+    def _receive(self, round_: Round) -> bool:
+        """Wait until the outer step of a round is made. Remove a discarded round and return False."""
+        if round_.reduction is None:
+            return True
+        start = time.perf_counter()
+        mean = round_.reduction.wait()
+        self.stats.wait_seconds += time.perf_counter() - start
+        if mean is None:
+            # no rank has the mean: the global parameters stay, and the next pseudo-gradient starts from them
+            self._in_flight.remove(round_)
+            del self._buffers[round_.part]  # links may be writing to them until they are closed
+            return False
+        round_.reduction = None
+        if not round_.made:
+            start = time.perf_counter()
+            round_.make_step(mean, self._state)
+            self.stats.mix_seconds += time.perf_counter() - start
+        ranks, index = len(round_.members), round_.members.index(self.rank)
+        layout = round_.buffers.layout
+        self.stats.bytes_sent += bytes_sent(layout.nbytes, ranks, index, layout.unit)
+        return True
+
+    def _apply(self, before: int) -> None:
+        """Apply the rounds that were posted before the step ``before``."""
+        while self._in_flight and self._in_flight[0].step < before:
+            round_ = self._in_flight[0]
+            if self._receive(round_):
+                self._in_flight.pop(0)
+                if round_.finite:
+                    self._move(round_)
+                else:
+                    self._leave_out(round_)
+
+    @torch.no_grad()
+    def _leave_out(self, round_: Round) -> None:
+        """Discard a round whose mean is not finite, and heal this replica if it is the cause."""
+        if not round_.nonfinite:
+            log.info("Discarded the round of step %d: its mean is not finite.", round_.step)
+            return
+        found = NotFinite(self.rank, round_.step, self.rank)
+        if not self._heals:
+            raise found
+        log.warning("%s. It returns to the global parameters, and the round is discarded.", found)
+        self.pause()
+        parameters = self._parameters()
+        with moving():
+            for name, start in self._state.global_parameters.items():
+                parameters[name].detach().copy_(start)
+        for other in self._in_flight:
+            other.pass_over()
+        self.stats.healed += 1
+        self.on_heal()
+
+    @torch.no_grad()
+    @moving()
+    def _move(self, round_: Round) -> None:
+        """Apply the outer step to this replica: add a' − θ(t)."""
+        start = time.perf_counter()
+        moves = round_.buffers.pseudo_gradient.views
+        for name, parameter in round_.parameters.items():
+            parameter.detach().add_(moves[name])
+        if len(round_.members) > 1:
+            self.stats.exchanges += 1
+        self.stats.mix_seconds += time.perf_counter() - start
+
+
+def _sizes(parameters: Mapping[str, Tensor]) -> dict[str, int]:
+    return {name: parameter.numel() for name, parameter in parameters.items()}

@@ -1,0 +1,78 @@
+"""Common starting values for parameters that are added to a training, under LocalSGD and DiLoCo.
+
+A round averages changes from the global parameters, which must therefore be equal on all ranks. They are at the start
+of a training, and when a backbone is unfrozen. A layer that each rank has initialized by itself gets the mean of the
+starting values as its global value, before its first round. That round then makes the replicas equal.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.exchange.rounds.buffers import MeanOver
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.flat_mixing import is_finite
+from lightning_gossip.replica.tensors import digest
+from lightning_gossip.transport.all_reduce import AllReduce
+from lightning_gossip.transport.header import Header, Kind
+from lightning_gossip.transport.reduce_scatter import Combine, buffer_bytes
+
+
+class NewParameters:
+    """Added parameters of one rank, until their global values are equal on all ranks.
+
+    Args:
+        reducer: of this rank.
+
+    Attributes:
+        names: names of these parameters.
+    """
+
+    def __init__(self, reducer: AllReduce) -> None:
+        self.names: set[str] = set()
+        self._reducer = reducer
+
+    def make_common(self, starts: Mapping[str, Tensor], step: int, number: int, members: tuple[int, ...]) -> bool:
+        """Replace the global values ``starts`` by their mean over the ranks, unless they are equal.
+
+        Args:
+            starts: global values by name, with the same names and shapes on all ranks.
+            step: current step.
+            number: this number and the next one are those of no round.
+            members: the ranks that take part.
+
+        Returns:
+            Whether the values are equal now. If not, a rank is missing, or its values are not finite. All ranks then
+            try again in the next round.
+
+        Raises:
+            PartnerLost, RunStopped: as :meth:`~lightning_gossip.transport.all_reduce.Reduction.wait`.
+        """
+        layout = FlatLayout(starts)
+
+        def reduce(payload: Tensor, combine: Combine, number: int) -> Tensor | None:
+            header = Header(Kind.REDUCTION, step, payload.numel(), layout.fingerprint, number)
+            received = torch.empty(buffer_bytes(payload.numel(), len(members)), dtype=torch.uint8)
+            return self._reducer.post(header, payload, received, combine, members=members).wait()
+
+        if len(members) > 1:
+            own = hashlib.blake2b(b"".join(map(digest, starts.values()))).digest()
+            equal = reduce(torch.frombuffer(bytearray(own), dtype=torch.uint8), _compare, number)
+            if equal is None:
+                return False
+            if not equal.all():
+                mean = reduce(FlatBuffer.packed(starts).storage.cpu(), MeanOver(layout), number + 1)
+                if mean is None or not is_finite(mean, layout):
+                    return False
+                FlatBuffer(layout, mean).copy_to(starts)
+        self.names -= starts.keys()
+        return True
+
+
+def _compare(pieces: Sequence[Tensor], begin: int, out: Tensor) -> None:
+    """Write 1 for each byte that is equal in all ``pieces``, else 0."""
+    out.copy_(torch.stack([piece == pieces[0] for piece in pieces]).all(dim=0))

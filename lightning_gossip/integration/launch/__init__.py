@@ -1,0 +1,1 @@
+"""Starts, connects, watches and restarts the processes of a Trainer."""

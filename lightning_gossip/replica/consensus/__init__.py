@@ -1,0 +1,1 @@
+"""The mean of all replicas (``model``), and the periods in which a module holds it (``context``)."""

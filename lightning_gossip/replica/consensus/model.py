@@ -1,0 +1,401 @@
+"""The consensus model, the mean of the replicas, and the context in which a module holds it.
+
+Parameters and running statistics are averaged in float32 or wider. Other buffers are copied from rank 0. Tensors that
+are equal on all ranks stay untouched (:mod:`~lightning_gossip.replica.models` determines the three groups). Afterwards
+the replicas keep rank 0's buffers, because buffers such as codebooks that follow moving averages would otherwise
+diverge further with every step. The same holds for what only rank 0 maintains
+(:mod:`~lightning_gossip.replica.consensus.untrained`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from lightning_gossip.membership.collectives import all_reduce_, collective_device, group_size
+from lightning_gossip.replica.consensus.mean import MESSAGE, average_, take_first_
+from lightning_gossip.replica.consensus.modes import Modes
+from lightning_gossip.replica.consensus.untrained import Untrained
+from lightning_gossip.replica.models import (
+    agree,
+    averaged_buffers,
+    report_mismatches,
+    shared_buffers,
+    shared_parameters,
+)
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.tensors import elements, has_mean, wide
+from lightning_gossip.replica.updates import moving
+
+_ROUNDING = 16
+"""Tolerance for unchanged parameters: norm of the difference, in units of the dtype's epsilon."""
+
+
+class Consensus:
+    """Builds the consensus model on all ranks, and loads it into the module of this rank.
+
+    :meth:`build` is a collective of the default group. It does not change the module, so that it can be repeated. Call
+    :meth:`enter` or :meth:`adopt` after it.
+
+    Args:
+        module: this rank's replica.
+        on_loaded: called once the module holds a newly built consensus model, on all ranks.
+    """
+
+    def __init__(self, module: nn.Module, on_loaded: Callable[[], None] = lambda: None) -> None:
+        self._module = module
+        self._on_loaded = on_loaded
+        self._modes = Modes(module)
+        self.untrained = Untrained(module)
+        """Knows the tensors that this rank has changed by itself; by default none, so that all are averaged."""
+        self._built: _Copy | None = None
+        self._replica: _Copy | None = None
+        self._square_of_alike = 0.0  # ‖·‖² of the parameters that are equal on all ranks
+        self._norms: dict[
+            str, tuple[bytes, float]
+        ] = {}  # hash and norm by name, as most of these parameters never change
+        self._flagged = False  # whether :meth:`_flag` was True on any rank in the last :meth:`build`
+        self._consensus: _Copy | None = None  # as loaded by :meth:`enter`; kept after :meth:`leave`
+
+    @property
+    def holds(self) -> bool:
+        """Whether the module currently holds the consensus model (between :meth:`enter` and :meth:`leave`)."""
+        return self._replica is not None
+
+    @property
+    def kept(self) -> bool:
+        """Whether a consensus model was built and is still in memory."""
+        return self._consensus is not None
+
+    def note(self) -> None:
+        """Prepare for callbacks that may replace the module's weights before :meth:`enter`; does nothing by default."""
+
+    def prepare(self) -> None:
+        """Prepare on all ranks for :meth:`build`; may contain a barrier. Does nothing by default."""
+
+    def build(self) -> float:
+        """Average the replicas; return the consensus distance.
+
+        Raises:
+            RuntimeError: with the name of a parameter that does not fit on all ranks.
+        """
+        self._built = None
+        self._modes.find()
+        with self._modes.training():
+            built = _Copy(self._differing())
+        distance = self._average(built)
+        self._built = built
+        return distance
+
+    def adopt(self) -> None:
+        """Replace the module's contents by the consensus model for good."""
+        with self._modes.training(), moving():
+            self._take_built().restore()
+            self._on_loaded()
+        self.untrained.note_again()
+        self.forget()
+
+    def enter(self) -> None:
+        """Load the consensus model into the module until :meth:`leave`; the saved replica gets rank 0's buffers."""
+        self._consensus = self._take_built()
+        with self._modes.training():
+            self._replica = self._consensus.now()
+            self._replica.others.storage.copy_(self._consensus.others.storage)
+            self._consensus.restore()
+            self._on_loaded()
+        self.untrained.note(self._consensus.others.views)
+
+    def _take_built(self) -> _Copy:
+        built, self._built = self._built, None
+        if built is None:
+            raise RuntimeError("The consensus model was not built. Call `build()` first.")
+        return built
+
+    @contextmanager
+    def again(self) -> Iterator[None]:
+        """Load the kept consensus model into the module within a ``with`` block; changes made in the block are kept."""
+        if self._consensus is None:
+            yield
+            return
+        with self._modes.training():
+            present = self._consensus.now()
+            self._consensus.restore()
+        try:
+            yield
+        finally:
+            with self._modes.training():
+                present.restore(except_for=self._consensus.changed())
+
+    @contextmanager
+    def aside(self) -> Iterator[None]:
+        """Restore the replica in the module within a ``with`` block, between :meth:`enter` and :meth:`leave`."""
+        if self._replica is None or self._consensus is None:
+            yield
+            return
+        with self._modes.training():
+            present = self._consensus.now()
+            changed = {name for name in self._consensus.changed() if not self._consensus.is_parameter(name)}
+            self._replica.restore(except_for=changed)
+        try:
+            yield
+        finally:
+            with self._modes.training():
+                present.restore()
+
+    def undo_forward_passes(self, unless_replaced: bool = False) -> set[str]:
+        """Restore the consensus model's parameters that have changed since :meth:`enter`; return their names.
+
+        Args:
+            unless_replaced: do nothing if all parameters have changed in which the replica differs, as they do when a
+                model is loaded. Embeddings with ``max_norm`` are no sign of that.
+        """
+        if self._replica is None or self._consensus is None:
+            return set()
+        with self._modes.training():
+            changed = set(filter(self._consensus.is_parameter, self._consensus.changed()))
+            if changed and unless_replaced:
+                layers = {name: self._module.get_submodule(name.rpartition(".")[0]) for name in changed}
+                replaced = {name for name, layer in layers.items() if getattr(layer, "max_norm", None) is None}
+                if self._replica.parameters_unlike(self._consensus) <= replaced:
+                    return set()
+            if changed:
+                self._consensus.restore(except_for=self._consensus.names - changed)
+        return changed
+
+    def leave(self, final: bool = True) -> bool:
+        """Restore the replica, except for tensors changed since :meth:`enter`; does nothing outside of the context.
+
+        Args:
+            final: if False, do not end the context while the module contains other weights, for example a callback's,
+                which the callback will replace later.
+
+        Returns:
+            Whether the context has ended.
+        """
+        if self._replica is None or self._consensus is None:
+            return True
+        with self._modes.training():
+            changed = self._consensus.changed()
+            if changed and not final:
+                moved = self._replica.parameters_unlike(self._consensus)
+                if moved and moved <= changed:
+                    return False
+            self._replica.restore(except_for=changed)
+        self._replica = None
+        return True
+
+    def changed_storages(self) -> frozenset[int]:
+        """Return the start addresses of the storages in which the replica and the consensus model may differ.
+
+        Valid after :meth:`build`. All other tensors are equal on all ranks and stay in place when the consensus model
+        is loaded.
+        """
+        copy = self._built or self._consensus
+        return frozenset() if copy is None else copy.addresses()
+
+    def forget(self) -> None:
+        """Release the memory of the consensus model after the context has ended."""
+        if self._replica is None:
+            self._consensus = None
+
+    def changed(self) -> bool:
+        """Whether the module's parameters have changed since :meth:`enter`."""
+        consensus = self._consensus
+        return consensus is not None and any(map(consensus.is_parameter, consensus.changed(rounding=0)))
+
+    def _flag(self) -> bool:
+        """Return a flag that is sent to the other ranks when the consensus model is built."""
+        return False
+
+    def _differing(self) -> _Shared:
+        """Determine together with the other ranks which tensors must be made equal."""
+        if group_size() == 1:
+            return _Shared(self._module)
+        parameters, buffers = shared_parameters(self._module), shared_buffers(self._module)
+        statistics = averaged_buffers(self._module)
+        tensors: dict[str, Tensor] = {**parameters, **buffers}
+        changing = {name for name, p in parameters.items() if p.requires_grad or name in self._modes.merged}
+        agreement = agree(tensors, changing, self._flag())
+        report_mismatches(agreement, parameters)
+        self._flagged = agreement.flagged
+        own = {name: data for name in agreement.differing if (data := elements(tensors[name])) is not None}
+        alike = {name: p for name, p in parameters.items() if name not in own}
+        self._square_of_alike = sum(self._norm_of(name, p, agreement.contents[name]) ** 2 for name, p in alike.items())
+        may_average = parameters.keys() | statistics
+        with_mean = {name: tensors[name] for name, data in own.items() if has_mean(data) and name in may_average}
+        of_rank_zero = self.untrained.of_rank_zero(with_mean, agreement.contents)
+        averaged = [name for name in with_mean if name not in of_rank_zero]
+        return _Shared(
+            self._module,
+            parameters=tuple(name for name in averaged if name in parameters),
+            statistics=tuple(name for name in averaged if name in statistics),
+            others=tuple(name for name in own if name not in with_mean or name in of_rank_zero),
+        )
+
+    def _norm_of(self, name: str, parameter: Tensor, contents: bytes) -> float:
+        known, norm = self._norms.get(name, (b"", 0.0))
+        if not contents or known != contents:
+            norm = _norm(parameter)
+            self._norms[name] = contents, norm
+        return norm
+
+    def _average(self, copy: _Copy) -> float:
+        distance, norm = self._build(copy.parameters).tolist()
+        if group_size() > 1:
+            for flat in copy.statistics.segments:
+                average_(flat)
+            for flat in copy.others.segments:
+                take_first_(flat)
+            total = torch.tensor([distance], dtype=torch.float64, device=collective_device())
+            all_reduce_(total)
+            distance = float(total) / group_size()
+            norm += self._square_of_alike
+        return (distance / norm) ** 0.5 if norm > 0 else 0.0
+
+    def _build(self, parameters: FlatBuffer) -> Tensor:
+        """Replace ``parameters``, a copy of this replica's, by the consensus model's; here, the mean over ranks.
+
+        Returns:
+            ‖θ_i − θ̄‖² of this rank and ‖θ̄‖², shape (2,), float64.
+        """
+        squares = torch.zeros(2, dtype=torch.float64)
+        for flat in parameters.segments:
+            squares += average_(flat)
+        return squares
+
+
+@dataclass(frozen=True)
+class _Shared:
+    """Names of a module's tensors that must be made equal: averaged ones, and others, which are copied from rank 0."""
+
+    module: nn.Module
+    parameters: tuple[str, ...] = ()
+    statistics: tuple[str, ...] = ()
+    others: tuple[str, ...] = ()
+
+    def present(self) -> dict[str, Tensor]:
+        """Return the current tensors by name; another object may have replaced them since the names were determined."""
+        now: dict[str, Tensor] = {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+        found = {name: elements(now[name]) for name in self.parameters + self.statistics + self.others if name in now}
+        return {name: own for name, own in found.items() if own is not None}
+
+
+class _Copy:
+    """Flat copies of tensors of a module."""
+
+    def __init__(self, shared: _Shared) -> None:
+        self._shared = shared
+        present = shared.present()
+        groups = (shared.parameters, shared.statistics, shared.others)
+        self.parameters, self.statistics, self.others = (
+            FlatBuffer.packed({name: present[name] for name in names if name in present}) for names in groups
+        )
+
+    def now(self) -> _Copy:
+        """Return new copies of the same tensors' current contents."""
+        return _Copy(self._shared)
+
+    @torch.no_grad()
+    def restore(self, except_for: Collection[str] = ()) -> None:
+        """Write the copies back to the tensors that still exist with the same name and shape."""
+        present = self._shared.present()
+        for copies in self._by_segment():
+            fitting = [
+                (present[name], copied)
+                for name, copied in copies
+                if name in present and name not in except_for and _fits(present[name], copied)
+            ]
+            if fitting:
+                torch._foreach_copy_([own for own, _ in fitting], [copied for _, copied in fitting])
+
+    @property
+    def names(self) -> set[str]:
+        return {name for name, _ in self._views()}
+
+    def addresses(self) -> frozenset[int]:
+        return frozenset(own.untyped_storage().data_ptr() for own in self._shared.present().values())
+
+    def is_parameter(self, name: str) -> bool:
+        return name in self._shared.parameters
+
+    def changed(self, rounding: int = _ROUNDING) -> set[str]:
+        """Return the names of the tensors whose contents have changed; for parameters, by more than ``rounding``."""
+        present = self._shared.present()
+
+        def holds(name: str, copied: Tensor) -> bool:
+            own = present.get(name)
+            if own is None or not _fits(own, copied):
+                return False
+            return _same(own, copied) or bool(rounding and self.is_parameter(name) and _near(own, copied, rounding))
+
+        return {name for name, copied in self._views() if not holds(name, copied)}
+
+    def parameters_unlike(self, other: _Copy) -> set[str]:
+        """Return the names of the parameters whose copies differ between this object and ``other``."""
+        theirs = dict(other._views())
+        return {name for name, copied in self._views() if self.is_parameter(name) and not _same(copied, theirs[name])}
+
+    def _views(self) -> Iterator[tuple[str, Tensor]]:
+        for buffer in (self.parameters, self.statistics, self.others):
+            yield from buffer.views.items()
+
+    def _by_segment(self) -> Iterator[list[tuple[str, Tensor]]]:
+        for buffer in (self.parameters, self.statistics, self.others):
+            for segment, flat in zip(buffer.layout.segments, buffer.segments, strict=True):
+                yield list(zip(segment.names, buffer.layout.views(segment, flat), strict=True))
+
+
+def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> dict[str, Any]:
+    """Return a state dict with the mean over ranks of the entries that fit on all ranks; others stay as they are.
+
+    A collective of the default group. The ranks may have different entries.
+
+    Args:
+        state: tensors and other values, by name.
+        averaged: whether to average the entry of a name, if its dtype has a mean. If not, it is copied from rank 0.
+    """
+    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    if group_size() == 1:
+        return dict(state)
+    made_alike = {}
+    for name in agree(tensors).differing:
+        own = elements(tensors[name])
+        if own is not None:
+            copy = own.clone(memory_format=torch.contiguous_format)
+            whole = copy.view(-1)
+            if averaged(name) and has_mean(own):
+                average_(whole)
+            else:
+                take_first_(whole)
+            made_alike[name] = copy.expand(tensors[name].shape)
+    return {name: made_alike.get(name, value) for name, value in state.items()}
+
+
+def _fits(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and one.dtype == other.dtype
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    """Whether two tensors of the same dtype are equal bit for bit, including NaN."""
+    word = {1: torch.uint8, 2: torch.int16, 4: torch.int32}.get(one.dtype.itemsize, torch.int64)
+    return torch.equal(*(tensor.reshape(-1).view(word) for tensor in (one, other)))
+
+
+def _near(one: Tensor, other: Tensor, rounding: int) -> bool:
+    difference = _norm(one.to(wide(one.dtype)) - other.to(wide(other.dtype)))
+    return not difference > rounding * torch.finfo(one.dtype).eps * _norm(other)
+
+
+def _norm(tensor: Tensor) -> float:
+    """Return ‖x‖ in float64; 0 if the tensor has no norm."""
+    own = elements(tensor)
+    if own is None or not has_mean(own):
+        return 0.0
+    dtype = torch.complex128 if own.is_complex() else torch.float64
+    chunks = own.reshape(-1).split(MESSAGE)
+    return float(sum(float(torch.linalg.vector_norm(chunk.to(dtype))) ** 2 for chunk in chunks) ** 0.5)

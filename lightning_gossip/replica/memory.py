@@ -1,0 +1,129 @@
+"""Tensors that lie in the same memory, such as weights tied by ``head.weight.data = embedding.weight.data``.
+
+Places in memory are read at each call, because ``.data = …`` and cuDNN's ``flatten_parameters`` may change them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.replica.tensors import is_plain
+
+T = TypeVar("T", bound=Tensor)
+
+
+class _Place(NamedTuple):
+    """Place of a tensor in memory: its first address, its shape, and its strides and element size in bytes."""
+
+    start: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    itemsize: int
+
+    @property
+    def end(self) -> int:
+        """Address behind the last element."""
+        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True))
+        return self.start + last + self.itemsize
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether there is memory between the elements that belongs to none of them."""
+        return self.end - self.start > math.prod(self.shape) * self.itemsize
+
+
+def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
+    """Return ``tensors`` without those that lie within another one.
+
+    Of tensors in the same memory, the first one stays. A tensor that requires a gradient does not give way to one that
+    does not.
+
+    Raises:
+        ValueError: if two tensors that require a gradient have only a part of their memory in common.
+    """
+    places = {name: _place(tensor) for name, tensor in tensors.items()}
+    left_out = set()
+    for group in _neighbours(places):
+        kept: dict[str, _Place] = {}
+        for name in sorted(group, key=lambda name: (tensors[name].requires_grad, tensors[name].nbytes), reverse=True):
+            common = {other: _common(place, group[name]) for other, place in kept.items()}
+            if "all" in common.values():
+                left_out.add(name)
+                continue
+            kept[name] = group[name]
+            if tensors[name].requires_grad and "some" in common.values():
+                other = next(other for other, part in common.items() if part == "some")
+                raise ValueError(
+                    f"parameters {other!r} and {name!r} have a part of their memory in common, but neither contains the"
+                    " other. Give each its own memory."
+                )
+    return {name: tensor for name, tensor in tensors.items() if name not in left_out}
+
+
+def outside(tensors: Mapping[str, T], others: Mapping[str, Tensor]) -> dict[str, T]:
+    """Return the ``tensors`` that have no memory in common with ``others``; the names of both differ."""
+    both: dict[str, Tensor] = {**tensors, **others}
+    places = {name: _place(tensor) for name, tensor in both.items()}
+    left_out = {
+        name
+        for group in _neighbours(places)
+        for name in group.keys() & tensors.keys()
+        if any(_common(group[other], group[name]) != "none" for other in group.keys() & others.keys())
+    }
+    return {name: tensor for name, tensor in tensors.items() if name not in left_out}
+
+
+def _place(tensor: Tensor) -> _Place | None:
+    """Return the place of a tensor; None if it has no elements in ordinary memory."""
+    if not is_plain(tensor) or not tensor.numel():
+        return None
+    size = tensor.element_size()
+    # an expanded dimension has one element in memory
+    shape = tuple(n if stride else 1 for n, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return _Place(tensor.data_ptr(), shape, tuple(stride * size for stride in tensor.stride()), size)
+
+
+def _neighbours(places: Mapping[str, _Place | None]) -> Iterator[dict[str, _Place]]:
+    """Yield the groups of places that begin before another one ends."""
+    names = list(places)
+    for group in _groups(tuple(places.values())):
+        yield {names[index]: place for index in group if (place := places[names[index]]) is not None}
+
+
+@lru_cache(maxsize=64)
+def _groups(places: tuple[_Place | None, ...]) -> list[list[int]]:
+    """Return the indices of the places in each group of :func:`_neighbours`, ascending."""
+    groups: list[list[int]] = []
+    end = 0
+    for place, index in sorted((place, index) for index, place in enumerate(places) if place is not None):
+        if place.start >= end:
+            groups.append([])
+        groups[-1].append(index)
+        end = max(end, place.end)
+    return [sorted(group) for group in groups if len(group) > 1]
+
+
+@lru_cache(maxsize=1024)
+def _common(one: _Place, other: _Place) -> str:
+    """Return which elements of ``other`` lie in ``one``: "all", "some" or "none"."""
+    if other.start >= one.end or one.start >= other.end:
+        return "none"
+    if not one.has_gaps and one.start <= other.start and other.end <= one.end:
+        return "all"
+    begin, end = min(one.start, other.start), max(one.end, other.end)
+    unit = math.gcd(one.itemsize, other.itemsize, one.start - other.start)
+    memory = torch.zeros((end - begin) // unit, dtype=torch.bool)
+
+    def elements(place: _Place) -> Tensor:
+        strides = *(stride // unit for stride in place.strides), 1
+        return memory.as_strided((*place.shape, place.itemsize // unit), strides, (place.start - begin) // unit)
+
+    elements(one).fill_(True)
+    found = elements(other)
+    return "all" if found.all() else "some" if found.any() else "none"

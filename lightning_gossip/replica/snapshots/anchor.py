@@ -1,0 +1,129 @@
+"""Values that all replicas have in common, from which snapshots of 4 bits are measured (``wire_dtype="int4"``).
+
+A snapshot is s_i = c + blocks(θ_i − c), with the same anchor c on all ranks, bit for bit. It cancels in differences of
+snapshots, so only the blocks are sent. Replicas are far closer to c than to zero, and so the blocks' scales are small.
+
+===============================  =======================================================================================
+event, on all ranks              anchor from now on
+===============================  =======================================================================================
+a parameter is first exchanged   its value at that time, which is still the same on all ranks
+the consensus model is built     the consensus model
+rank 0's values replace all      these values
+a checkpoint is loaded           as saved; none if the checkpoint has none, until the consensus model is built next
+a rank joins                     the donor's
+===============================  =======================================================================================
+
+Without an anchor, snapshots have 8 bits. No exchange begins while the consensus model is built, so partners have the
+same anchor. Headers contain its fingerprint, because replicas that started from different values would never approach
+each other.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.replica.snapshots.blocks import BITS
+from lightning_gossip.replica.tensors import digest
+from lightning_gossip.rules.mixing import is_finite
+
+log = logging.getLogger(__name__)
+
+WITHOUT_ANCHOR = torch.int8
+"""Wire dtype of snapshots without an anchor."""
+
+OLD = 100
+"""Rounds after which an anchor is old: the replicas have moved so far from it that rounding costs accuracy."""
+
+
+@dataclass(frozen=True, eq=False)
+class Anchor:
+    """An anchor by the parameters' names, or none."""
+
+    tensors: Mapping[str, Tensor] = field(default_factory=dict)
+
+    @cached_property
+    def fingerprint(self) -> int:
+        """A hash of the values; 0 for none."""
+        if not self.tensors:
+            return 0
+        digests = b"".join(digest(value) for _, value in sorted(self.tensors.items()))
+        return int.from_bytes(hashlib.blake2b(digests, digest_size=7).digest(), "big")
+
+
+class CurrentAnchor:
+    """The anchor for the next snapshot of a replica. There is none unless snapshots have 4 bits.
+
+    Args:
+        wire_dtype: dtype of snapshots.
+    """
+
+    def __init__(self, wire_dtype: torch.dtype | None) -> None:
+        self.used = wire_dtype is not None and BITS.get(wire_dtype) == 4
+        self.value = Anchor()
+        self._wire_dtype = wire_dtype
+        self._is_known = True
+        self._rounds = 0  # since the anchor was renewed
+
+    @property
+    def wire_dtype(self) -> torch.dtype | None:
+        """Dtype of the next snapshot."""
+        return self._wire_dtype if self._is_known else WITHOUT_ANCHOR
+
+    def follow(self, exchanged: Mapping[str, Tensor]) -> None:
+        """Add new parameters of ``exchanged`` with their current values."""
+        if self.used and self._is_known:
+            new = {name: p for name, p in exchanged.items() if name not in self.value.tensors}
+            if new:
+                self.value = Anchor({**self.value.tensors, **_copies(new)})
+
+    def note_round(self, rank: int) -> None:
+        """Count a round of this rank; rank 0 warns when the anchor is old."""
+        self._rounds += 1
+        if rank == 0 and self.used and self._is_known and self._rounds == OLD:
+            log.warning(
+                "`wire_dtype='int4'`: there were %d rounds without a consensus model, so rounding errors grow. Validate"
+                " or save at least every 30 rounds, or set `wire_dtype='int8'`.",
+                OLD,
+            )
+
+    def renew(self, parameters: Mapping[str, Tensor], exchanged: Collection[str]) -> None:
+        """Use the current values of the ``exchanged`` parameters, the same on all ranks, if they are finite."""
+        if not self.used:
+            return
+        new = _copies({name: p for name, p in parameters.items() if name in exchanged})
+        if all(map(is_finite, new.values())):
+            self.value, self._is_known, self._rounds = Anchor(new), True, 0
+
+    def reset(self) -> None:
+        """Forget the anchor: the parameters are about to be replaced by the same values on all ranks."""
+        self.value, self._is_known, self._rounds = Anchor(), True, 0
+
+    def state_dict(self) -> dict[str, Tensor] | None:
+        """Return the anchor's values; None without an anchor."""
+        return dict(self.value.tensors) if self.used and self._is_known else None
+
+    def load_state_dict(self, state: Mapping[str, Any] | None, parameters: Mapping[str, Tensor]) -> None:
+        """Continue with the anchor of :meth:`state_dict`, or without one.
+
+        Args:
+            state: saved state; None if the checkpoint has no anchor.
+            parameters: parameters of this replica, by name.
+        """
+        self.reset()
+        if self.used:
+            self._is_known = state is not None
+            present = {name: c for name, c in (state or {}).items() if name in parameters}
+            self.value = Anchor({name: c.to(parameters[name]) for name, c in present.items()})
+
+
+@torch.no_grad()
+def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: p.detach().clone(memory_format=torch.contiguous_format) for name, p in tensors.items()}

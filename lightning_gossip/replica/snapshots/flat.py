@@ -1,0 +1,234 @@
+"""One flat buffer for many tensors of any dtypes, so that an exchange is one message."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lightning_gossip.replica.snapshots import blocks
+from lightning_gossip.replica.tensors import wide
+from lightning_gossip.rules.mixing import CHUNK
+
+_ALIGNMENT = 64  # bytes; every segment starts on a cache line, whatever its dtype
+_LARGE = 2**22  # bytes from which NumPy asks for huge pages
+
+
+def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
+    """Return uninitialized memory (1-D, uint8).
+
+    Large buffers on the host come from NumPy, which asks Linux for huge pages. With torch's small pages, the first
+    write takes several times as long as a copy.
+    """
+    if device.type != "cpu" or nbytes < _LARGE:
+        return torch.empty(nbytes, dtype=torch.uint8, device=device)
+    memory = np.empty(nbytes + _ALIGNMENT, dtype=np.uint8)
+    start = -memory.ctypes.data % _ALIGNMENT
+    return torch.from_numpy(memory[start : start + nbytes])
+
+
+@dataclass(frozen=True)
+class Segment:
+    """The section of a buffer that holds all tensors of one dtype.
+
+    Attributes:
+        dtype: dtype of the tensors.
+        wire_dtype: dtype of the elements in the buffer.
+        names: names of the tensors, in the order of the buffer.
+        start: offset in bytes.
+        numel: number of elements.
+        blocks: number of blocks with a common scale (:mod:`.blocks`); 0 for plain elements.
+    """
+
+    dtype: torch.dtype
+    wire_dtype: torch.dtype
+    names: tuple[str, ...]
+    start: int
+    numel: int
+    blocks: int = field(default=0, repr=False)  # not in the fingerprints of layouts, which checkpoints contain
+
+    @property
+    def nbytes(self) -> int:
+        """Size in the buffer, in bytes."""
+        return blocks.bytes_of(self.blocks, self.wire_dtype) if self.blocks else self.numel * self.wire_dtype.itemsize
+
+    def of(self, storage: Tensor) -> Tensor:
+        """Return this segment of ``storage`` (1-D, uint8) as a 1-D view of ``wire_dtype``, or of bytes for blocks."""
+        part = storage[self.start : self.start + self.nbytes]
+        return part if self.blocks else part.view(self.wire_dtype)
+
+    def marks(self, part: Tensor) -> Tensor:
+        """Return a view of a part of this segment (1-D, uint8) that is finite if and only if its values are."""
+        return blocks.scales(part, self.wire_dtype) if self.blocks else part.view(self.wire_dtype)
+
+
+class FlatLayout:
+    """Positions of named tensors in a flat buffer, with one segment per dtype.
+
+    Args:
+        tensors: tensors by name. Two ranks with the same names, shapes and dtypes have the same layout.
+        wire_dtype: floating-point tensors with a wider dtype are rounded to this one; None keeps every dtype. int8 and
+            int4 stand for blocks with a common scale.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], wire_dtype: torch.dtype | None = None) -> None:
+        by_dtype: dict[torch.dtype, list[str]] = {}
+        for name, tensor in tensors.items():
+            by_dtype.setdefault(tensor.dtype, []).append(name)
+        self.shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        self.segments: list[Segment] = []
+        self.in_blocks = wire_dtype in blocks.BITS
+        """Whether tensors are sent in blocks, so that :func:`opened` must return their values."""
+        self.unit = _ALIGNMENT if wire_dtype is None or not self.in_blocks else blocks.group_bytes(wire_dtype)
+        """The buffer may be cut at multiples of this number of bytes."""
+        end = 0
+        for dtype, names in by_dtype.items():
+            narrows = wire_dtype is not None and dtype.is_floating_point and wire_dtype.itemsize < dtype.itemsize
+            numel = sum(self.shapes[name].numel() for name in names)
+            on_wire = wire_dtype if wire_dtype is not None and narrows else dtype
+            count = sum(blocks.blocks_of(self.shapes[name].numel()) for name in names) if on_wire in blocks.BITS else 0
+            on_wire = on_wire if count or on_wire not in blocks.BITS else dtype  # only empty tensors
+            self.segments.append(Segment(dtype, on_wire, tuple(names), end, numel, count))
+            end += -(-self.segments[-1].nbytes // self.unit) * self.unit
+        self.nbytes = end
+        described = repr([(s, [tuple(self.shapes[name]) for name in s.names]) for s in self.segments])
+        self.fingerprint = int.from_bytes(hashlib.blake2b(described.encode(), digest_size=7).digest(), "big")
+
+    @property
+    def narrows(self) -> bool:
+        """Whether at least one tensor is rounded in the buffer."""
+        return any(segment.wire_dtype != segment.dtype for segment in self.segments)
+
+    @cached_property
+    def unrounded(self) -> FlatLayout:
+        """Layout of the same tensors, each in its own dtype."""
+        if not self.narrows:
+            return self
+        return self._with({name: segment.dtype for segment in self.segments for name in segment.names})
+
+    @cached_property
+    def opened(self) -> FlatLayout:
+        """Layout of the values in a snapshot; see :func:`opened`."""
+        if not self.in_blocks:
+            return self
+        return self._with({name: wide(s.dtype) if s.blocks else s.dtype for s in self.segments for name in s.names})
+
+    def _with(self, dtypes: Mapping[str, torch.dtype]) -> FlatLayout:
+        shapes = self.shapes.items()
+        return FlatLayout({name: torch.empty(shape, dtype=dtypes[name], device="meta") for name, shape in shapes})
+
+    def blocked(self, index: int, device: torch.device) -> blocks.BlockedTensors:
+        """Return a converter for the tensors of the segment with this number, which has blocks."""
+        segment = self.segments[index]
+        shapes = [self.shapes[name] for name in segment.names]
+        return blocks.BlockedTensors(shapes, wide(segment.dtype), segment.wire_dtype, device)
+
+    def split(self, storage: Tensor) -> list[Tensor]:
+        """Return the segments of ``storage`` (1-D, uint8), each a 1-D view of its ``wire_dtype``."""
+        return [segment.of(storage) for segment in self.segments]
+
+    def views(self, segment: Segment, flat: Tensor) -> list[Tensor]:
+        """Split ``flat`` (1-D, ``segment.numel`` elements) into shaped views, in the order of ``segment.names``."""
+        shapes = [self.shapes[name] for name in segment.names]
+        parts = flat.split([shape.numel() for shape in shapes])
+        return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
+
+
+class FlatBuffer:
+    """Tensors in one storage.
+
+    Args:
+        layout: positions of the tensors.
+        storage: 1-D, uint8, ``layout.nbytes`` long.
+    """
+
+    def __init__(self, layout: FlatLayout, storage: Tensor) -> None:
+        self.layout = layout
+        self.storage = storage
+        self.segments = layout.split(storage)
+        pairs = zip(layout.segments, self.segments, strict=True)
+        self._views = [[] if segment.blocks else layout.views(segment, flat) for segment, flat in pairs]
+        self._blocked: dict[int, blocks.BlockedTensors] = {}  # by segment
+
+    @property
+    def views(self) -> dict[str, Tensor]:
+        """Views of the buffer by the tensors' names, with the tensors' shapes and the wire dtype; none into blocks."""
+        pairs = zip(self.layout.segments, self._views, strict=True)
+        return {name: view for segment, views in pairs for name, view in zip(segment.names, views, strict=False)}
+
+    @classmethod
+    def empty(cls, layout: FlatLayout, device: torch.device) -> FlatBuffer:
+        """Return an uninitialized buffer with a new storage."""
+        return cls(layout, empty_bytes(layout.nbytes, device))
+
+    @classmethod
+    def packed(cls, tensors: Mapping[str, Tensor]) -> FlatBuffer:
+        """Return a buffer with copies of ``tensors``, on the device of the first one."""
+        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
+        buffer = cls.empty(FlatLayout(tensors), device)
+        buffer.pack(tensors)
+        return buffer
+
+    @torch.no_grad()
+    def pack(self, tensors: Mapping[str, Tensor], anchor: Mapping[str, Tensor] | None = None) -> None:
+        """Copy ``tensors`` into the buffer, rounded to the wire dtype; blocks contain the difference to ``anchor``."""
+        for index, segment in enumerate(self.layout.segments):
+            sources = [tensors[name].detach() for name in segment.names]
+            if segment.blocks:
+                origin = [anchor[name] for name in segment.names] if anchor else None
+                self._blocks(index).write(sources, self.segments[index], origin)
+            else:
+                torch._foreach_copy_(self._views[index], sources)
+
+    @torch.no_grad()
+    def copy_to(self, tensors: Mapping[str, Tensor]) -> None:
+        """Copy the buffer's contents back to ``tensors``."""
+        for index, segment in enumerate(self.layout.segments):
+            targets = [tensors[name] for name in segment.names]
+            if segment.blocks:
+                self._blocks(index).read(self.segments[index], targets)
+            else:
+                torch._foreach_copy_(targets, self._views[index])
+
+    def pieces(self) -> Iterator[tuple[str, slice, Tensor]]:
+        """Yield the contents in pieces that fit into a CPU's cache; on a GPU, tensor by tensor.
+
+        Yields:
+            The name of a tensor, a range of its elements, and their values (1-D), which are valid until the next piece.
+        """
+        for index, segment in enumerate(self.layout.segments):
+            if segment.blocks:
+                for number, where, values in self._blocks(index).pieces(self.segments[index]):
+                    yield segment.names[number], where, values
+                continue
+            size = CHUNK if self.storage.device.type == "cpu" else max(1, segment.numel)
+            for name, view in zip(segment.names, self._views[index], strict=True):
+                for start in range(0, view.numel(), size):
+                    yield name, slice(start, start + size), view.view(-1)[start : start + size]
+
+    def _blocks(self, index: int) -> blocks.BlockedTensors:
+        if index not in self._blocked:
+            self._blocked[index] = self.layout.blocked(index, self.storage.device)
+        return self._blocked[index]
+
+
+@torch.no_grad()
+def opened(layout: FlatLayout, snapshot: Tensor, anchor: Mapping[str, Tensor] | None = None) -> Tensor:
+    """Return the values in ``snapshot`` (1-D, uint8) in the layout ``layout.opened``; itself if it is not in blocks.
+
+    ``anchor`` is that of :meth:`FlatBuffer.pack`.
+    """
+    if not layout.in_blocks:
+        return snapshot
+    values = FlatBuffer.empty(layout.opened, snapshot.device)
+    views = values.views
+    FlatBuffer(layout, snapshot).copy_to(views)
+    if anchor:
+        names = [name for segment in layout.segments if segment.blocks for name in segment.names]
+        torch._foreach_add_([views[name] for name in names], [anchor[name] for name in names])
+    return values.storage

@@ -1,0 +1,95 @@
+"""Selection of parameters: those to exchange, and those that no optimizer owns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_gossip.replica.updates import before_updates
+
+
+class Trained:
+    """Remembers which parameters have been trained in this run, and which of them optimizers own.
+
+    A parameter counts as trained if it requires a gradient when the first step begins, or at a later update by an
+    optimizer. The discriminator of a GAN is therefore exchanged even if it is frozen at the beginning or end of each
+    step. A backbone that always stays frozen is not exchanged.
+
+    Args:
+        on_first_update: called with the parameters that are about to be trained for the first time.
+        optimizers: returns the optimizers of the module, as far as they are known. Others are noticed when they make an
+            update.
+
+    Attributes:
+        names: names of the trained parameters; the same on all ranks.
+        owned: names of those that optimizers own, as far as they are known.
+    """
+
+    def __init__(
+        self,
+        on_first_update: Callable[[Mapping[str, Tensor]], None] = lambda new: None,
+        optimizers: Callable[[], Iterable[Optimizer]] = tuple,
+    ) -> None:
+        self.names: set[str] = set()
+        self.owned: set[str] = set()
+        self._on_first_update = on_first_update
+        self._optimizers = optimizers
+        self._parameters: Mapping[str, Tensor] = {}
+        self._others: dict[str, Tensor] = {}
+        self._unhook: Callable[[], None] | None = None
+
+    def among(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the parameters to exchange: the trained ones, and those that require a gradient now.
+
+        Args:
+            parameters: parameters of a replica by name, at the beginning of a step.
+        """
+        if not self.names:
+            self.names.update(name for name, p in parameters.items() if p.requires_grad)
+        self._parameters = parameters
+        self._others = {name: parameters[name] for name in parameters.keys() - self.names}
+        if self._unhook is None and not self._knows_all():
+            self._unhook = before_updates(self._before_update)
+        return {name: p for name, p in parameters.items() if p.requires_grad or name in self.names}
+
+    def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
+        """Return the names of the parameters that the program sets itself, such as those of a copy of a network.
+
+        Args:
+            exchanged: names of parameters.
+        """
+        for optimizer in self._optimizers():
+            self._note(optimizer)
+        return frozenset(exchanged) - self.owned if self.owned else frozenset()
+
+    def state_dict(self) -> dict[str, list[str]]:
+        """Return the names, as entries for the state of an exchange."""
+        return {"trained": sorted(self.names), "owned": sorted(self.owned)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue with the parameters that were trained in another process; earlier versions saved fewer entries."""
+        self.names, self.owned = set(state.get("trained", ())), set(state.get("owned", ()))
+
+    def _before_update(self, optimizer: Optimizer) -> None:
+        self._note(optimizer)
+        new = {name: p for name, p in self._others.items() if p.requires_grad}
+        if new:
+            self._others = {name: p for name, p in self._others.items() if name not in new}
+            self.names.update(new)
+            self._on_first_update(new)
+        if self._unhook is not None and self._knows_all():
+            self._unhook()
+            self._unhook = None
+
+    def _knows_all(self) -> bool:
+        """Whether no update can add to the names."""
+        return not self._others and self.owned >= self._parameters.keys()
+
+    def _note(self, optimizer: Optimizer) -> None:
+        """Note the parameters of an optimizer. If it has other tensors too, such as wider copies, it may own any."""
+        tensors = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        found = {name for name, p in self._parameters.items() if id(p) in tensors}
+        self.owned |= found if len(found) >= len(tensors) else self._parameters.keys() if found else found
