@@ -69,7 +69,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         type=float,
         help="momentum of the outer step: diloco (default 0.9), elastic-gossip (default 0)",
     )
-    add("--outer-warmup", type=int, default=0, help="steps at the start in which that momentum rises from 0")
+    add("--outer-warmup", type=int, help="steps at the start in which that momentum rises from 0; None: 0")
     add(
         "--fragments",
         type=int,
@@ -269,7 +269,7 @@ def make_strategy(args: argparse.Namespace) -> Any:
     common |= {"period": args.period, "delay": args.delay}
     common |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
-    outer = {name: value for name, value in given.items() if value is not None}
+    outer = {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}
     if args.strategy == "local-sgd":
         return LocalSGDStrategy(fragments=args.fragments, **common)
     if args.strategy == "diloco":
