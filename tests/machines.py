@@ -61,6 +61,8 @@ class Machines(Network):
                 os.environ.pop(name, None)
             os.environ.update(environment)
             torch.set_num_threads(1)
+            # it stands for a new process, which may fork ranks although an earlier test has asked for CUDA
+            torch.cuda._is_in_bad_fork = lambda: False
             sys.stdout = sys.stderr = printed.open("w", buffering=1)
             try:
                 sys.exit(function())

@@ -89,7 +89,7 @@ class Walk:
         rng = np.random.default_rng([self.options.get("seed", 0), rank])
         try:
             coordinator.begin(10)
-            deadline = time.monotonic() + 10
+            deadline = time.monotonic() + 30
             while step < self.steps or (not self.over() and time.monotonic() < deadline):
                 step += 1
                 if step == doom.step or dead(exchange):

@@ -117,7 +117,7 @@ def check(ranks: list[Any]) -> None:
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme: str) -> None:
     synchronous = SCHEMES[scheme].strategy().scheme.synchronous
-    ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous else 0.01))
+    ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous else 0.05))
     check(ranks)
     alone = [torch.allclose(rank["saved", 2]["weight"], 1 + rank["updates"]) for rank in ranks]
     assert not all(alone), "the replicas have exchanged nothing"

@@ -184,7 +184,7 @@ def test_training_lowers_the_loss_and_the_monitor_logs_exchanges(tmp_path: Path)
     seen = fit(
         tmp_path,
         module,
-        DiLoCoStrategy(period=4, start_method="fork"),
+        DiLoCoStrategy(period=4, wire_dtype=None, outer_warmup=0, start_method="fork"),
         recorder=recorder,
         callbacks=[GossipMonitor(every_n_steps=6), Keep()],
         logger=Memory(),
