@@ -35,6 +35,7 @@ from lightning_gossip.rules.outer import OuterStep
 FILE = "finetune.csv"
 MODELS = {"text": "distilbert/distilgpt2", "images": "resnet18.a1_in1k"}
 """The pretrained models by task."""
+SHOWN = ("model", "lora", "steps", "ranks", "scheme", "wire", "delay", "warmup", "momentum", "lr")
 SCHEMES = {
     "ddp": "",
     "alone": "",
@@ -96,7 +97,7 @@ def table(rows: list[Row]) -> None:
             lowest[_equal(row)] = min(float(row["loss"]), lowest.get(_equal(row), math.inf))
     groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
-        key = tuple(row[name] for name in ("task", "model", "lora", "steps", "ranks", "scheme", "momentum", "lr"))
+        key = tuple(row[name] for name in SHOWN)
         groups.setdefault(key, []).append(row)
     shown = []
     for key, some in sorted(groups.items(), key=lambda group: (*group[0][:-1], float(group[0][-1]))):
@@ -105,7 +106,7 @@ def table(rows: list[Row]) -> None:
         loss = f"{fmean(float(row['loss']) for row in some):.4f}"
         accuracy = f"{fmean(accuracies):.1f}" if accuracies else ""
         shown.append([*key, str(len(some)), loss, spread(gaps, "+.1f", " %"), accuracy])
-    head = ("task", "model", "LoRA", "updates", "ranks", "scheme", "beta1", "lr", "seeds", "loss", "to DDP's", "%")
+    head = (*SHOWN, "seeds", "loss", "to DDP's", "%")
     show("fine-tuning, all replicas in one process", head, shown)
 
 

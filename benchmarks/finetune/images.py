@@ -25,7 +25,7 @@ MEASURED = 1000
 
 
 class Images(FineTuning):
-    """Trains all weights on random crops and flips. BatchNorm keeps its pretrained statistics.
+    """Trains all weights on random crops and flips. BatchNorm uses the statistics of each batch, also in the test.
 
     Args:
         model: its name.
@@ -37,8 +37,8 @@ class Images(FineTuning):
         data.prepare_data()
         train, _, test = data.load()
         super().__init__(train, BATCH)
-        self._test = test.part(torch.linspace(0, len(test.labels) - 1, MEASURED).long())
-        self._model = timm.create_model(model, pretrained=True).eval()
+        self._test = test.part(torch.randperm(len(test.labels), generator=torch.Generator().manual_seed(0))[:MEASURED])
+        self._model = timm.create_model(model, pretrained=True)
         mean, std = (torch.tensor(self._model.pretrained_cfg[name]).view(3, 1, 1) for name in ("mean", "std"))
         self._mean, self._std = mean, std
 
