@@ -2,4 +2,7 @@
 
 Read ``run`` first: what every training loop does with an exchange. ``interface`` has the methods of an exchange in the
 order of their calls, and ``schemes`` the algorithms with their arguments.
+
+Synchronous and asynchronous gossip are two classes: the first knows its partner from the schedule, the second
+negotiates.
 """

@@ -10,4 +10,17 @@ It may import ``membership``. Read :mod:`.interface` first: it defines what an e
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
 * :mod:`.group`: process groups that follow the members
 * :mod:`.state_transfer`: the state of a donor for a joining rank
+
+The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
+``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.
+
+Behaviour of gloo in torch 2.14:
+
+* ``Work.is_completed()`` is False until ``wait()`` returns, and signal handlers do not run in it: helper threads wait.
+* A ``wait()`` that times out closes all connections of its group: each pair of ranks has a group of its own.
+* A send completes only after the receive is posted, which cannot be withdrawn: receives are posted first.
+* A payload larger than the buffer aborts the process, and a smaller one is accepted: a header with the size goes first.
+
+In NCCL (read, not run), ``wait()`` does not raise by default, and one call per partner can deadlock: there is one
+``batch_isend_irecv`` for all partners.
 """
