@@ -220,6 +220,18 @@ def settings(period: int, momentum: float, steps: int = 600, **where: Any) -> fl
     return fmean(float(row["loss"]) for row in _best(_rows("settings", usual | given), ("lr",)))
 
 
+def tuned(scheme: str, lora: int, column: str = "loss", steps: int = 100) -> float:
+    """Return a column of the fine-tunings of distilgpt2 on two replicas: the mean over seeds, at the best rate."""
+    where = {"scheme": "diloco:15:0.7:0.9", "warmup": 300} if scheme == "default" else {"scheme": scheme}
+    where |= {"model": "distilbert/distilgpt2", "lora": lora, "steps": steps, "ranks": 2, "delay": 0}
+    return fmean(float(row[column]) for row in _best(_rows("finetune", where), ("lr",)))
+
+
+def tuning_time(setup: str) -> float:
+    """Return the step time of a fine-tuning on two machines, relative to no communication."""
+    return _ratio("finetune_machines", setup, "none")
+
+
 def fault(run: str, column: str) -> float:
     """Return a column of a training in which ranks are killed."""
     return value("faults_accuracy", column, run=run, seed=1234)
@@ -247,6 +259,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
+        tuned, tuning_time,
     )
 }  # fmt: skip
 

@@ -16,8 +16,8 @@
 
 **Fault tolerance.** With ``min_replicas`` the other ranks continue if one dies, and a process that is started for the
 lost rank rejoins them. This needs no process group, because a process group cannot shrink. Instead a separate process
-holds the run's store: start ``lightning-gossip store --port 29500`` on a machine that stays up. Start the ranks with
-any tool that restarts them::
+holds the run's store: start ``lightning-gossip store --host stable-host --port 29500`` on a machine that stays up.
+Start the ranks with any tool that restarts them::
 
     store = TCPStore("stable-host", 29500)
     with Gossip(model, min_replicas=2, store=store, rank=rank, world_size=4, state=optimizer.state_dict) as gossip:
