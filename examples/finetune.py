@@ -35,7 +35,7 @@ def fill_in(args: argparse.Namespace) -> None:
     if args.non_iid is not None:
         raise ValueError("--non-iid distributes classes, and text has none")
     if args.lr is None:
-        args.lr = 1e-3 if args.lora else 1e-4
+        args.lr = 4e-3 if args.lora else 2e-4
 
 
 @torch.no_grad()

@@ -98,6 +98,13 @@ def synchronous(checkpoint_io: CheckpointIO) -> CheckpointIO:
     return checkpoint_io
 
 
+def mapped(checkpoint_io: CheckpointIO, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
+    """Load a checkpoint; of an ordinary local file, only the parts that are used take memory."""
+    if type(synchronous(checkpoint_io)) is AtomicCheckpointIO and (local := _local_path(path)) is not None:
+        return dict(torch.load(local, "cpu", weights_only=weights_only, mmap=True))
+    return checkpoint_io.load_checkpoint(path, weights_only=weights_only)
+
+
 def replica_folder(path: _PATH) -> str:
     """Return the folder of all replica files of the checkpoint at ``path``."""
     return f"{path}.replicas"

@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.replica.consensus.model import average_state
+from lightning_gossip.replica.sharding import local, with_shard
 from lightning_gossip.replica.tensors import elements
 
 STATE = "state_dict"
@@ -91,7 +92,10 @@ def copied(state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[
             copies[place] = value.clone()
         return copies[place].detach()
 
-    return {name: copy(value) if _lies_in(value, changed_storages) else value for name, value in state.items()}
+    return {
+        name: with_shard(value, copy(local(value))) if _lies_in(local(value), changed_storages) else value
+        for name, value in state.items()
+    }
 
 
 def _lies_in(value: Any, changed_storages: Collection[int]) -> bool:
@@ -103,10 +107,10 @@ def _lies_in(value: Any, changed_storages: Collection[int]) -> bool:
 def in_both(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[str, Tensor]:
     """Return the entries, by ``key/name``, whose memory the replica's and the consensus model's checkpoint share."""
     return {
-        f"{key}/{name}": value
+        f"{key}/{name}": local(value)
         for key in (STATE, CURRENT_STATE)
         for name, value in _mapping(replica.get(key)).items()
-        if _is_same(value, _mapping(consensus.get(key)).get(name))
+        if _is_same(local(value), local(_mapping(consensus.get(key)).get(name)))
     }
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
-from lightning_gossip.checkpoints import files
+from lightning_gossip.checkpoints import files, sharded
 from lightning_gossip.checkpoints.saved_state import (
     CURRENT_STATE,
     Dumped,
@@ -23,10 +23,11 @@ from lightning_gossip.epochs.checkpoint_requests import BY_ALL
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
 from lightning_gossip.integration.names import _PATH, pl, rank_zero_warn
-from lightning_gossip.integration.run_strategy import RunStrategy
+from lightning_gossip.integration.run_strategy import RunStrategy, T
 from lightning_gossip.replica.consensus.context import ConsensusContext, on_device
 from lightning_gossip.replica.consensus.model import Consensus, average_state
 from lightning_gossip.replica.models import agree, averaged_buffers, shared_parameters
+from lightning_gossip.replica.sharding import along, assembled, sharded_layers
 
 
 class Checkpoints:
@@ -146,7 +147,10 @@ class Checkpoints:
     ) -> None:
         """Save the consensus model at ``filepath``, and during ``fit`` every replica beside it; a collective."""
         if self._strategy.is_alone or not self._strategy.reaches_others:
-            self._write_file(checkpoint, filepath, storage_options)
+            if self._is_sharded:
+                rank_zero_warn(f"{filepath} is not saved: after an exception, ranks cannot put their shards together.")
+            else:
+                self._write_file(checkpoint, filepath, storage_options)
             return
         if self._replica_state is None:  # else `saving` has waited
             self._strategy.wait(BY_ALL)
@@ -155,7 +159,10 @@ class Checkpoints:
         whole = "optimizer_states" in checkpoint  # not `weights_only`
         replicas = whole and self._consensus is not None  # after `fit`, only the step counter is left of the training
         if replicas:
-            replica = self._without_copies(self._without_shared(replica, consensus))
+            replica = self._without_shared(replica, consensus)
+            replica = sharded.packed(replica) if self._is_sharded else self._without_copies(replica)
+        if self._is_sharded and self._mesh.get_local_rank("replica") == 0:
+            consensus = assembled(consensus, self._strategy.module)
         common = batches.state() if replicas and batches is not None else {}
         while True:
             lowest = self._strategy.members[0]
@@ -179,7 +186,9 @@ class Checkpoints:
         """Return the entry that describes the ranks with replica files."""
         members = self._strategy.members
         ranks = {"world_size": len(members), "ranks": list(members), "replica_size": self._strategy.ranks_per_replica}
-        return {"save_id": save_id, "step": self._strategy.step, **ranks}
+        return {"save_id": save_id, "step": self._strategy.step, **ranks} | (
+            {"sharded": True} if self._is_sharded else {}
+        )
 
     def _write(
         self, consensus: dict[str, Any], path: str, save_id: str, replicas: bool, storage_options: Any | None
@@ -239,11 +248,20 @@ class Checkpoints:
             own[files.KEY] = {"replaced": replaced}
         ours = set(dict(self._strategy.module.named_buffers())) - averaged_buffers(self._strategy.module)
         of_consensus = partial(dumped.of_consensus, consensus, lambda name: name not in ours)
-        saved = self._strategy.collective("entries of hooks in a checkpoint", of_consensus)
+        saved = self._among_replicas("entries of hooks in a checkpoint", of_consensus)
         if CURRENT_STATE in saved and self._context is not None and self._context.swapped:
             mean = partial(average_state, own[CURRENT_STATE], lambda name: name not in ours)
-            saved[CURRENT_STATE] = self._strategy.collective("the current state in a checkpoint", mean)
+            saved[CURRENT_STATE] = self._among_replicas("the current state in a checkpoint", mean)
         return own, saved
+
+    def _among_replicas(self, reason: str, function: Callable[[], T]) -> T:
+        """Run a collective that compares or averages the tensors of the replicas."""
+
+        def run() -> T:
+            with along(self._strategy.module, "replica"):
+                return function()
+
+        return self._strategy.collective(reason, run)
 
     def _replica_and_consensus(self, state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return this replica's ``state``, which stays unchanged, and the consensus model's; a collective."""
@@ -263,7 +281,7 @@ class Checkpoints:
     def _without_shared(self, replica: dict[str, Any], consensus: Mapping[str, Any]) -> dict[str, Any]:
         """Leave out entries that are equal on all ranks and are in the ``.ckpt``, such as a frozen base model."""
         both = in_both(replica, consensus)
-        agreement = self._strategy.collective("the common entries of all replicas", partial(agree, both))
+        agreement = self._among_replicas("the common entries of all replicas", partial(agree, both))
         shared = [entry for entry in both if entry not in {*agreement.differing, *agreement.mismatches}]
         entry = {**replica.get(files.KEY, {}), "shared": shared}
         return {**without(replica, shared), files.KEY: entry}
@@ -324,6 +342,8 @@ class Checkpoints:
             raise files.ReplicaFileError(
                 f"it was saved with {size} ranks in each replica, and there are {self._strategy.ranks_per_replica} now"
             )
+        if entry.get("sharded", False) != self._is_sharded:
+            raise files.ReplicaFileError("the module is sharded in only one of the two trainings")
         ranks = entry.get("ranks", range(present))  # all ranks, in checkpoints without this entry from earlier versions
         path = files.followed(path)
         rank = ranks[self._strategy.members.index(self._strategy.global_rank)]
@@ -335,7 +355,17 @@ class Checkpoints:
             first = files.load_replica(self._strategy.checkpoint_io, path, entry["save_id"], first_rank, weights_only)
             replica = completed(replica, replica[files.KEY]["copies"], first)
             replica["optimizer_states"] = first["optimizer_states"]
+        if self._is_sharded:
+            replica = sharded.unpacked(replica, self._mesh["member"])
         return completed(replica, replica[files.KEY].get("shared", ()), checkpoint)
+
+    @property
+    def _is_sharded(self) -> bool:
+        return (module := self._strategy.lightning_module) is not None and bool(sharded_layers(module))
+
+    @property
+    def _mesh(self) -> Any:
+        return self._strategy.module.device_mesh
 
     @property
     def _consensus(self) -> Consensus | None:
@@ -346,7 +376,12 @@ class Checkpoints:
         return None if (run := self._strategy.current_run) is None else run.context
 
     def _read(self, path: _PATH, weights_only: bool | None) -> dict[str, Any]:
-        return self._strategy.checkpoint_io.load_checkpoint(path, weights_only=weights_only)
+        io = self._strategy.checkpoint_io
+        return (
+            files.mapped(io, path, weights_only)
+            if self._is_sharded
+            else io.load_checkpoint(path, weights_only=weights_only)
+        )
 
     def _write_file(self, checkpoint: dict[str, Any], path: _PATH, storage_options: Any | None) -> None:
         if self._strategy.is_global_zero:

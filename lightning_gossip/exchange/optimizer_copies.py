@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 
 from lightning_gossip.exchange.interface import Replica
 from lightning_gossip.replica.overwrites import OverwriteCheck
+from lightning_gossip.replica.sharding import local, local_parameters, whole
 from lightning_gossip.replica.tensors import digest, has_mean, is_plain, sample, wide
 from lightning_gossip.rules.mixing import is_finite
 
@@ -100,7 +101,9 @@ class OptimizerCopies:
         unusual = [each for each in optimizers if self._seen.get(each, True) or _keys(each)]
         if not unusual:
             return [], []
-        own: dict[int, Tensor] = {id(p): p for p in self._replica.module.parameters() if _is_array(p)}
+        own: dict[int, Tensor] = {
+            id(whole(p)): p for p in local_parameters(self._replica.module).values() if _is_array(p)
+        }
         updated = {key: tensor for optimizer in optimizers for key, tensor in _tensors(optimizer).items()}
         unowned = [p for key, p in own.items() if p.requires_grad and key not in updated]
         self._rounded = {key: p for key, p in self._rounded.items() if key in updated}
@@ -113,6 +116,7 @@ class OptimizerCopies:
             found += self._in_state(optimizer, own | self._rounded, step)
             pairs |= {id(copy): (p, copy) for p, copy in found}  # a wrapper shares them with its optimizer
             if not found and (check := self._seen.get(optimizer)) is not None:
+                tensors = {key: tensor for key, tensor in tensors.items() if tensor.numel()}
                 direct = tensors.keys() <= own.keys()
                 checked.append((check, [p for p in tensors.values() if p.requires_grad] if direct else unowned))
         return list(pairs.values()), checked
@@ -120,7 +124,9 @@ class OptimizerCopies:
     def _in_state(self, optimizer: Optimizer, own: Mapping[int, Tensor], step: int) -> Iterator[tuple[Tensor, Tensor]]:
         states = [(own[id(p)], state) for p, state in optimizer.state.items() if id(p) in own]
         for key in _keys(optimizer):
-            pairs = [(p, state[key]) for p, state in states if isinstance(state, dict) and state.get(key) is not None]
+            pairs = [
+                (p, local(state[key])) for p, state in states if isinstance(state, dict) and state.get(key) is not None
+            ]
             if pairs and all(_is_array(entry) and entry.numel() == p.numel() for p, entry in pairs):
                 name = f"{type(optimizer).__name__}.{key}"
                 if (step <= SETTLED or name not in self.decided) and (is_copy := _are_near(pairs)) is not None:
@@ -130,7 +136,7 @@ class OptimizerCopies:
 
 
 def _tensors(optimizer: Optimizer) -> dict[int, Tensor]:
-    return {id(tensor): tensor for group in optimizer.param_groups for tensor in group["params"]}
+    return {id(tensor): local(tensor) for group in optimizer.param_groups for tensor in group["params"]}
 
 
 def _keys(optimizer: Optimizer) -> set[Any]:
@@ -163,5 +169,5 @@ def _rounded(tensors: Sequence[Tensor], parameters: Sequence[Tensor]) -> dict[in
         for tensor in tensors:
             is_wider = _is_array(tensor) and tensor.dtype.itemsize > dtype.itemsize
             if is_wider and (equal := by_value.get((tensor.shape, digest(sample(tensor).to(dtype))))):
-                found[id(tensor)] = equal.pop(0)
+                found[id(whole(tensor))] = equal.pop(0)
     return found

@@ -34,7 +34,7 @@ from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.untrained import Untrained
 from lightning_gossip.replica.first_step import FROM_DATA, FirstStep
 from lightning_gossip.replica.models import rank_zeros, take
-from lightning_gossip.replica.refusals import refusal
+from lightning_gossip.replica.refusals import refusal, sharding_refusal
 from lightning_gossip.replica.updates import around_moves, before_updates, moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
 
@@ -87,11 +87,11 @@ class Run:
         """Create the exchange of a training; ``activate`` is called before its first step."""
         self._replica, self._activate = replica, activate
         self._copies, self._untrained = OptimizerCopies(replica), Untrained(replica.module)
-        exchanges = self.ranks is None or self.ranks.is_first
+        exchanges = self.membership.place.rank in self.membership.exchanging
         exchange = self.scheme.make_exchange(replica, self.membership) if exchanges else NoExchange()
         self.exchange = self.membership.exchange = exchange
         self.closing.callback(exchange.close)
-        if self.ranks is not None:
+        if self.ranks is not None and not self.membership.sharded:
             self._shared = SharedReplica(exchange, replica, self.ranks, self.membership)
         self.consensus = self.make_consensus()
         self._first_step = FirstStep(replica.module)
@@ -168,6 +168,9 @@ class Run:
 
     @contextmanager
     def _moving(self) -> Iterator[None]:
+        # parameters may have been unfrozen; reading them also finds the shards that FSDP has moved
+        if self.membership.sharded and (why := sharding_refusal(self._replica.module)):
+            raise self._refused(why)
         with self._copies.following(self.exchange.step), self._untrained.ignoring():
             yield
 

@@ -23,6 +23,7 @@ from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
 from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.models import check_models_agree, manifest, why_not_join
+from lightning_gossip.replica.refusals import sharding_refusal
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaSize, check_replica_size
@@ -77,7 +78,7 @@ class Replicas:
         if check_replica_size(replica_size) != 1 and (not scheme.synchronous or process_group is not None):
             raise ValueError(f"`replica_size` must be 1 with `asynchronous` or `process_group`, got {replica_size!r}")
         size = 1 if replica_size == 1 else find_replica_size(replica_size, place.world_size, store is not None)
-        if why := scheme.refusal(device, None, place.world_size // size):
+        if why := scheme.refusal(device, None, place.world_size // size) or sharding_refusal(module):
             raise ValueError(why)
         self.replica_group: dist.ProcessGroup | None = None
         """Process group of the ranks that train this rank's replica, with ``replica_size``."""

@@ -78,6 +78,7 @@ class Membership:
         failed: whether this rank ends on an exception; it must not wait for others then.
         backend: of the process group of these ranks.
         replica_size: number of ranks that train one replica: neighbours, of which the first exchanges for all.
+        sharded: whether each of these ranks holds a part of the replica, and exchanges it by itself.
     """
 
     elastic = False
@@ -102,6 +103,7 @@ class Membership:
         self.failed = False
         self.backend = "gloo"
         self.replica_size = 1
+        self.sharded = False
         self.coordinator = self._join()
 
     def _join(self) -> Coordinator:
@@ -159,20 +161,22 @@ class Membership:
 
     @property
     def exchanging(self) -> tuple[int, ...]:
-        """The ranks that exchange if no rank is lost: the first one of each replica."""
-        return tuple(range(0, self.place.world_size, self.replica_size))
+        """The ranks that exchange if no rank is lost: the first of each replica, or those with this rank's shards."""
+        index = self.place.rank % self.replica_size if self.sharded else 0
+        return tuple(range(index, self.place.world_size, self.replica_size))
 
     def of_replicas(self, members: Callable[[int], tuple[int, ...]]) -> Callable[[int], tuple[int, ...]]:
-        """Return a function like ``members``, of a step, that returns only the first rank of each complete replica."""
+        """Return a function like ``members``, of a step, with only the exchanging rank of complete replicas."""
         size = self.replica_size
         if size == 1:
             return members
 
-        def first_ranks(step: int) -> tuple[int, ...]:
+        def of_complete(step: int) -> tuple[int, ...]:
             present = set(members(step))
-            return tuple(first for first in self.exchanging if present.issuperset(range(first, first + size)))
+            ranks = enumerate(self.exchanging)
+            return tuple(rank for k, rank in ranks if present.issuperset(range(k * size, (k + 1) * size)))
 
-        return first_ranks
+        return of_complete
 
     # -- barriers and collectives -------------------------------------------------------------------------------------
 

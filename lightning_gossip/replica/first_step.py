@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.models import averaged_buffers, shared_buffers, shared_parameters
+from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.tensors import digest, has_mean
 from lightning_gossip.replica.updates import before_updates
 
@@ -94,7 +95,7 @@ class FirstStep:
     def _before_update(self, optimizer: Optimizer) -> None:
         owned = {id(p) for group in optimizer.param_groups for p in group["params"]}
         parameters = shared_parameters(self._module)
-        updated = {name for name, p in parameters.items() if id(p) in owned}
+        updated = {name for name, p in parameters.items() if id(whole(p)) in owned}
         if updated:  # otherwise the optimizer belongs to another module
             rest = {name: p for name, p in parameters.items() if name not in self._updated}
             self._changed = self._changed or self._differ(rest)

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from lightning_gossip.membership.collectives import broadcast_, gathered, gathered_bytes, group_size
 from lightning_gossip.membership.elastic.retry import Disagreement
 from lightning_gossip.replica.memory import distinct, outside
+from lightning_gossip.replica.sharding import LocalShard, along, local_parameters, sharded_layers, whole
 from lightning_gossip.replica.tensors import describe, digest, elements, has_mean
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,7 @@ def shared_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
 
 def _all_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     ignored = ignored_names(module)
-    return {name: p for name, p in module.named_parameters() if name not in ignored}
+    return {name: p for name, p in local_parameters(module).items() if name not in ignored}
 
 
 def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
@@ -88,7 +89,7 @@ def manifest(module: nn.Module, frozen: bool = False) -> Manifest:
     """
     own, parameters = shared_parameters(module), {}
     for name, p in _all_parameters(module).items():
-        words = describe(p) if name in own else f"{describe(p)}, in the memory of another one"
+        words = describe(whole(p)) + ("" if name in own else ", in the memory of another one")
         if frozen:
             words += ", trainable" if p.requires_grad else ", frozen"
         parameters[f"parameter '{name}'"] = words
@@ -170,8 +171,8 @@ def agree(tensors: Mapping[str, Tensor], changing: Collection[str] = (), flag: b
     contents = {name: b"" if name in changes else digest(tensor) for name, tensor in tensors.items()}
     everything = repr([(name, words[name], name in changes) for name in tensors])
     inventory = hashlib.blake2b(everything.encode(), digest_size=_DIGEST).digest()
-    whole = hashlib.blake2b(b"".join(contents.values()), digest_size=_DIGEST).digest()
-    rows = gathered_bytes(inventory + whole + bytes([flag]))
+    joined = hashlib.blake2b(b"".join(contents.values()), digest_size=_DIGEST).digest()
+    rows = gathered_bytes(inventory + joined + bytes([flag]))
     flagged = any(row[-1] for row in rows)
     if len({row[:-1] for row in rows}) == 1:
         return Agreement(tuple(name for name in tensors if name in changes), {}, flagged, contents)
@@ -226,7 +227,20 @@ def rank_zeros(module: nn.Module) -> dict[str, Tensor]:
     """
     if group_size() == 1:
         return {}
-    tensors: dict[str, Tensor] = {**shared_parameters(module), **shared_buffers(module)}
+    take_unsharded(module)
+    with along(module, "replica"):
+        return _firsts({**shared_parameters(module), **shared_buffers(module)}, module)
+
+
+def take_unsharded(module: nn.Module) -> None:
+    """In a sharded replica, copy the first rank's tensors that are not sharded, as DDP copies buffers; a collective."""
+    if sharded_layers(module):
+        parameters = {name: p for name, p in shared_parameters(module).items() if not isinstance(p, LocalShard)}
+        with along(module, "member"):
+            take(module, _firsts({**parameters, **shared_buffers(module)}, module))
+
+
+def _firsts(tensors: Mapping[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
     agreement = agree(tensors)
     report_mismatches(agreement, shared_parameters(module))
     found = {}
@@ -278,5 +292,7 @@ def report_mismatches(agreement: Agreement, parameters: Collection[str]) -> None
 
 def differ(module: nn.Module) -> bool:
     """Whether any shared parameter or buffer differs between ranks; a collective."""
-    agreement = agree({**shared_parameters(module), **shared_buffers(module)})
-    return bool(agreement.differing or agreement.mismatches)
+    with along(module, "replica"):
+        agreement = agree({**shared_parameters(module), **shared_buffers(module)})
+    differs = bool(agreement.differing or agreement.mismatches)
+    return any(gathered(differs)) if sharded_layers(module) else differs

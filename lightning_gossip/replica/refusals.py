@@ -1,12 +1,15 @@
-"""Layers and optimizers that need all their ranks to train one model, and so cannot span several replicas."""
+"""Layers, optimizers and distributed parameters that need all their ranks to train one model."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
+
+from lightning_gossip.replica.sharding import is_distributed, local_parameters, sharded_layers, whole
 
 
 def refusal(module: nn.Module, optimizers: Iterable[Optimizer], replica_size: int) -> str:
@@ -27,5 +30,25 @@ def refusal(module: nn.Module, optimizers: Iterable[Optimizer], replica_size: in
             return (
                 f"{type(optimizer).__name__} needs averaged gradients, so here each parameter would be trained on one"
                 " rank's data only. Use the optimizer that it wraps."
+            )
+    return ""
+
+
+def sharding_refusal(module: Any) -> str:
+    """Return why parameters cannot be distributed as they are, and the remedy; empty if they can, or if none is."""
+    mesh = getattr(module, "device_mesh", None) if sharded_layers(module) else None
+    ranks = None if mesh is None else mesh["member"].mesh.tolist()
+    for name, p in local_parameters(module).items():
+        if is_distributed(tensor := whole(p)):
+            if tensor.device_mesh.mesh.tolist() != ranks or not tensor.placements[0].is_shard():
+                return (
+                    f"The parameter '{name}' is distributed in an unsupported way, such as tensor parallelism. Use"
+                    ' Lightning\'s Trainer, and `fully_shard(layer, mesh=self.device_mesh["member"])` in'
+                    " `configure_model`."
+                )
+        elif ranks and p.requires_grad:
+            return (
+                f"The parameter '{name}' is trained but not sharded, so its gradients are not averaged. Call"
+                " `fully_shard` on a module that contains it, too."
             )
     return ""

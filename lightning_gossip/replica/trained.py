@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.updates import before_updates
 
 
@@ -91,5 +92,5 @@ class Trained:
     def _note(self, optimizer: Optimizer) -> None:
         """Note the parameters of an optimizer. If it has other tensors too, such as wider copies, it may own any."""
         tensors = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        found = {name for name, p in self._parameters.items() if id(p) in tensors}
+        found = {name for name, p in self._parameters.items() if id(whole(p)) in tensors}
         self.owned |= found if len(found) >= len(tensors) else self._parameters.keys() if found else found

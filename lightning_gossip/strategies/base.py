@@ -28,13 +28,14 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from lightning_gossip.checkpoints import files
+from lightning_gossip.checkpoints import files, sharded
 from lightning_gossip.checkpoints.requeue import Requeue
 from lightning_gossip.checkpoints.saving import Checkpoints
 from lightning_gossip.epochs.batches import BatchDistribution
 from lightning_gossip.exchange.interface import Replica, Scheme
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.integration import counters as counters
+from lightning_gossip.integration import fsdp
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import patches as patches
 from lightning_gossip.integration import ranks as ranks
@@ -173,12 +174,19 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         return group
 
     @override
+    @contextmanager
+    def model_sharded_context(self) -> Iterator[None]:
+        with fsdp.configuring(self):
+            yield
+
+    @override
     def setup(self, trainer: pl.Trainer) -> None:
         run, module, fitting = self.running, self.module, hooks.is_fitting(trainer)
         membership = run.membership
         if isinstance(membership, ElasticMembership) and membership.replica is not None:
             run.ranks = ReplicaGroup.of(membership.replica)
         hooks.refuse_unsupported(trainer, type(self).__name__, None if run.ranks else self._layer_sync)
+        membership.sharded = fsdp.accept_shards(self)
         replicas = self.world_size // membership.replica_size
         # replicas of several ranks exchange over gloo, whatever their ranks use among themselves
         backend = "gloo" if run.ranks else membership.backend
@@ -201,7 +209,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         if fresh and (fitting or self.options.evaluate == "consensus"):
             run.copy_first(module)
         if fitting:
-            if run.ranks is not None:
+            if run.ranks is not None and not membership.sharded:
                 self.configure_ddp()
             self.setup_optimizers(trainer)  # may load data
         self.setup_precision_plugin()
@@ -404,9 +412,13 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
 
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        super().load_model_state_dict(checkpoint, strict)
+        super().load_model_state_dict(sharded.for_module(checkpoint, self.module), strict)
         if replaced := checkpoint.get(files.KEY, {}).get("replaced"):
             self.module.load_state_dict(replaced, strict=False)
+
+    @override
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        super().load_optimizer_state_dict(sharded.for_optimizers(checkpoint, self.module, self.optimizers))
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: _PATH, storage_options: Any | None = None) -> None:

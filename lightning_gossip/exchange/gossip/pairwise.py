@@ -296,7 +296,7 @@ class PairwiseExchange(GossipExchange):
     def _post(self, transfers: Transfers) -> None:
         parameters = self._parameters()
         tensors = self.trained.among(parameters)
-        if not tensors:
+        if not any(map(Tensor.numel, tensors.values())):
             return
         start = time.perf_counter()
         self._anchor.note_round(self.rank)

@@ -57,6 +57,7 @@ from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import BackgroundStep, MeanOver, Round, RoundBuffers
 from lightning_gossip.exchange.rounds.new_parameters import NewParameters
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, NotFinite
+from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.snapshots.flat import FlatLayout
 from lightning_gossip.replica.snapshots.staging import Staging
 from lightning_gossip.replica.trained import Trained
@@ -388,4 +389,4 @@ class Rounds(SynchronousExchange):
 
 
 def _sizes(parameters: Mapping[str, Tensor]) -> dict[str, int]:
-    return {name: parameter.numel() for name, parameter in parameters.items()}
+    return {name: whole(parameter).numel() for name, parameter in parameters.items()}

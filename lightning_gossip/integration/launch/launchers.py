@@ -50,6 +50,7 @@ from lightning_gossip.integration.names import (
     find_free_network_port,
     move_data_to_device,
 )
+from lightning_gossip.integration.patches import patch
 from lightning_gossip.integration.ranks import (
     end_with_launching_process,
     inherited_state,
@@ -60,6 +61,7 @@ from lightning_gossip.membership import store as run_store
 from lightning_gossip.membership.elastic.process_id import is_gone, own_process
 from lightning_gossip.membership.interpreter import path_in_environment
 from lightning_gossip.membership.stop import DeclaredLost, RunStopped
+from lightning_gossip.replica.sharding import assembled, sharded_layers
 
 log = logging.getLogger(__name__)
 
@@ -291,6 +293,9 @@ class ReplicaMultiProcessingLauncher(_MultiProcessingLauncher):
     def _collect_rank_zero_results(self, trainer: Any, results: Any) -> Any:
         if self.survives and is_gone(self._launching):
             return None  # no process would read the weights, which are passed in a file
+        if trainer.state.fn == "fit" and sharded_layers(module := trainer.lightning_module):
+            state = assembled(module.state_dict(), module)  # the module of the launching process is not sharded
+            patch(module, "state_dict", lambda: state)
         os.makedirs(self._folder, mode=0o700, exist_ok=True)
         usual, tempfile.tempdir = tempfile.tempdir, self._folder  # Lightning does not remove the folder that it creates
         try:

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_gossip.membership.collectives import all_reduce_, collective_device, group_size
+from lightning_gossip.membership.collectives import all_reduce_, collective_device, gathered, group_rank, group_size
 from lightning_gossip.replica.consensus.mean import MESSAGE, average_, take_first_
 from lightning_gossip.replica.consensus.modes import Modes
 from lightning_gossip.replica.consensus.untrained import Untrained
@@ -27,7 +27,9 @@ from lightning_gossip.replica.models import (
     report_mismatches,
     shared_buffers,
     shared_parameters,
+    take_unsharded,
 )
+from lightning_gossip.replica.sharding import LocalShard, along, local, local_parameters, sharded_layers, with_shard
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.tensors import elements, has_mean, wide
 from lightning_gossip.replica.updates import moving
@@ -86,11 +88,16 @@ class Consensus:
         """
         self._built = None
         self._modes.find()
-        with self._modes.training():
-            built = _Copy(self._differing())
-        distance = self._average(built)
+        take_unsharded(self._module)
+        with along(self._module, "replica"):
+            with self._modes.training():
+                built = _Copy(self._differing())
+            distance, norm = self._average(built)
+        if sharded_layers(self._module):
+            with along(self._module, "member"):
+                distance, norm = map(sum, zip(*gathered((distance, norm)), strict=True))
         self._built = built
-        return distance
+        return (distance / norm) ** 0.5 if norm > 0 else 0.0
 
     def adopt(self) -> None:
         """Replace the module's contents by the consensus model for good."""
@@ -225,6 +232,9 @@ class Consensus:
         self._flagged = agreement.flagged
         own = {name: data for name in agreement.differing if (data := elements(tensors[name])) is not None}
         alike = {name: p for name, p in parameters.items() if name not in own}
+        with along(self._module, "member"):
+            if sharded_layers(self._module) and group_rank() > 0:  # the first rank counts those that all have
+                alike = {name: p for name, p in alike.items() if isinstance(p, LocalShard)}
         self._square_of_alike = sum(self._norm_of(name, p, agreement.contents[name]) ** 2 for name, p in alike.items())
         may_average = parameters.keys() | statistics
         with_mean = {name: tensors[name] for name, data in own.items() if has_mean(data) and name in may_average}
@@ -244,7 +254,8 @@ class Consensus:
             self._norms[name] = contents, norm
         return norm
 
-    def _average(self, copy: _Copy) -> float:
+    def _average(self, copy: _Copy) -> tuple[float, float]:
+        """Make ``copy`` the consensus model; return the mean over ranks of ‖θ_i − θ̄‖², and ‖θ̄‖²."""
         distance, norm = self._build(copy.parameters).tolist()
         if group_size() > 1:
             for flat in copy.statistics.segments:
@@ -255,7 +266,7 @@ class Consensus:
             all_reduce_(total)
             distance = float(total) / group_size()
             norm += self._square_of_alike
-        return (distance / norm) ** 0.5 if norm > 0 else 0.0
+        return distance, norm
 
     def _build(self, parameters: FlatBuffer) -> Tensor:
         """Replace ``parameters``, a copy of this replica's, by the consensus model's; here, the mean over ranks.
@@ -280,7 +291,7 @@ class _Shared:
 
     def present(self) -> dict[str, Tensor]:
         """Return the current tensors by name; another object may have replaced them since the names were determined."""
-        now: dict[str, Tensor] = {**dict(self.module.named_parameters()), **dict(self.module.named_buffers())}
+        now: dict[str, Tensor] = {**local_parameters(self.module), **dict(self.module.named_buffers())}
         found = {name: elements(now[name]) for name in self.parameters + self.statistics + self.others if name in now}
         return {name: own for name, own in found.items() if own is not None}
 
@@ -359,7 +370,7 @@ def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> 
         state: tensors and other values, by name.
         averaged: whether to average the entry of a name, if its dtype has a mean. If not, it is copied from rank 0.
     """
-    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    tensors = {name: local(value) for name, value in state.items() if isinstance(value, Tensor)}
     if group_size() == 1:
         return dict(state)
     made_alike = {}
@@ -372,7 +383,7 @@ def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> 
                 average_(whole)
             else:
                 take_first_(whole)
-            made_alike[name] = copy.expand(tensors[name].shape)
+            made_alike[name] = with_shard(state[name], copy.expand(tensors[name].shape))
     return {name: made_alike.get(name, value) for name, value in state.items()}
 
 

@@ -1,0 +1,328 @@
+"""Replicas that FSDP2 shards, compared with replicas whose ranks train with DDP."""
+
+import os
+import signal
+from datetime import timedelta
+
+import pytest
+import torch
+from forked import Linear, Recorder, fit, regression
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_gossip import (
+    DiLoCoStrategy,
+    DownpourStrategy,
+    ElasticGossipStrategy,
+    Gossip,
+    GossipStrategy,
+    LocalSGDStrategy,
+)
+
+DILOCO = {"period": 4, "wire_dtype": None, "outer_warmup": 0}
+SCHEMES = {
+    "DiLoCo, delay": (DiLoCoStrategy, DILOCO | {"delay": 3}),
+    "DiLoCo": (DiLoCoStrategy, DILOCO),
+    "DiLoCo, fragments": (DiLoCoStrategy, DILOCO | {"fragments": 2, "delay": 1}),
+    "DiLoCo, 16 bits": (DiLoCoStrategy, DILOCO | {"wire_dtype": torch.bfloat16}),
+    "LocalSGD": (LocalSGDStrategy, {"period": 1}),
+    "LocalSGD, delay": (LocalSGDStrategy, {"period": 3, "delay": 2}),
+    "elastic, delay": (ElasticGossipStrategy, {"period": 3, "delay": 2}),
+    "elastic": (ElasticGossipStrategy, {"period": 1}),
+    "elastic, outer step": (ElasticGossipStrategy, {"period": 3, "outer_lr": 0.7, "outer_momentum": 0.5}),
+    "pull": (GossipStrategy, {"period": 2}),
+}
+ROWS = 96
+
+
+def whole_state(module):
+    return {name: v.full_tensor() if isinstance(v, DTensor) else v.clone() for name, v in module.state_dict().items()}
+
+
+class Network(Linear):
+    """Has odd sizes, and a last layer of which the second rank gets nothing."""
+
+    def __init__(self, shards=True, **options):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer, self.shards, self.options = self.layers().double(), shards, options
+
+    def layers(self):
+        return nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 4), nn.Tanh(), nn.Linear(4, 1))
+
+    def configure_model(self):
+        if self.shards and not hasattr(self.layer, "reshard"):
+            for part in (self.layer[0], self.layer):
+                fully_shard(part, mesh=self.device_mesh["member"], **self.options)
+
+
+class Steps(Recorder):
+    """Records the whole replica at the start, after each batch and at the end."""
+
+    def on_train_start(self, trainer, module, *args):
+        self.seen.setdefault("steps", []).append(whole_state(module))
+
+    on_train_batch_end = on_train_start
+
+    def on_validation_end(self, trainer, module):
+        self.seen.setdefault("distances", []).append(trainer.strategy.consensus_distance or 0.0)
+
+    def on_train_end(self, trainer, module):
+        self.seen |= {"state": whole_state(module), "bytes": trainer.strategy.exchange.stats.bytes_sent}
+
+    def on_fit_end(self, trainer, module):
+        self.seen["metrics"] = {name: float(value) for name, value in trainer.callback_metrics.items()}
+        torch.save(self.seen, self.folder / f"rank_{trainer.global_rank}.pt")
+
+
+def train(folder, module, scheme="DiLoCo, delay", arguments=(), data=None, **trainer):
+    make, usual = SCHEMES[scheme]
+    strategy = make(**{"start_method": "fork", "replica_size": 2} | usual | dict(arguments))
+    data = data or regression(ROWS)
+    trainer = {"devices": 4, "max_epochs": 2, "train": DataLoader(data, 4), "val": DataLoader(data, 12)} | trainer
+    saves = any(isinstance(callback, ModelCheckpoint) for callback in trainer.get("callbacks", ()))
+    return fit(folder, module, strategy, recorder=Steps(folder), enable_checkpointing=saves, **trainer)
+
+
+def assert_alike(ours, theirs, atol=1e-12, keys=("steps", "state", "distances")):
+    for key in keys:
+        torch.testing.assert_close([rank[key] for rank in ours], [rank[key] for rank in theirs], rtol=0, atol=atol)
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
+    ranks = train(tmp_path, module := Network(), scheme)
+    assert_alike(ranks, train(tmp_path, Network(shards=False), scheme))
+    assert len(ranks[0]["steps"]) == 13
+    assert ranks[0]["distances"][-1] > 0
+    torch.testing.assert_close(module.state_dict(), ranks[3]["state"], rtol=0, atol=0)
+
+
+class Wide(Network):
+    """Each shard consists of whole blocks of 128 values, so that it is rounded as it is without shards."""
+
+    def layers(self):
+        layers = nn.Linear(3, 256), nn.Tanh(), nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 1).requires_grad_(False)
+        return nn.Sequential(*layers)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wire_dtype", ["int4", "int8"])
+@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay"])
+def test_each_rank_sends_its_share_in_few_bits(tmp_path, scheme, wire_dtype):
+    ours, ddp = (train(tmp_path, Wide(shards), scheme, {"wire_dtype": wire_dtype}) for shards in (True, False))
+    assert_alike(ours, ddp, 1e-8)
+    assert [rank["bytes"] for rank in ours] == pytest.approx([ddp[0]["bytes"] / 2] * 4, rel=0.1)
+
+
+class Adapted(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.base = nn.Linear(3, 5).requires_grad_(False)
+        self.down, self.up = nn.Linear(3, 1, bias=False), nn.Linear(1, 5, bias=False)
+
+    def forward(self, x):
+        return self.base(x) + self.up(self.down(x))
+
+
+class LoRA(Network):
+    def layers(self):
+        self.unsharded = nn.Parameter(torch.ones(3), requires_grad=False)
+        return nn.Sequential(Adapted(), nn.Tanh(), nn.Linear(5, 1).requires_grad_(False))
+
+
+class Tied(Network):
+    def layers(self):
+        layers = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 5), nn.Tanh(), nn.Linear(5, 5), nn.Linear(5, 1))
+        layers[3].weight = layers[1].weight
+        return layers
+
+
+class Tiny(Network):
+    """The second rank holds no element at all."""
+
+    def layers(self):
+        return nn.Sequential(nn.Linear(3, 1))
+
+
+class FromCopies(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    def step(self, closure):
+        closure()
+        for p in self.param_groups[0]["params"]:
+            p.data.copy_(self.state[p].setdefault("copy", p.detach().clone()).sub_(p.grad, alpha=0.02))
+
+
+class Copied(Network):
+    def configure_optimizers(self):
+        return FromCopies(self.parameters())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic"])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (LoRA, {"accumulate_grad_batches": 2, "gradient_clip_val": 0.1, "max_epochs": 3}),
+        (Tied, {"gradient_clip_val": 0.1, "gradient_clip_algorithm": "value"}),
+        (Tiny, {}),
+        (Copied, {}),
+        (Network, {"devices": 6, "arguments": {"replica_size": 3}}),
+        (Network, {"devices": 6, "arguments": {"evaluate": "replica"}}),
+    ],
+)
+def test_features_work_as_with_ddp(tmp_path, kind, options, scheme):
+    assert_alike(*(train(tmp_path, kind(shards), scheme, **options) for shards in (True, False)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("policy", [MixedPrecisionPolicy(), MixedPrecisionPolicy(torch.bfloat16, torch.float32)])
+def test_mixed_precision(tmp_path, policy):
+    options = {"data": TensorDataset(*(part.float() for part in regression(ROWS).tensors)), "precision": "bf16-mixed"}
+    modules = Network(mp_policy=policy).float(), Network(shards=False).float()
+    assert_alike(*(train(tmp_path, module, **options) for module in modules), atol=1e-4)
+
+
+class Uneven:
+    """Gives the second replica fewer rows."""
+
+    def __len__(self):
+        return 28 if torch.distributed.get_rank() < 2 else 12
+
+    def __iter__(self):
+        return iter(range(torch.distributed.get_rank(), ROWS)[: len(self)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic"])
+def test_replicas_may_have_different_numbers_of_batches(tmp_path, scheme):
+    options = {"train": DataLoader(regression(ROWS), 4, sampler=Uneven()), "use_distributed_sampler": False}
+    assert_alike(*(train(tmp_path, Network(shards), scheme, **options) for shards in (True, False)))
+
+
+class Normalized(Network):
+    def layers(self):
+        return nn.Sequential(Adapted(), nn.BatchNorm1d(5), nn.Linear(5, 1))
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "replica"])
+@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay", "elastic, outer step"])
+def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate):
+    def run(**trainer):
+        saved = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
+        return train(tmp_path, Normalized(), scheme, {"evaluate": evaluate}, callbacks=[saved], **trainer)
+
+    unbroken, resumed = run(), run(ckpt_path=tmp_path / "epoch=0.ckpt")
+    assert_alike(resumed, unbroken, 0, ["state"])
+    assert len(resumed[0]["steps"]) == 7
+    [file] = tmp_path.glob("epoch=0.ckpt.replicas/*/rank_3.pt")
+    assert torch.load(file, weights_only=True)["state_dict"]["layer.0.base.weight"] is None, "the base is saved once"
+
+
+@pytest.mark.parametrize("kind", [Normalized, Tied])
+def test_plain_lightning_loads_the_validated_model(tmp_path, kind):
+    ranks = train(tmp_path, kind(), callbacks=[ModelCheckpoint(tmp_path, "last", monitor="val_loss")], max_epochs=1)
+    saved = torch.load(path := tmp_path / "last.ckpt", weights_only=True)["state_dict"]
+    assert {type(value) for value in saved.values()} == {torch.Tensor}
+    if kind is Tied:
+        assert saved["layer.1.weight"].data_ptr() == saved["layer.3.weight"].data_ptr()
+    plain = Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_epochs=2)
+    [metrics] = plain.validate(kind(shards=False), data := DataLoader(regression(ROWS), ROWS), ckpt_path=path)
+    assert metrics["val_loss"] == pytest.approx(ranks[0]["metrics"]["val_loss"], rel=1e-6)
+    plain.fit(kind(shards=False), data, ckpt_path=path)
+    assert plain.global_step > 6
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("before", "after"), [(True, True), (True, False), (False, True)])
+def test_another_layout_resumes_from_the_consensus(tmp_path, before, after):
+    train(tmp_path, Network(before), callbacks=[ModelCheckpoint(tmp_path, "last")], max_epochs=1)
+    size, path = 3 if before == after else 2, tmp_path / "last.ckpt"
+    options = {"arguments": {"replica_size": size}, "devices": 2 * size, "ckpt_path": path}
+    ranks = train(tmp_path, Network(after), **options)
+    for rank in ranks:
+        torch.testing.assert_close(rank["steps"][0], torch.load(path)["state_dict"], rtol=0, atol=0)
+    if before == after:
+        assert_alike(ranks, train(tmp_path, Network(shards=False), **options))
+
+
+class OnMeta(Network):
+    def configure_model(self):
+        torch.manual_seed(self.global_rank)
+        with torch.device("meta"):
+            self.layer = self.layers().double()
+        super().configure_model()
+
+
+@pytest.mark.long
+def test_a_model_on_the_meta_device_is_initialized_alike(tmp_path):
+    ranks = train(tmp_path, OnMeta())
+    torch.testing.assert_close(ranks[0]["steps"][0], ranks[3]["steps"][0], rtol=0, atol=0)
+    assert 0.1 < ranks[0]["steps"][0]["layer.0.weight"].std() < 0.6
+
+
+class Partly(Network):
+    def configure_model(self):
+        fully_shard(self.layer[0], mesh=self.device_mesh["member"])
+
+
+class OverAll(Network):
+    def configure_model(self):
+        fully_shard(self.layer, mesh=self.device_mesh)
+
+
+class TensorParallel(Network):
+    def configure_model(self):
+        parallelize_module(self.layer[2], self.device_mesh["member"], ColwiseParallel())
+
+
+class InALoop(Network):
+    def on_fit_start(self):
+        Gossip(self.layer, replica_size=2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "make", "arguments", "message"),
+    [
+        (Partly, DiLoCoStrategy, {"replica_size": 2}, "'layer.2.weight' is trained but not sharded"),
+        (OverAll, DiLoCoStrategy, {"replica_size": 2}, "'layer.0.weight' is distributed in an unsupported way"),
+        (TensorParallel, DiLoCoStrategy, {"replica_size": 2}, "tensor parallelism"),
+        (InALoop, DiLoCoStrategy, {"replica_size": 2}, "Use Lightning's Trainer"),
+        (Network, DiLoCoStrategy, {}, "`replica_size` must be 'node' or above 1"),
+        (Network, DiLoCoStrategy, {"replica_size": 2, "nonfinite": "heal"}, "`nonfinite` must be 'error'"),
+        (Network, DiLoCoStrategy, {"replica_size": 2, "min_replicas": 1}, "`min_replicas` must be None"),
+        (Network, DiLoCoStrategy, {"replica_size": 2, "static_graph": True}, "Remove `static_graph`"),
+        (Network, ElasticGossipStrategy, {"asynchronous": True}, "`asynchronous=True` cannot train"),
+        (Network, DownpourStrategy, {}, "Downpour and"),
+    ],
+)
+def test_what_cannot_work_is_refused(tmp_path, caplog, kind, make, arguments, message):
+    with pytest.raises((ProcessRaisedException, RuntimeError)) as raised:
+        fit(tmp_path, kind(), make(start_method="fork", **arguments), devices=4, max_epochs=1)
+    assert message in str(raised.value) + caplog.text  # with `min_replicas`, the launcher logs the errors of ranks
+
+
+@pytest.mark.long
+@pytest.mark.faults
+@pytest.mark.parametrize("fault", ["NaN", "SIGKILL", "SIGSTOP"])
+def test_a_fault_in_one_shard_ends_the_run(tmp_path, fault):
+    def fail(trainer, module, *args):
+        if trainer.global_rank == 3 and trainer.global_step == 3:
+            if fault == "NaN":
+                module.layer[0].bias.detach().to_local().fill_(torch.nan)
+            else:
+                os.kill(os.getpid(), getattr(signal, fault))
+
+    callbacks = [LambdaCallback(on_train_batch_start=fail)]
+    with pytest.raises(
+        (ProcessRaisedException, ProcessExitedException), match="not finite" if fault == "NaN" else None
+    ):
+        train(tmp_path, Network(), "DiLoCo", {"timeout": timedelta(seconds=10)}, callbacks=callbacks)
