@@ -40,7 +40,8 @@ def test_a_silent_partner_is_named_with_the_step() -> None:
 
     error, _ = run_ranks(2, body, timeout=SHORT, expect_errors=True)
     assert isinstance(error, PartnerLost)
-    assert "rank 0 lost its partner rank 1 at step 1: it stayed silent for 1.5 s" in str(error)
+    assert "rank 0 lost its partner rank 1 at step 1: " in str(error)
+    assert "silent for 1.5 s" in str(error) or "link within 1.5 s" in str(error)  # both waits end at the same time
     assert error.partner == 1
 
 

@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import Callback
 
 import lightning_gossip
 from lightning_gossip import ElasticGossipStrategy
+from lightning_gossip.replica import updates
 
 PACKAGE = str(Path(lightning_gossip.__file__).parent)
 MEASURED = 3  # a batch in the middle of an epoch
@@ -45,7 +46,8 @@ def calls(folder: Path, **arguments: Any) -> Counter[tuple[str, str]]:
     return found
 
 
-def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path) -> None:
+def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(updates, "_called", updates._called and ())  # exchanges of earlier tests may still exist
     found = calls(tmp_path, period=100)
     assert found.total() <= 20, found
     assert len({file for file, _ in found}) <= 9, found
