@@ -55,8 +55,11 @@ class OuterState:
         return zip(*cut, strict=False)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the global parameters and the momentum, which the next round changes in place."""
-        return {"starts": dict(self.global_parameters), "velocities": dict(self.velocities)}
+        """Return copies of the global parameters and the momentum."""
+        return {
+            "starts": {name: start.clone() for name, start in self.global_parameters.items()},
+            "velocities": {name: velocity.clone() for name, velocity in self.velocities.items()},
+        }
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
         """Continue from a state that :meth:`state_dict` returned; momentum that is missing starts at 0.

@@ -232,7 +232,7 @@ class Replicas:
         """Return this rank's step counter, counts and exchange in flight, as tensors and numbers.
 
         Save it on all ranks after the same step, together with the state dicts of the module and the optimizer. A
-        training that loads all three continues bit for bit. Like those, it may contain tensors that later steps change.
+        training that loads all three continues bit for bit.
         """
         return self._running.state_dict()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from copy import deepcopy
 from typing import Any
 
 import torch
@@ -164,7 +163,7 @@ class OuterGossip:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the outer state as tensors; see the class for its contents after :meth:`propose`."""
-        return deepcopy(self._state.state_dict())
+        return self._state.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
         """Continue from a state that :meth:`state_dict` returned; errors as in :meth:`OuterState.load_state_dict`."""

@@ -218,8 +218,6 @@ class Rounds(SynchronousExchange):
     def state_dict(self) -> dict[str, Any]:
         """Return step counter, counts, global parameters, momentum and rounds in flight, after waiting for transfers.
 
-        As in torch's state dicts, global parameters and momentum are not copied.
-
         Raises:
             PartnerLost, RunStopped: as :meth:`end_step`.
         """
