@@ -49,7 +49,8 @@ class Blobs(pl.LightningModule):
 class Fault(Callback):
     """Applies a fault to one rank at one batch; records the process ids of the ranks, and how each one ended.
 
-    ``paced`` makes training slow until the test writes the file "enough".
+    ``paced`` makes training slow until the test writes the file "enough". A training without a number of epochs then
+    ends, so that its length suits a machine of any speed.
     """
 
     def __init__(self, kind: str, rank: int, batch: int, out: Path) -> None:
@@ -81,6 +82,10 @@ class Fault(Callback):
             time.sleep(3600)
         if self.kind in ("SIGKILL", "SIGTERM", "SIGINT", "SIGSTOP"):
             os.kill(os.getpid(), getattr(signal, self.kind))
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        if trainer.max_epochs == -1 and trainer.current_epoch >= 2:
+            trainer.should_stop = trainer.strategy.reduce_boolean_decision((self.out / "enough").exists())
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         ending = {"type": type(exception).__name__, "text": str(exception), "time": time.time()}

@@ -156,7 +156,7 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
     port = free_port()
     store = [sys.executable, "-m", "lightning_gossip", "store", "--port", str(port)]
     environment = {**LEAN, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), VARIABLE: "True"}
-    arguments = ["--timeout", 60, "--min-replicas", 1, "--epochs", 40, "--fault", "paced:0:0", "--devices", 3]
+    arguments = ["--timeout", 60, "--min-replicas", 1, "--epochs", -1, "--fault", "paced:0:0", "--devices", 3]
     command = [sys.executable, str(PROGRAMS / "train.py"), str(tmp_path), *map(str, arguments)]
 
     def start(rank: int) -> subprocess.Popen[str]:
@@ -190,7 +190,7 @@ def test_the_launcher_starts_a_killed_rank_again(tmp_path: Path, start_method: s
         wait_for(process, out / "training_2", other_than=killed)
         (out / "enough").touch()
 
-    arguments = ["--start-method", start_method, "--fault", "paced:0:0", "--restarts", 1, "--epochs", 40]
+    arguments = ["--start-method", start_method, "--fault", "paced:0:0", "--restarts", 1, "--epochs", -1]
     ended = run(tmp_path, *arguments, after=kill)
     assert ended.code == 0, ended.printed
     printed = ended.printed
