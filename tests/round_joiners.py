@@ -8,7 +8,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Mapping
-from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import reduce
@@ -245,7 +244,7 @@ class Returns(Run):
 
 def _state_of(rounds: Rounds, model: Mapping[str, nn.Parameter]) -> dict[str, Tensor]:
     """Return a copy of a rank's parameters, global parameters and momenta."""
-    state = deepcopy(rounds._state.state_dict())
+    state = rounds._state.state_dict()
     copied = {f"parameter {name}": parameter.detach().clone() for name, parameter in model.items()}
     return copied | {f"{kind} {name}": state[kind][name] for kind in ("starts", "velocities") for name in state[kind]}
 

@@ -6,7 +6,6 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import reduce
@@ -284,7 +283,7 @@ class Mortal:
             rounds.reset_links(barrier.number)
 
     def _kept(self, rounds: Rounds) -> dict[str, Tensor]:
-        state = deepcopy(rounds._state.state_dict())
+        state = rounds._state.state_dict()
         return state["starts"] | {f"momentum of {name}": value for name, value in state["velocities"].items()}
 
     def _record(self, rounds: Rounds) -> None:

@@ -6,7 +6,6 @@ A reset replica starts again from the global parameters.
 from __future__ import annotations
 
 import io
-from copy import deepcopy
 from typing import Any
 
 import pytest
@@ -50,7 +49,7 @@ def steps(rank: Rank, rounds: Rounds, mine: dict[str, nn.Parameter], count: int)
 
 def outer_state(rounds: Rounds) -> dict[str, Tensor]:
     rounds.pause()
-    state = deepcopy(rounds._state.state_dict())
+    state = rounds._state.state_dict()
     return state["starts"] | {f"momentum of {name}": value for name, value in state["velocities"].items()}
 
 
