@@ -257,12 +257,12 @@ class Logged(Recorder):
 def test_the_monitor_logs_lags_and_the_share_of_busy_rounds(tmp_path: Path) -> None:
     ranks = fit(
         tmp_path,
-        Uneven(0.003),
+        Uneven(0.05),  # more than a busy machine delays a step
         asynchronous(),
         devices=3,
         max_epochs=1,
         train=DataLoader(regression(360), 4),
-        callbacks=[GossipMonitor(every_n_steps=2)],
+        callbacks=[GossipMonitor(every_n_steps=1)],
         recorder=Logged(tmp_path),
         logger=Metrics(),
     )

@@ -82,8 +82,9 @@ class Aliased(Network):
 def test_two_parameters_in_one_memory_train_like_one(tmp_path: Path, strategy: str, view: str, first: bool) -> None:
     """Downpour is asynchronous, so only the optimum that both reach is equal."""
     epochs, tolerance = (30, 0.2) if strategy == "downpour" else (2, 1e-9)
+    options = {"max_epochs": epochs, "check_val_every_n_epoch": epochs // 2, "val": DataLoader(regression(), 8)}
     expected, actual = (
-        fit(tmp_path, module, STRATEGIES[strategy](), max_epochs=epochs, val=DataLoader(regression(), 8))
+        fit(tmp_path, module, STRATEGIES[strategy](), **options)
         for module in (Network(VIEWS[view]), Aliased(VIEWS[view], first))
     )
     for one, other in zip(expected, actual, strict=True):

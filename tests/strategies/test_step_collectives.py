@@ -98,7 +98,7 @@ def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Pat
     strategy = downpour(timeout=timedelta(seconds=3))
     expected = r"Rank 1 waited 3 s .*`batch_idx` \d+ for rank 0, which has no batches left .*`dealt=False`"
     with pytest.raises(Exception, match=expected):
-        train(tmp_path, Contrastive(10, own_group, 120, (0.03, 0.01)), strategy, devices=2, max_epochs=1)
+        train(tmp_path, Contrastive(10, own_group, 120, (0.1, 0.01)), strategy, devices=2, max_epochs=1)
     assert time.monotonic() - begin < 60
 
 
@@ -113,4 +113,4 @@ def test_a_callback_that_waits_for_a_rank_without_batches_raises_an_error(tmp_pa
     probe, strategy = Probe(5, group), asynchronous(timeout=timedelta(seconds=2))
     expected = rf"Rank 1 waited {2 if group is None else 1} s .*`batch_idx` \d+ for rank 0, which has no batches left"
     with pytest.raises(Exception, match=expected):
-        train(tmp_path, Walk(60, (0.03, 0.01)), strategy, devices=2, max_epochs=1, callbacks=[probe])
+        train(tmp_path, Walk(60, (0.1, 0.01)), strategy, devices=2, max_epochs=1, callbacks=[probe])

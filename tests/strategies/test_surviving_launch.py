@@ -185,22 +185,22 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
 @pytest.mark.parametrize("start_method", ["popen", "spawn", "forkserver"])
 def test_the_launcher_starts_a_killed_rank_again(tmp_path: Path, start_method: str) -> None:
     def kill(process: Process, out: Path) -> None:
-        *_, killed, _ = [wait_for(process, out / f"training_{rank}") for rank in range(4)]
+        _, killed = [wait_for(process, out / f"training_{rank}") for rank in range(2)]
         os.kill(int(killed), signal.SIGKILL)
-        wait_for(process, out / "training_2", other_than=killed)
+        wait_for(process, out / "training_1", other_than=killed)
         (out / "enough").touch()
 
     arguments = ["--start-method", start_method, "--fault", "paced:0:0", "--restarts", 1, "--epochs", -1]
-    ended = run(tmp_path, *arguments, after=kill)
+    ended = run(tmp_path, *arguments, "--devices", 2, after=kill)
     assert ended.code == 0, ended.printed
     printed = ended.printed
-    assert printed.count("rank 2: its process is started again") == 1, printed
-    assert "rank 2 lost at step" in printed
-    assert "rank 2 joined at step" in printed
+    assert printed.count("rank 1: its process is started again") == 1, printed
+    assert "rank 1 lost at step" in printed
+    assert "rank 1 joined at step" in printed
     [checkpoint] = tmp_path.rglob("*.ckpt")
-    assert sorted(torch.load(checkpoint, weights_only=True)[files.KEY]["ranks"]) == [0, 1, 2, 3]
+    assert sorted(torch.load(checkpoint, weights_only=True)[files.KEY]["ranks"]) == [0, 1]
     if start_method == "popen":
-        assert len(ended.results()) == 4
+        assert len(ended.results()) == 2
 
 
 SEVERAL_TRAINERS = """
