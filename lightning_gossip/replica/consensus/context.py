@@ -148,7 +148,10 @@ class ConsensusContext:
 @contextmanager
 def on_device(module: nn.Module, device: torch.device) -> Iterator[None]:
     """Move the module temporarily to ``device`` for collectives: after ``fit`` Lightning moves it to the CPU."""
-    before = next((tensor.device for tensor in (*module.parameters(), *module.buffers())), device)
+    before, *others = [tensor.device for tensor in (*module.parameters(), *module.buffers())] or [device]
+    if {before, *others} == {device}:  # in torch 2.9, each `to` gives FSDP's padded shards new memory
+        yield
+        return
     module.to(device)
     try:
         yield
