@@ -300,6 +300,7 @@ class DownpourClient:
             goodbye: False if this worker leaves a run that continues, possibly with a worker that still has to join.
         """
         if self._links is not None:
+            self._held.trained.close()
             self._links.close(goodbye)
         self._links = self._pending = None
 

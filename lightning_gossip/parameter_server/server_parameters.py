@@ -29,6 +29,7 @@ class ServerParameters:
 
     Attributes:
         averaged: names of the parameters in no optimizer. They come last in each segment.
+        trained: notices parameters that are unfrozen.
         layout: layout of all parameters on the server.
 
     Raises:
@@ -54,8 +55,8 @@ class ServerParameters:
             raise ValueError("the worker's state belongs to other parameters: names, shapes or dtypes differ")
         if not self.layout.shapes:
             raise ValueError("`parameters` must have at least one that requires a gradient")
-        self._trained = Trained()
-        self._trained.load_state_dict({"trained": self.layout.shapes})
+        self.trained = Trained()
+        self.trained.load_state_dict({"trained": self.layout.shapes})
         self._warned: set[str] = set()
 
     def state_dict(self) -> dict[str, Any]:
@@ -69,7 +70,7 @@ class ServerParameters:
             RuntimeError: if one is not, or one of the server's is missing; the message names it.
         """
         known = self.layout.shapes
-        new = [name for name in self._trained.among(parameters) if name not in known]
+        new = [name for name in self.trained.among(parameters) if name not in known]
         if gone := [name for name in known if name not in parameters]:
             raise RuntimeError(
                 f"parameter '{gone[0]}' was renamed during training, probably to '{new[0]}', which is not on the"

@@ -74,6 +74,12 @@ class Trained:
         """Continue with the parameters that were trained in another process; earlier versions saved fewer entries."""
         self.names, self.owned = set(state.get("trained", ())), set(state.get("owned", ()))
 
+    def close(self) -> None:
+        """Stop watching the updates of optimizers, until the next :meth:`among`."""
+        unhook, self._unhook = self._unhook, None
+        if unhook is not None:
+            unhook()
+
     def _before_update(self, optimizer: Optimizer) -> None:
         self._note(optimizer)
         new = {name: p for name, p in self._others.items() if p.requires_grad}
@@ -81,9 +87,8 @@ class Trained:
             self._others = {name: p for name, p in self._others.items() if name not in new}
             self.names.update(new)
             self._on_first_update(new)
-        if self._unhook is not None and self._knows_all():
-            self._unhook()
-            self._unhook = None
+        if self._knows_all():
+            self.close()
 
     def _knows_all(self) -> bool:
         """Whether no update can add to the names."""

@@ -173,3 +173,16 @@ def test_elastic_gossip_makes_no_outer_step_with_copies(delay: int) -> None:
         return Gossip(initial, choices, alpha=0.3, delay=delay, **rule_of(name, outer))
 
     assert_equal(train(gossip(outer, delay)), replay(make, as_rows=True))
+
+
+def test_a_closed_exchange_does_not_follow_later_updates() -> None:
+    def body(rank: Rank) -> None:
+        module = Networks()
+        module.target.requires_grad_(False)
+        module.train_step(exchange := rounds(OuterStep())(rank, module), rank.rank)
+        exchange.close()
+        module.target.requires_grad_(True)
+        module.optimizer.step()
+        assert set(exchange.global_parameters) == {"network"}
+
+    run_ranks(1, body)

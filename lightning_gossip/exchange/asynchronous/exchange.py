@@ -284,6 +284,7 @@ class AsynchronousExchange(GossipExchange):
 
     def close(self) -> None:
         """Discard exchanges and release links and threads."""
+        self.trained.close()
         self._still.leave()
         if self._partners is not None:
             self._partners.close()

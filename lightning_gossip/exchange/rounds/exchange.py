@@ -262,6 +262,7 @@ class Rounds(SynchronousExchange):
 
     def close(self) -> None:
         """Discard rounds in flight and release the transport."""
+        self.trained.close()
         self._reducer.close()
         self._in_flight.clear()
         self._buffers.clear()
