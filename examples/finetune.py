@@ -2,7 +2,7 @@
 
 python examples/finetune.py --devices 2                                # LoRA on Python's standard library
 python examples/finetune.py --devices 2 --data-dir ~/notes --model openai-community/gpt2
-python examples/finetune.py --devices 2 --strategy local-sgd --lora 0  # all weights
+python examples/finetune.py --devices 2 --lora 0                       # all weights
 
 For two machines, start it on both with torchrun, and add --num-nodes 2.
 
@@ -48,7 +48,7 @@ def held_out_loss(model: Any, held_out: TensorLoader) -> float:
 
 
 def main() -> None:
-    parser = make_parser(__doc__, strategy="diloco", devices=2, epochs=1, batch_size=16, lr=None)
+    parser = make_parser(__doc__, strategy="local-sgd", devices=2, epochs=1, batch_size=16, lr=None)
     parser.set_defaults(period=15, wire_dtype="int4", outer_warmup=300)
     add = parser.add_argument_group("this example").add_argument
     add("--model", default="distilbert/distilgpt2", help="name at Hugging Face, or folder, of a causal language model")

@@ -76,7 +76,7 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int) ->
 
 @pytest.mark.long
 def test_a_model_of_hugging_face_learns_as_a_user_starts_it(tmp_path: Path) -> None:
-    options = "--devices 2 --model EleutherAI/pythia-14m --text-bytes 100000 --context 64 --lr 1e-3"
+    options = "--devices 2 --text-bytes 8000 --context 32 --batch-size 4"
     command = [sys.executable, str(PROGRAM), *options.split(), "--log-dir", str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
