@@ -10,7 +10,6 @@ the peak of a rank's resident memory, above its level before the model exists. S
 from __future__ import annotations
 
 import ctypes
-import re
 import tempfile
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from benchmarks import RESULTS
+from benchmarks.shared.meters import peak_gb
 from benchmarks.shared.options import make_parser
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
@@ -32,13 +32,6 @@ M_MMAP_THRESHOLD = -3
 LAYERS, WIDTH, PERIOD, ROUNDS = 24, 2048, 2, 2
 SETUPS = (("ddp", 2), ("fsdp", 2), ("fsdp", 4))
 """What the ranks of a replica use, and their number."""
-
-
-def peak_gb() -> float:
-    """Return the peak of this process's memory since the last call."""
-    [peak] = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-    Path("/proc/self/clear_refs").write_text("5")
-    return int(peak) * 1024 / 1e9
 
 
 class Measured(pl.LightningModule):

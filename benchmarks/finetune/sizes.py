@@ -9,7 +9,6 @@ A batch has only a few tokens, so that a step hides little of an exchange. Schem
 from __future__ import annotations
 
 import os
-import re
 import signal
 import tempfile
 import time
@@ -26,6 +25,7 @@ from pretrained import FineTuned, load
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
+from benchmarks.shared.meters import peak_gb
 from benchmarks.shared.options import at_least, make_parser
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
@@ -50,15 +50,14 @@ class Meter(pl.Callback):
         self.folder = folder
 
     def begin(self) -> None:
-        Path("/proc/self/clear_refs").write_text("5")  # resets the peak of the memory
+        peak_gb()
         self._start, self._sent = time.perf_counter(), _sent()
 
     def end(self, trainer: pl.Trainer, event: str) -> None:
         row = {"event": event, "seconds": time.perf_counter() - self._start, "sent_mb": (_sent() - self._sent) / 1e6}
         if trainer.is_global_zero:
-            [peak] = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
             saved = sum(file.stat().st_size for file in self.folder.glob("saved/**/*"))
-            append(self.folder / FILE, [row | {"peak_gb": int(peak) * 1024 / 1e9, "disk_gb": saved / 1e9}])
+            append(self.folder / FILE, [row | {"peak_gb": peak_gb(), "disk_gb": saved / 1e9}])
         self.begin()
 
 

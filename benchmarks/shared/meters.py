@@ -143,6 +143,13 @@ class MemoryMeter(Meter):
         return {"peak_mb": (peak - shared + own_share - self._before) * 1024 / MB}
 
 
+def peak_gb() -> float:
+    """Return the peak of this process's memory since the last call."""
+    peak = _kilobytes("/proc/self/status", "VmHWM")
+    Path("/proc/self/clear_refs").write_text("5")
+    return peak * 1024 / 1e9
+
+
 def _kilobytes(file: str, name: str) -> int:
     lines = Path(file).read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
