@@ -123,7 +123,7 @@ _combinations: dict[int, list[tuple[Any, ...]]] = {}
 
 def forks(module: Any) -> bool:
     """Return whether the tests of ``module`` fork ranks (forked.py, dealt.py, restarting.py, machines.py)."""
-    return bool({"fit", "Linear", "Walk", "run_attempts", "run_program", "Machines"} & set(vars(module)))
+    return bool({"fit", "Linear", "Pace", "Walk", "run_attempts", "run_program", "Machines"} & set(vars(module)))
 
 
 def launches(module: Any) -> bool:

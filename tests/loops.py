@@ -19,7 +19,7 @@ import asynchronous_replay
 import numpy as np
 import pytest
 import torch
-from joiners import let_all_come_soon
+from returning import let_all_come_soon
 from survivors import SIZE, Killed, initial
 from torch import nn
 from torch.distributed import HashStore

@@ -189,8 +189,8 @@ class Mortal:
         self.links = MortalLinks(run.store, end_of_rank(rank, incarnation), timedelta(seconds=20))
         votes = MortalVotes(store, self.coordinator)
         self.links.me = votes.me = self
-        self.reducer = MortalReducer(self.links, self.coordinator, votes)
-        self.reducer.me = self
+        self.transport = MortalReducer(self.links, self.coordinator, votes)
+        self.transport.me = self
 
     def dies(self, step: int, point: str) -> bool:
         return self.doom == (step, point)
@@ -233,7 +233,7 @@ class Mortal:
             run.world_size,
             run.period,
             run.outer,
-            self.reducer,
+            self.transport,
             lambda: model,
             delay=run.delay,
             fragments=run.fragments,
@@ -355,7 +355,7 @@ class Run:
                     return
                 me.life.error = error
                 me.coordinator.leave(f"{type(error).__name__}: {error}")
-            me.reducer.close()
+            me.transport.close()
             me.coordinator.close()
 
         all_at_once(self.world_size, run)

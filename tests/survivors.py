@@ -133,6 +133,8 @@ class Mortal:
     def die(self) -> None:
         """Leave what the kernel leaves after SIGKILL: closed connections, unowned memory, no heartbeat, no message."""
         self.life.died_at = self.step
+        if not self.run.delay:
+            self.life.mixed.pop(self.step, None)
         self.coordinator._closing.set()
         self.coordinator._pause.set()
         self.coordinator._thread.join()
@@ -296,7 +298,6 @@ class Run:
                 me.live()
             except Killed:
                 me.die()
-                me.life.mixed.pop(me.step, None) if not self.delay else None
                 return
             except BaseException as error:  # noqa: BLE001 - given to the test
                 me.life.error = error

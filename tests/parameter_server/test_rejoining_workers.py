@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from joiners import let_all_come_soon
+from returning import let_all_come_soon
 from shards import Shards
 from test_lost_workers import SIZE, Killed, Run, Worker
 from waiting import until

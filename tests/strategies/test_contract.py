@@ -44,7 +44,7 @@ class Scheme(NamedTuple):
 SCHEMES = {
     "elastic gossip": Scheme(partial(ElasticGossipStrategy, period=2)),
     "pull": Scheme(partial(GossipStrategy, "pull", period=2)),
-    "asynchronous": Scheme(partial(ElasticGossipStrategy, asynchronous=True)),
+    "asynchronous": Scheme(partial(ElasticGossipStrategy, asynchronous=True, dealt=False)),
     "push": Scheme(partial(GossipStrategy, "push", period=2)),
     "downpour": Scheme(partial(DownpourStrategy, n_push=2, n_pull=3, dealt=False), 1.0),
     "outer step": Scheme(partial(ElasticGossipStrategy, period=2, outer_lr=0.5, outer_momentum=0.5), None),
@@ -124,6 +124,8 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
     if (kept := SCHEMES[scheme].kept) is not None:
         expected = 1 + kept * sum(rank["updates"] for rank in ranks)
         torch.testing.assert_close(ranks[0]["state"]["weight"], expected, rtol=0, atol=1e-12)
+        saved = torch.load(tmp_path / "2.ckpt", weights_only=True)["state_dict"]
+        torch.testing.assert_close(saved["weight"], expected, rtol=0, atol=1e-12)
     (after := tmp_path / "after").mkdir()
     resumed = train(after, scheme, ckpt_path=tmp_path / "0.ckpt")
     for rank, other in zip(resumed, ranks, strict=True):
@@ -132,6 +134,14 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
         assert rank["step"] == other["step"] == 3 * STEPS
         if synchronous:
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_min_replicas_changes_nothing_if_no_rank_is_lost(tmp_path: Path, scheme: str) -> None:
+    error = 0 if SCHEMES[scheme].strategy().scheme.synchronous else 1e-12
+    for one, other in zip(train(tmp_path, scheme), train(tmp_path, scheme, min_replicas=1), strict=True):
+        torch.testing.assert_close(one["state"], other["state"], rtol=0, atol=error)
 
 
 class SlowWhileAlone(Pace):
@@ -192,6 +202,8 @@ def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: st
         ({"min_replicas": 0}, "`min_replicas` must be an integer of at least 1, got 0"),
         ({"min_replicas": True}, "`min_replicas` must be an integer of at least 1, got True"),
         ({"lost_after": timedelta(seconds=2)}, "`lost_after` must be more than 2 s, two heartbeats, got 2 s"),
+        ({"min_replicas": 1, "restarts": -1}, "`restarts` must be an integer of at least 0, got -1"),
+        ({"restarts": 2}, "`restarts` must be 0 without `min_replicas`, got 2"),
         ({"lost_after": 5}, "`lost_after` must be a positive datetime.timedelta, got 5"),
         ({"nonfinite": "ignore"}, "`nonfinite` must be one of None, 'heal', 'error'; got 'ignore'"),
         ({"min_replicas": 2, "process_group_backend": "nccl"}, "`min_replicas` needs gloo"),

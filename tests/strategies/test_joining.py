@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import time
+from copy import deepcopy
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -77,7 +78,7 @@ def snapshot(trainer: pl.Trainer) -> dict[str, Any]:
     loop: Any = trainer.fit_loop
     return {
         "module": {name: value.clone() for name, value in trainer.lightning_module.state_dict().items()},
-        "optimizers": [_cloned(optimizer.state_dict()) for optimizer in trainer.optimizers],
+        "optimizers": [deepcopy(optimizer.state_dict()) for optimizer in trainer.optimizers],
         "schedulers": [dict(config.scheduler.state_dict()) for config in trainer.lr_scheduler_configs],
         "steps": (
             trainer.global_step,
@@ -85,14 +86,6 @@ def snapshot(trainer: pl.Trainer) -> dict[str, Any]:
             loop.epoch_loop.batch_progress.total.ready,
         ),
     }
-
-
-def _cloned(value: Any) -> Any:
-    if isinstance(value, Tensor):
-        return value.clone()
-    if isinstance(value, dict):
-        return {key: _cloned(item) for key, item in value.items()}
-    return [_cloned(item) for item in value] if isinstance(value, list) else value
 
 
 class Snapshots(History):
@@ -362,10 +355,3 @@ def test_a_joining_rank_with_a_different_model_is_refused(tmp_path: Path, caplog
         )
     assert [set(other["members"][-1]) for other in seen] == [{0, 1, 3}] * 3
     assert "rank 2 cannot join: it differs from those that train. parameter 'more.weight' is" in caplog.text
-
-
-def test_invalid_restarts_are_refused() -> None:
-    with pytest.raises(ValueError, match="`restarts` must be an integer of at least 0, got -1"):
-        surviving(restarts=-1)
-    with pytest.raises(ValueError, match="`restarts` must be 0 without `min_replicas`, got 2"):
-        ElasticGossipStrategy(restarts=2)

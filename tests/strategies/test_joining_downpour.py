@@ -11,19 +11,12 @@ import numpy as np
 import pytest
 import test_surviving_downpour as surviving_downpour
 import torch
-from forked import fit, regression
+from forked import regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from running import is_running
 from test_joining import OnceOnly, Pace
-from test_surviving import run, stop_for
-from test_surviving_downpour import (
-    Resumed,
-    Shards,
-    downpour,
-    flat,
-    replica,
-    running_shards,
-)
+from test_surviving import stop_for
+from test_surviving_downpour import check_resume, check_server, downpour, flat
 from torch.utils.data import DataLoader
 from waiting import until
 
@@ -33,34 +26,6 @@ from lightning_gossip.parameter_server.process import ShardProcess
 from lightning_gossip.parameter_server.shard_links import ShardLost
 
 pytestmark = pytest.mark.faults
-
-
-class Constant(surviving_downpour.Constant):
-    """Each process writes its updates to its own file as it makes them."""
-
-    @property
-    def maker(self) -> str:
-        strategy: Any = self.trainer.strategy
-        return f"{self.global_rank}.{getattr(strategy.coordinator, 'incarnation', 0)}"
-
-
-def constant(folder: Path) -> Constant:
-    torch.manual_seed(3)
-    return Constant(folder)
-
-
-def check_server(folder: Path, parameters: np.ndarray, dead: set[str]) -> None:
-    """Check that the server has all updates, except those of dead processes that did not completely reach a shard."""
-    rest = parameters - flat(constant(folder).state_dict())
-    files = {file.name[5:]: np.fromfile(file).reshape(-1, 4) for file in folder.glob("made_*")}
-    assert dead < set(files)
-    rest -= sum(made.sum(0) for name, made in files.items() if name not in dead)
-    for part in (slice(0, 2), slice(2, 4)):
-        arrived = [np.zeros(2)]
-        for name in dead:
-            sums = np.cumsum(np.vstack([np.zeros(4), files[name]]), axis=0)[:, part]
-            arrived = [one + other for one in arrived for other in sums]
-        assert min(np.abs(rest[part] - one).max() for one in arrived) < 1e-10
 
 
 class Began(Callback):
@@ -78,18 +43,8 @@ class Began(Callback):
 
 
 def train(folder: Path, *callbacks: Callback, **options: Any) -> list[Any]:
-    options = {
-        "lost": (),
-        "strategy": downpour(restarts=1),
-        "module": constant(folder),
-        "train": DataLoader(regression(480), 4),
-        "max_epochs": 4,
-        **options,
-    }
-    try:
-        return run(folder, Pace(), *callbacks, Shards(folder), **options)
-    finally:
-        until(lambda: not running_shards(folder), 10)
+    options = {"lost": (), "strategy": downpour(restarts=1), "train": DataLoader(regression(480), 4), **options}
+    return surviving_downpour.train(folder, Pace(), *callbacks, **options)
 
 
 @pytest.mark.long
@@ -119,43 +74,9 @@ def test_a_killed_rank_rejoins_and_the_checkpoint_resumes_on_all_ranks(
     path = first / "epoch=3.ckpt"
     entry = torch.load(path, weights_only=True)[files.KEY]
     assert entry["ranks"] == list(order)
-    saved = [replica(path, k)[files.KEY]["state"] for k in order]
-    assert ["server" in state for state in saved] == [True, False, False, False]
-    server = saved[0]["server"]
+    server = check_resume(path, resumed, downpour(None), order, rows=480)
     assert sorted(server["pushes"]) == ["0", "1", "2", "3"]
     assert min(server["pushes"].values()) > 0
-    fit(
-        resumed,
-        constant(resumed),
-        downpour(None),
-        devices=4,
-        train=DataLoader(regression(480), 4),
-        max_epochs=5,
-        ckpt_path=str(path),
-        callbacks=[ResumedAt(4)],
-    )
-    for index, k in enumerate(order):
-        again = torch.load(resumed / f"began_{index}.pt", weights_only=True)
-        assert again["worker"]["step"] == saved[index]["worker"]["step"]
-        torch.testing.assert_close(again["worker"]["reference"], saved[index]["worker"]["reference"], rtol=0, atol=0)
-        for name, value in replica(path, k)["state_dict"].items():
-            torch.testing.assert_close(again["replica"][name], value, rtol=0, atol=0)
-    again = torch.load(resumed / "began_0.pt", weights_only=True)["server"]
-    torch.testing.assert_close(again["parameters"], server["parameters"], rtol=0, atol=0)
-    assert again["version"] == server["version"]
-    assert again["pushes"] == {str(index): server["pushes"][str(k)] for index, k in enumerate(order)}
-
-
-class ResumedAt(Resumed):
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch
-
-    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        if trainer.current_epoch == self.epoch:
-            trainer.strategy.barrier()
-            state = {**trainer.strategy.exchange.state_dict(), "replica": pl_module.state_dict()}
-            torch.save(state, Path(trainer.default_root_dir) / f"began_{trainer.global_rank}.pt")
-            trainer.strategy.barrier()
 
 
 @pytest.mark.long

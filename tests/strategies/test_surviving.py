@@ -122,27 +122,20 @@ def test_the_remaining_ranks_continue(tmp_path: Path, lost: tuple[int, ...], cap
         assert "was killed by SIGKILL" in caplog.text
 
 
-AT_OTHER_POINTS: dict[str, dict[str, Any]] = {
-    "a validation": {"hook": "on_validation_batch_start", "epoch": 1},
-    "the start of a validation": {"hook": "on_validation_start", "epoch": 1},
-    "the end of a validation": {"hook": "on_validation_end", "epoch": 1},
-    "an epoch's end": {"hook": "on_train_epoch_end", "epoch": 1},
-    "a save": {"hook": "on_save_checkpoint", "epoch": 1},
-}
+AT_OTHER_POINTS = (
+    "on_validation_batch_start",
+    "on_validation_start",
+    "on_validation_end",
+    "on_train_epoch_end",
+    "on_save_checkpoint",
+)
 
 
 @pytest.mark.long
-@pytest.mark.one_in(12)
-@pytest.mark.parametrize(
-    ("point", "rank"),
-    [
-        pytest.param(point, rank, marks=() if rank == 2 * (index % 2) else pytest.mark.long)
-        for index, point in enumerate(AT_OTHER_POINTS)
-        for rank in (0, 2)
-    ],
-)
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("point", AT_OTHER_POINTS)
 def test_the_remaining_ranks_continue_if_one_is_killed_at(tmp_path: Path, point: str, rank: int) -> None:
-    fault = Fault(rank, **AT_OTHER_POINTS[point])
+    fault = Fault(rank, hook=point)
     left = tuple(k for k in range(4) if k != rank)
     saving = ModelCheckpoint(tmp_path, filename="{epoch}", monitor="val_loss", save_top_k=2, save_last=True)
     survivors = run(tmp_path, fault, saving, lost=(rank,), enable_checkpointing=True)

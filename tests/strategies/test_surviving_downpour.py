@@ -17,7 +17,7 @@ import torch
 from forked import Linear, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from running import is_running
-from test_surviving import STEPS, Fault, run, stop_for
+from test_surviving import STEPS, Fault, KilledWhileItWrites, run, stop_for
 from torch import Tensor
 from torch.utils.data import DataLoader
 from waiting import until
@@ -43,23 +43,18 @@ def downpour(min_replicas: int | None = 1, lost_after: float = 20, **options: An
 
 
 class Constant(Linear):
-    """A gradient that does not depend on the parameters; each rank writes its updates to a file as it makes them."""
+    """A gradient that does not depend on the parameters; each process writes its updates to a file at once."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self.folder = folder
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        x = batch[0]
+        x, incarnation = batch[0], getattr(self.trainer.strategy.coordinator, "incarnation", 0)
         made = -LR * np.append(x.sum(0).numpy(), len(x))
-        with open(self.folder / f"made_{self.maker}", "ab") as file:
+        with open(self.folder / f"made_{self.global_rank}.{incarnation}", "ab") as file:
             file.write(made.tobytes())
         return self.layer(x).sum()
-
-    @property
-    def maker(self) -> str:
-        """The name of the rank or process that makes the updates."""
-        return str(self.global_rank)
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=LR)
@@ -77,8 +72,7 @@ def flat(state: dict[str, Tensor]) -> np.ndarray:
 
 def made(folder: Path, rank: int) -> np.ndarray:
     """Return the rank's updates, one row per step."""
-    file = folder / f"made_{rank}"
-    return np.fromfile(file).reshape(-1, 4) if file.exists() else np.zeros((0, 4))
+    return np.fromfile(folder / f"made_{rank}.0").reshape(-1, 4)
 
 
 def check(folder: Path, survivors: list[Any], left: tuple[int, ...], steps: bool = True) -> None:
@@ -90,12 +84,18 @@ def check(folder: Path, survivors: list[Any], left: tuple[int, ...], steps: bool
         assert not steps or seen["steps"][-1] == 2 * STEPS + 2 * (-(-24 // len(left)))
         assert seen["losses"] == survivors[0]["losses"]
         torch.testing.assert_close(seen["state"], survivors[0]["state"], rtol=0, atol=0)
-    rest = flat(survivors[0]["state"]) - flat(constant(folder).state_dict())
-    rest -= sum(made(folder, rank).sum(0) for rank in left)
-    for part in (slice(0, 2), slice(2, 4)):  # one slice for each of the two shards
+    check_server(folder, flat(survivors[0]["state"]), {f"{rank}.0" for rank in lost})
+
+
+def check_server(folder: Path, parameters: np.ndarray, dead: set[str]) -> None:
+    """Check that the server has all updates, except those of dead processes that did not completely reach a shard."""
+    rest = parameters - flat(constant(folder).state_dict())
+    files = {file.name[5:]: np.fromfile(file).reshape(-1, 4) for file in folder.glob("made_*")}
+    rest -= sum(made.sum(0) for name, made in files.items() if name not in dead)
+    for part in (slice(0, 2), slice(2, 4)):
         arrived = [np.zeros(2)]
-        for rank in lost:
-            sums = np.cumsum(np.vstack([np.zeros(4), made(folder, rank)]), axis=0)[:, part]
+        for name in dead & files.keys():
+            sums = np.cumsum(np.vstack([np.zeros(4), files[name]]), axis=0)[:, part]
             arrived = [one + other for one in arrived for other in sums]
         assert min(np.abs(rest[part] - one).max() for one in arrived) < 1e-10
 
@@ -134,25 +134,11 @@ def test_the_remaining_ranks_continue(tmp_path: Path, lost: tuple[int, ...]) -> 
     assert list(tmp_path.glob("shard_*"))
 
 
-AT_OTHER_POINTS: dict[str, dict[str, Any]] = {
-    "the start of a validation": {"hook": "on_validation_start", "epoch": 1},
-    "the end of a validation": {"hook": "on_validation_end", "epoch": 1},
-    "a save": {"hook": "on_save_checkpoint", "epoch": 1},
-}
-
-
 @pytest.mark.long
-@pytest.mark.one_in(8)
-@pytest.mark.parametrize(
-    ("point", "rank"),
-    [
-        pytest.param(point, rank, marks=() if rank == 2 * (index % 2) else pytest.mark.long)
-        for index, point in enumerate(AT_OTHER_POINTS)
-        for rank in (0, 2)
-    ],
-)
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize("point", ["on_validation_start", "on_validation_end", "on_save_checkpoint"])
 def test_the_remaining_ranks_continue_if_one_is_killed_at(tmp_path: Path, point: str, rank: int) -> None:
-    fault = Fault(rank, **AT_OTHER_POINTS[point])
+    fault = Fault(rank, hook=point)
     left = tuple(k for k in range(4) if k != rank)
     saving = ModelCheckpoint(tmp_path, filename="{epoch}", save_top_k=-1)
     survivors = train(tmp_path, fault, saving, lost=(rank,), enable_checkpointing=True)
@@ -185,15 +171,6 @@ def replica(path: Path, rank: int) -> dict[str, Any]:
     return torch.load(files.replica_path(str(path), entry["save_id"], rank), weights_only=True)
 
 
-class KilledWhileItWrites(files.AtomicCheckpointIO):
-    """Kills the lowest rank after it has written its replica's file, but before the checkpoint file."""
-
-    def save_checkpoint(self, checkpoint: Any, path: Any, storage_options: Any = None) -> None:
-        if str(path).endswith("epoch=1.ckpt") and os.environ["LOCAL_RANK"] == "0":
-            os.kill(os.getpid(), signal.SIGKILL)
-        super().save_checkpoint(checkpoint, path, storage_options)
-
-
 @pytest.mark.long
 def test_a_checkpoint_of_the_remaining_ranks_resumes_exactly_on_as_many_ranks(tmp_path: Path) -> None:
     """This includes the state of the server's optimizer, which was in the file of the rank that died in the save."""
@@ -204,39 +181,34 @@ def test_a_checkpoint_of_the_remaining_ranks_resumes_exactly_on_as_many_ranks(tm
     adam = {"class_path": "torch.optim.Adam", "init_args": {"lr": 0.01}}
     strategy = downpour(checkpoint_io=KilledWhileItWrites(), server_optimizer=adam, n_push=4, evaluate="replica")
     train(first, saving, lost=(0,), strategy=strategy, enable_checkpointing=True)
-    path = first / "epoch=1.ckpt"
-    saved = [replica(path, rank)[files.KEY]["state"] for rank in (1, 2, 3)]
-    server = saved[0]["server"]
-    assert server["pushes"]["0"] > 0
-    again = Resumed()
-    fit(
-        resumed,
-        constant(resumed),
-        downpour(None, server_optimizer=adam, n_push=4, evaluate="replica"),
-        devices=3,
-        train=DataLoader(regression(96), 4),
-        max_epochs=3,
-        ckpt_path=str(path),
-        callbacks=[again],
-    )
-    for rank in range(3):
-        began = torch.load(resumed / f"began_{rank}.pt", weights_only=True)
-        assert began["worker"]["step"] == saved[rank]["worker"]["step"]
-        torch.testing.assert_close(began["worker"]["reference"], saved[rank]["worker"]["reference"], rtol=0, atol=0)
-        for name, value in replica(path, rank + 1)["state_dict"].items():
-            torch.testing.assert_close(began["replica"][name], value, rtol=0, atol=0)
-    began = torch.load(resumed / "began_0.pt", weights_only=True)["server"]
-    torch.testing.assert_close(began["parameters"], server["parameters"], rtol=0, atol=0)
-    torch.testing.assert_close(began["optimizer"], server["optimizer"], rtol=0, atol=0)
-    assert began["version"] == server["version"]
-    assert began["pushes"] == {str(rank): server["pushes"][str(rank + 1)] for rank in range(3)}
+    again = downpour(None, server_optimizer=adam, n_push=4, evaluate="replica")
+    assert check_resume(first / "epoch=1.ckpt", resumed, again, (1, 2, 3), rows=96)["pushes"]["0"] > 0
+
+
+def check_resume(path: Path, folder: Path, strategy: Any, ranks: tuple[int, ...], rows: int) -> dict[str, Any]:
+    """Check that the saved ``ranks`` and the server begin one more epoch as they were; return the server's state."""
+    saved = [replica(path, rank) for rank in ranks]
+    states = [each[files.KEY]["state"] for each in saved]
+    assert ["server" in state for state in states] == [rank == ranks[0] for rank in ranks]
+    options = {"train": DataLoader(regression(rows), 4), "max_epochs": saved[0]["epoch"] + 2, "ckpt_path": str(path)}
+    fit(folder, constant(folder), strategy, devices=len(ranks), callbacks=[Resumed()], **options)
+    began = [torch.load(folder / f"began_{index}.pt", weights_only=True) for index in range(len(ranks))]
+    for now, before, state in zip(began, saved, states, strict=True):
+        torch.testing.assert_close(now["replica"], before["state_dict"], rtol=0, atol=0)
+        for key in ("step", "reference"):
+            torch.testing.assert_close(now["worker"][key], state["worker"][key], rtol=0, atol=0)
+    server = states[0]["server"]
+    for key in ("parameters", "optimizer", "version"):
+        torch.testing.assert_close(began[0]["server"][key], server[key], rtol=0, atol=0)
+    assert began[0]["server"]["pushes"] == {str(index): server["pushes"][str(k)] for index, k in enumerate(ranks)}
+    return server
 
 
 class Resumed(Callback):
-    """Records the state with which every rank began."""
+    """Records the state with which every rank began the last epoch."""
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        if trainer.current_epoch == 2:
+        if trainer.current_epoch == trainer.max_epochs - 1:
             trainer.strategy.barrier()
             state = {**trainer.strategy.exchange.state_dict(), "replica": pl_module.state_dict()}
             torch.save(state, Path(trainer.default_root_dir) / f"began_{trainer.global_rank}.pt")
