@@ -160,7 +160,7 @@ class Replicas:
         self._running.exchange.before_update()
 
     def check(self) -> None:
-        """Raise :class:`RunStopped` with the cause if another rank has stopped.
+        """Raise :exc:`RunStopped` with the cause if another rank has stopped.
 
         Call it after a collective of your own has failed, which may be a consequence.
         """
