@@ -7,8 +7,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import pytest
+import torch
 from forked import Linear, Recorder, fit
 from lightning.pytorch.callbacks import Callback
+from test_surviving import Fault
 
 import lightning_gossip
 from lightning_gossip import ElasticGossipStrategy
@@ -38,10 +41,10 @@ class CountsCalls(Callback):
             self.calls[code.co_filename.removeprefix(PACKAGE), code.co_qualname] += 1
 
 
-def calls(folder: Path, **arguments: Any) -> Counter[tuple[str, str]]:
+def calls(folder: Path, *faults: Callback, **arguments: Any) -> Counter[tuple[str, str]]:
     recorder = Recorder(folder)
     strategy = ElasticGossipStrategy(start_method="fork", **arguments)
-    ranks = fit(folder, Linear(), strategy, recorder=recorder, callbacks=[CountsCalls(recorder)], max_epochs=1)
+    ranks = fit(folder, Linear(), strategy, recorder=recorder, callbacks=[CountsCalls(recorder), *faults], max_epochs=1)
     found: Counter[tuple[str, str]] = ranks[0]["calls"]
     return found
 
@@ -51,3 +54,12 @@ def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path
     found = calls(tmp_path, period=100)
     assert found.total() <= 20, found
     assert len({file for file, _ in found}) <= 9, found
+
+
+@pytest.mark.long
+def test_the_step_in_which_a_partner_is_lost_stays_short(tmp_path: Path) -> None:
+    """Counts functions, because the number of calls depends on how long the rank waits."""
+    torch.save(None, tmp_path / "rank_1.pt")
+    found = calls(tmp_path, Fault(1, hook="on_train_batch_start", epoch=0, batch=MEASURED), min_replicas=1)
+    assert ("/transport/link_transport.py", "_PostedOnLinks._drop_if_lost") in found
+    assert len(found) <= 160, found
