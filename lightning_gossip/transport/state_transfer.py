@@ -1,4 +1,7 @@
-"""Transfer of a donor's state to a joining rank, as a file over a link."""
+"""Transfer of a donor's state to a joining rank, as a file over a link.
+
+The file is sent while it is written, in pieces that each have a header with a checksum. An empty piece ends it.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from lightning_gossip.transport.header import Header, Kind, LinkError
 from lightning_gossip.transport.link import Link, gloo_device
 
 _PIECE = 64 * 2**20
-"""Size in bytes of the pieces in which a state is sent."""
+"""Largest size in bytes of the pieces in which a state is sent."""
 
 
 class TornState(LinkError):
@@ -62,14 +65,39 @@ def serve(link: Link, step: int, state: Callable[[], dict[str, Any]]) -> Future[
     """
 
     def send() -> None:
-        payload = _packed(state())
-        link.send(Header(Kind.STATE, step, payload.nbytes, _checksum(payload)), *payload.split(_PIECE))
+        with io.BufferedWriter(pieces := _Pieces(link, step), _PIECE) as file:
+            torch.save(state(), file)
+        if pieces.failure is not None:
+            raise LinkError(pieces.failure)
+        link.send(Header(Kind.STATE, step, 0))
         link.flush()
         link.receive_header()  # the link must stay open until the joining rank has the state
 
     future = link.submit(send)
     link.finish()
     return future
+
+
+class _Pieces(io.RawIOBase):
+    """A file that sends what is written to it, so that the donor never holds the whole file beside the state."""
+
+    def __init__(self, link: Link, step: int) -> None:
+        self._link, self._step = link, step
+        self.failure: str | None = None
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        if self.failure is not None:
+            return len(data)
+        piece = torch.frombuffer(bytearray(data[:_PIECE]), dtype=torch.uint8)
+        try:
+            self._link.send(Header(Kind.STATE, self._step, piece.nbytes, _checksum(piece)), piece)
+            self._link.flush()
+        except RuntimeError as error:  # torch's writer would replace it by an error about its position
+            self.failure = str(error)
+        return piece.nbytes
 
 
 class StateTransfer:
@@ -87,7 +115,7 @@ class StateTransfer:
 
     def serve(self, joining: tuple[int, int], step: int, state: dict[str, Any]) -> None:
         """Send ``state``, as it is now, to the joining process ``joining``: its rank and incarnation."""
-        copied = [tree_map_only(Tensor, _on_host, state)]  # popped, so that it is not kept beside its bytes
+        copied = [tree_map_only(Tensor, _on_host, state)]  # popped, so that it is freed once it is sent
         link = donor_link(self._store, self._coordinator.rank, *joining, self._coordinator.timeout)
         self._links = [link, *(before for before in self._links if not before.has_ended)]
         serve(link, step, copied.pop).add_done_callback(lambda _: copied.clear())
@@ -137,15 +165,15 @@ def _fetch(link: Link) -> Future[dict[str, Any]]:
     """Receive a state; the future raises ``TornState`` or ``LinkError`` if it arrives incomplete."""
 
     def receive() -> dict[str, Any]:
-        header = link.receive_header()
-        if header.kind != Kind.STATE:
+        file = io.BytesIO()
+        while (header := link.receive_header()).kind == Kind.STATE and 0 < header.nbytes <= _PIECE:
+            link.receive(piece := torch.empty(header.nbytes, dtype=torch.uint8))
+            if _checksum(piece) != header.layout:
+                raise TornState(f"the state that {link.peer} sent did not arrive whole, after {file.tell():,} bytes")
+            file.write(piece.numpy().data)
+        if header.kind != Kind.STATE or header.nbytes:
             raise LinkError(f"{link.peer} sent {header}, not the state of a rank")
-        file = io.BytesIO(bytes(header.nbytes))  # receives in place: a file made afterwards would be another copy
-        payload = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-        for piece in payload.split(_PIECE):
-            link.receive(piece)
-        if _checksum(payload) != header.layout:
-            raise TornState(f"the state that {link.peer} sent, {header.nbytes:,} bytes, did not arrive whole")
+        file.seek(0)
         link.send(Header(Kind.STATE, header.step, 0))
         link.flush()
         return _unpacked(file)
@@ -155,10 +183,6 @@ def _fetch(link: Link) -> Future[dict[str, Any]]:
 
 def _on_host(tensor: Tensor) -> Tensor:
     return tensor.detach().to("cpu", copy=True)
-
-
-def _packed(state: dict[str, Any]) -> Tensor:
-    return torch.frombuffer(pack(state), dtype=torch.uint8)
 
 
 def _unpacked(file: io.BytesIO) -> dict[str, Any]:

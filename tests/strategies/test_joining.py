@@ -306,18 +306,14 @@ def test_a_rank_that_joins_too_late_gets_a_message_even_without_rank_0(
 def test_a_rank_joins_again_after_it_received_a_corrupted_state(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    packed, sent = state_transfer._packed, tmp_path / "sent"
+    checksum, sent = state_transfer._checksum, tmp_path / "sent"
 
-    def tearing(state: Any) -> Tensor:
-        payload = packed(state)
-        if not sent.exists():
-            sent.touch()
-            monkeypatch.setattr(state_transfer, "_checksum", lambda _: 7)
-        else:
-            monkeypatch.undo()
-        return payload
+    def wrong_at_first(piece: Tensor) -> int:
+        first = not sent.exists()
+        sent.touch()
+        return checksum(piece) ^ first
 
-    monkeypatch.setattr(state_transfer, "_packed", tearing)
+    monkeypatch.setattr(state_transfer, "_checksum", wrong_at_first)
     with caplog.at_level(logging.WARNING):
         seen = run(
             tmp_path,

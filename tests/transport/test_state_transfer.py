@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import tracemalloc
 from datetime import timedelta
 from typing import Any
 
@@ -37,7 +38,23 @@ def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
     assert store.num_keys() == 0
 
 
+def test_the_donor_holds_one_piece_of_the_file_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_transfer, "_PIECE", 2**18)
+    store, state = HashStore(), {"theta": torch.randn(2**22 + 3)}
+    tracemalloc.start()  # sees files in memory, but not tensors
+    try:
+        state_transfer.serve(state_transfer.donor_link(store, 0, 2, 0, LIMIT), 7, lambda: state)
+        until(lambda: store.num_keys() > 0)  # the donor has something to send
+        assert tracemalloc.get_traced_memory()[1] < state["theta"].nbytes / 4
+    finally:
+        tracemalloc.stop()
+    joining = joining_end(store, 0)
+    assert torch.equal(state_transfer._fetch(joining).result(20)["theta"], state["theta"])
+    joining.close()
+
+
 def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_transfer, "_PIECE", 100)  # the donor is in the middle of the file
     store = HashStore()
     donors = state_transfer.donor_link(store, 0, 2, 0, LIMIT)
     sent = state_transfer.serve(donors, 7, lambda: {"theta": torch.zeros(5)})
