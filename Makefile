@@ -6,7 +6,8 @@
 CANDIDATES := python3.11 python3.12 python3.13 python3.14 python3 python
 SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))
 PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/null && echo $$python && break; done)
-WORKERS = $(shell expr 2 \* $$(nproc))
+# nproc would print OMP_NUM_THREADS
+WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc))
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
