@@ -227,6 +227,14 @@ def tuned(scheme: str, lora: int, column: str = "loss", steps: int = 100) -> flo
     return fmean(float(row[column]) for row in _best(_rows("finetune", where), ("lr",)))
 
 
+def mapped(scheme: str, lora: int, ranks: int = 2, steps: int = 100) -> float:
+    """Return the loss of a fine-tuning of pythia-14m in per cent of DDP's with the same seeds."""
+    same = {"model": "EleutherAI/pythia-14m", "lora": lora, "steps": steps, "warmup": 0, "wire": "float32"}
+    ddp = {row["seed"]: float(row["loss"]) for row in _best(_rows("finetune", same | {"scheme": "ddp"}), ("lr",))}
+    own = _best(_rows("finetune", same | {"scheme": scheme, "ranks": ranks}), ("lr",))
+    return 100 * fmean(float(row["loss"]) / ddp[row["seed"]] for row in own)
+
+
 def tuning_time(setup: str) -> float:
     """Return the step time of a fine-tuning on two machines, relative to no communication."""
     return _ratio("finetune_machines", setup, "none")
@@ -259,7 +267,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
-        tuned, tuning_time,
+        tuned, mapped, tuning_time,
     )
 }  # fmt: skip
 
