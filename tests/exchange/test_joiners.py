@@ -58,7 +58,9 @@ def joined(run: Any) -> list[int]:
 @pytest.mark.one_in(13)
 @pytest.mark.parametrize(("scheme", "point"), DONORS)
 def test_the_donor_dies_while_it_donates_and_another_serves(scheme: str, point: str) -> None:
-    [stay] = SCHEMES[scheme]({2: 8, 0: (1, point)}, {2: [None]}).checked()
+    run = SCHEMES[scheme]({2: 8, 0: (1, point)}, {2: [None]})
+    [stay] = run.checked()
+    assert [s.donor for s in run.stays if s.rank == 2] == [None, (1, 0)]
     assert (stay.rank, stay.donor) == (2, (1, 0))
 
 

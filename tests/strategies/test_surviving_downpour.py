@@ -84,17 +84,18 @@ def check(folder: Path, survivors: list[Any], left: tuple[int, ...], steps: bool
         assert not steps or seen["steps"][-1] == 2 * STEPS + 2 * (-(-24 // len(left)))
         assert seen["losses"] == survivors[0]["losses"]
         torch.testing.assert_close(seen["state"], survivors[0]["state"], rtol=0, atol=0)
-    check_server(folder, flat(survivors[0]["state"]), {f"{rank}.0" for rank in lost})
+    check_server(folder, flat(survivors[0]["state"]), {f"{k}.0" for k in lost if (folder / f"made_{k}.0").exists()})
 
 
 def check_server(folder: Path, parameters: np.ndarray, dead: set[str]) -> None:
     """Check that the server has all updates, except those of dead processes that did not completely reach a shard."""
     rest = parameters - flat(constant(folder).state_dict())
     files = {file.name[5:]: np.fromfile(file).reshape(-1, 4) for file in folder.glob("made_*")}
+    assert dead < set(files)
     rest -= sum(made.sum(0) for name, made in files.items() if name not in dead)
     for part in (slice(0, 2), slice(2, 4)):
         arrived = [np.zeros(2)]
-        for name in dead & files.keys():
+        for name in dead:
             sums = np.cumsum(np.vstack([np.zeros(4), files[name]]), axis=0)[:, part]
             arrived = [one + other for one in arrived for other in sums]
         assert min(np.abs(rest[part] - one).max() for one in arrived) < 1e-10

@@ -103,6 +103,15 @@ def test_diloco_continues_without_a_lost_rank_and_resumes_on_the_remaining_ranks
         assert (seen["step"], seen["exchanges"]) == (other["step"], other["exchanges"])
 
 
+@pytest.mark.long
+def test_min_replicas_changes_nothing_if_no_rank_is_lost(tmp_path: Path) -> None:
+    plain = run(tmp_path / "plain", diloco())
+    surviving = run(tmp_path / "surviving", diloco(min_replicas=1))
+    for one, other in zip(plain, surviving, strict=True):
+        torch.testing.assert_close(one["state"], other["state"], rtol=0, atol=0)
+        assert one["exchanges"] == other["exchanges"] == 5, "one more is in flight"
+
+
 class Diverging(Linear):
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         loss = super().training_step(batch, batch_idx)
