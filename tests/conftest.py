@@ -1,4 +1,4 @@
-"""Marks and reruns for tests that start processes, and fixtures that make one process look like the ranks of a run."""
+"""Marks of tests that start processes, and fixtures that make one process look like the ranks of a run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from itertools import count, groupby
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
@@ -53,50 +53,45 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+FORKING = {"tests/compatibility/test_life_of_a_fit.py", "tests/strategies/test_contract.py"}
+"""Further modules with the mark `forks`."""
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="run what is marked `long`, too: trainings of minutes")
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "forks: forks ranks, and then also the run's store and shards; sets `processes`")
+    config.addinivalue_line("markers", "launches: launches programs (launched.py); sets `processes`")
     sys.addaudithook(see_process_starts)
     # processes started by `forkserver` then start quickly
     multiprocessing.set_forkserver_preload(["lightning.pytorch", "lightning_gossip.parameter_server"])
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark tests of real processes, and sort: first tests that launch programs, then those that fork, then threads.
+    """Leave out the long tests, and sort: first tests that launch programs, then those that fork, then threads.
 
     A fork copies locks but not the threads that hold them, so forks run before threads. Programs take longest; at the
-    end they would leave other workers idle. Tests of real processes are repeated once if they fail, except those about
-    faults: on a busy machine about one in a hundred is late. A test that fails twice fails; pytest's summary lists the
-    others as rerun.
+    end they would leave other workers idle.
     """
-    mark_processes(items)
     for item in items:
+        if item.nodeid.partition("::")[0] in FORKING:
+            item.add_marker(pytest.mark.forks)
+        if item.get_closest_marker("forks") or item.get_closest_marker("launches"):
+            item.add_marker(pytest.mark.processes)
         if (n := one_in(item)) > 1 and sum(places(item)) % n:
             item.add_marker(pytest.mark.long)
-        if item.get_closest_marker("processes") and not item.get_closest_marker("faults"):
-            item.add_marker(pytest.mark.flaky(reruns=1))
     if not config.getoption("--long") and (long := [item for item in items if item.get_closest_marker("long")]):
         config.hook.pytest_deselected(items=long)
         items[:] = [item for item in items if not item.get_closest_marker("long")]
-    items.sort(key=lambda item: 2 - 2 * launches(item.module) - forks(item.module))  # type: ignore[attr-defined]
+    items.sort(key=lambda item: (not item.get_closest_marker("launches"), not item.get_closest_marker("forks")))
 
 
 def pytest_collection_finish() -> None:
     """Exclude imported objects from garbage collection, which would copy their memory pages in forked ranks."""
     gc.collect()
     gc.freeze()
-
-
-def mark_processes(items: list[pytest.Item]) -> None:
-    """Mark all tests of a module that starts processes as `processes`, unless the module marks some tests itself."""
-    by_module = groupby(items, key=lambda item: item.module)  # type: ignore[attr-defined]
-    for module, tests in ((module, list(tests)) for module, tests in by_module):
-        starts = forks(module) or {"launched", "subprocess", "multiprocessing", "Program"} & set(vars(module))
-        if starts and not any(test.get_closest_marker("processes") for test in tests):
-            for test in tests:
-                test.add_marker(pytest.mark.processes)
 
 
 def one_in(item: pytest.Item) -> int:
@@ -119,16 +114,6 @@ def places(item: pytest.Item) -> Iterator[int]:
 
 _combinations: dict[int, list[tuple[Any, ...]]] = {}
 """The values of each `parametrize` mark, by its id."""
-
-
-def forks(module: Any) -> bool:
-    """Return whether the tests of ``module`` fork ranks (forked.py, dealt.py, restarting.py, machines.py)."""
-    return bool({"fit", "Linear", "Pace", "Walk", "run_attempts", "run_program", "Machines"} & set(vars(module)))
-
-
-def launches(module: Any) -> bool:
-    """Return whether the tests of ``module`` launch programs (launched.py)."""
-    return bool({"Program", "Forked"} & set(vars(module)))
 
 
 running: list[pytest.Item] = []
@@ -161,7 +146,7 @@ def see_process_starts(event: str, arguments: tuple[Any, ...]) -> None:
     """Fail a test that forks or starts Python without the mark `processes`: `make test-quick` would run it."""
     starts = event == "os.fork" or (event == "subprocess.Popen" and sys.executable in (arguments[0], *arguments[1]))
     if starts and running and not running[0].get_closest_marker("processes"):
-        raise RuntimeError(f"{running[0].nodeid} starts a process, and is not marked `pytest.mark.processes`")
+        raise RuntimeError(f"{running[0].nodeid} starts a process: mark it `forks`, `launches` or `processes`")
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -183,8 +168,8 @@ def _random_numbers_do_not_depend_on_earlier_tests(monkeypatch: pytest.MonkeyPat
 
 @pytest.fixture(autouse=True)
 def _shards_are_forked(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fork shards and the run's store in tests that fork ranks; test_shard_endings.py and test_launch.py do not."""
-    if forks(request.module):
+    """Fork shards and the run's store in tests with the mark `forks`; other tests start them as programs."""
+    if request.node.get_closest_marker("forks"):
         for module, forked in ((process, ForkedShard), (store, ForkedStore)):
             monkeypatch.setattr(module, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked}))
 

@@ -56,6 +56,7 @@ def texts() -> dict[str, str]:
     return {name: words_of((ROOT / name).read_text()) for name in names if (ROOT / name).exists()}
 
 
+@pytest.mark.one_in(1)
 @pytest.mark.parametrize("term", TERMS)
 def test_an_old_term_does_not_come_back(term: str, texts: dict[str, str]) -> None:
     pattern = re.compile(rf"\b{term}(s|es)?\b")

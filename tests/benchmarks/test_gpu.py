@@ -16,6 +16,8 @@ from benchmarks.gpu import profiling
 from benchmarks.gpu.rows import CHECKS, PROFILE, SPEED, Check, failures, yes
 from benchmarks.shared.rows import read
 
+pytestmark = pytest.mark.processes
+
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "benchmarks.gpu", *arguments]

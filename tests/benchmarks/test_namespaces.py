@@ -17,6 +17,8 @@ from waiting import until
 from benchmarks import ROOT
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, burst_bytes, check_requirements, remove_leftovers
 
+pytestmark = pytest.mark.processes
+
 HOLD = """
 import os, sys, time
 from benchmarks.shared.namespaces import Network

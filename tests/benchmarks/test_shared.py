@@ -15,6 +15,8 @@ from benchmarks.shared.options import at_least, csv_file, listed, one_of
 from benchmarks.shared.ranks import environment, watch
 from benchmarks.shared.rows import append, find, read, rounds_missing, write
 
+pytestmark = pytest.mark.processes
+
 FORK = """
 import os, sys, time
 from benchmarks.shared.ranks import fork_ranks

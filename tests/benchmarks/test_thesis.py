@@ -29,6 +29,8 @@ from benchmarks.thesis.rows import EXPERIMENTS, METHODS, TABLES, parse
 from benchmarks.thesis.table import as_markdown, published
 from lightning_gossip.tools.event_files import UnreadableRunError
 
+pytestmark = pytest.mark.processes
+
 REFERENCES = sorted(RESULTS.glob("reference_thesis_*.csv"))
 
 

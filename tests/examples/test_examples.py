@@ -252,7 +252,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(
     assert f"Nothing to resume: there is no {tmp_path}/logs/mnist/new/checkpoints/last.ckpt" in capsys.readouterr().out
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
     idx_files(tmp_path)
     options = [*mnist_options(tmp_path, "run", 2), "--devices", "2", "--period", "2"]

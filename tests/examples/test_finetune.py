@@ -15,6 +15,8 @@ import pytest
 import torch
 from processes import run_program
 
+pytestmark = pytest.mark.forks
+
 PROGRAM = Path(__file__).parents[2] / "examples" / "finetune.py"
 
 

@@ -25,6 +25,8 @@ import text_data
 from language_model import GPT, SIZES, LanguageModel
 from shares import make_sampler
 
+pytestmark = pytest.mark.forks
+
 
 @pytest.mark.parametrize(("name", "millions"), [("nano", 0.17), ("micro", 0.84), ("small", 4.9)])
 def test_networks_have_the_stated_sizes(name: str, millions: float) -> None:

@@ -14,6 +14,8 @@ from environments import ENVIRONMENT
 from ports import free_port
 from processes import run_program
 
+pytestmark = pytest.mark.forks
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RUN = pytest.mark.parametrize("as_a_user", [False, pytest.param(True, marks=pytest.mark.long)])
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 
 def test_the_program_of_the_guide_runs_on_two_nodes(tmp_path):

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.transport import link_transport
 from lightning_gossip.transport.link import Link
 
 RULES: dict[str, MixingRule] = {"elastic": ElasticMixing(0.3), "pull": PullMixing(), "push": PushMixing()}
@@ -165,31 +166,36 @@ def test_a_payload_is_padded_to_64_bytes_a_dtype() -> None:
     assert run_ranks(2, body) == [64 + 128] * 2
 
 
-@pytest.mark.flaky(reruns=1)  # it compares durations, which vary on a busy machine
-def test_wait_and_mix_seconds_account_for_the_time_of_an_exchange() -> None:
-    late, steps = 0.06, 6
+def test_wait_and_mix_seconds_account_for_the_time_of_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each rank has a clock that only moves in the calls below."""
+    clock = threading.local()
+    monkeypatch.setattr(time, "perf_counter", lambda: getattr(clock, "now", 0.0))
+
+    def takes(seconds: float, owner: type, name: str) -> None:
+        original = getattr(owner, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            clock.now = time.perf_counter() + seconds
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, call)
+
+    takes(1, link_transport.LinkTransport, "send_buffer")
+    takes(2, link_transport._PostedOnLinks, "wait")
+    takes(4, link_transport.LinkTransport, "post")
+    takes(8, ElasticMixing, "weight")
 
     def body(rank: Rank) -> Any:
-        parameters = {"w": torch.zeros(2_000_000).requires_grad_()}
-        exchange = rank.exchange(Schedule(), ElasticMixing(0.5), parameters)
-        outside, waited, mixed = 0.0, [], []
-        for _ in range(steps):
-            if rank.rank == 1:
-                time.sleep(late)
-            start = time.perf_counter()
+        exchange = rank.exchange(Schedule(), ElasticMixing(0.5), {"w": torch.zeros(8).requires_grad_()})
+        seen = []
+        for _ in range(3):
             exchange.begin_step()
+            clock.now += 100  # the training step
             exchange.end_step()
-            outside += time.perf_counter() - start
-            waited.append(exchange.stats.wait_seconds)
-            mixed.append(exchange.stats.mix_seconds)
-        return outside, waited, mixed
+            seen.append((exchange.stats.wait_seconds, exchange.stats.mix_seconds))
+        return seen
 
-    (outside, waited, mixed), (outside_late, waited_late, mixed_late) = run_ranks(2, body)
-    assert 0.9 * outside < sum(waited) + sum(mixed) <= outside
-    assert 0.9 * outside_late < sum(waited_late) + sum(mixed_late) <= outside_late
-    assert min(mixed) > 0, "2 million elements are copied and added"
-    # the first step also creates the connection; the late rank does not wait
-    assert sum(waited[1:]) - sum(waited_late[1:]) == pytest.approx((steps - 1) * late, rel=0.3)
+    assert run_ranks(2, body) == [[(1 + 2, 4 + 8)] * 3] * 2
 
 
 def test_mix_seconds_do_not_include_measuring_the_distance(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,6 +33,8 @@ from lightning_gossip import (
 )
 from lightning_gossip.rules.mixing import ElasticMixing, PullMixing
 
+pytestmark = pytest.mark.forks
+
 RANKS, EPOCHS = 4, 3
 
 SCHEMES: dict[str, tuple[Any, Any, dict[str, Any]]] = {

@@ -34,6 +34,8 @@ from lightning_gossip import Gossip
 from lightning_gossip.membership.stop import DeclaredLost
 from lightning_gossip.membership.store import serve_store
 
+pytestmark = pytest.mark.forks
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plain_members.py"
 LONG = 120.0  # seconds
 

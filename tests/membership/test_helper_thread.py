@@ -9,6 +9,8 @@ import textwrap
 import pytest
 from environments import LEAN
 
+pytestmark = pytest.mark.processes
+
 THREADS = {
     "sends requests until it is stopped": "while not ends.is_set(): store.add('a', 1)",
     "returns after a timeout": "store.wait(['never'], timedelta(seconds=1))",

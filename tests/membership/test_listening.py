@@ -17,6 +17,8 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.integration.options import TIMEOUT
 from lightning_gossip.parameter_server.process import serve_shard
 
+pytestmark = pytest.mark.forks
+
 ALLOWED = {"LIGHTNING_GOSSIP_ALLOW_PUBLIC": "1"}
 
 

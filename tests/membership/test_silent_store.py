@@ -18,7 +18,7 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.membership.store import VARIABLE, connect
 from lightning_gossip.membership.store_watch import clone
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 TIMEOUT = 6
 HANGS = 30

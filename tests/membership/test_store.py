@@ -20,7 +20,7 @@ from lightning_gossip.membership import store as run_store
 from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator, FaultTolerance
 from lightning_gossip.membership.store import VARIABLE, connect, value_of
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.processes, pytest.mark.faults]
 
 CLIENT = (
     "import os, sys, time\nfrom lightning_gossip.membership.store import connect\n"

@@ -24,6 +24,8 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", ["ddp_fork", pytest.param("ddp", marks=pytest.mark.long)])

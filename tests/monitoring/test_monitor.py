@@ -24,6 +24,8 @@ from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrateg
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.parameter_server.pending_requests import DownpourStats
 
+pytestmark = pytest.mark.forks
+
 LAUNCH: dict[str, Any] = {"start_method": "fork", "timeout": timedelta(seconds=30)}
 STEP_TAGS = {f"gossip/{name}" for name in ("exchanges", "bytes_sent", "wait_seconds", "mix_seconds", "partner")}
 PAYLOAD = 64  # bytes: 4 float64, padded to a cache line

@@ -14,6 +14,8 @@ from test_report import DOWNPOUR, GOSSIP, write_run
 
 from lightning_gossip.__main__ import main
 
+pytestmark = pytest.mark.processes
+
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
 LOSING = {**GOSSIP, "gossip/lost": [(10, 0.0), (15, 1.0), (20, 1.0)], "gossip/joined": [(10, 0.0), (20, 1.0)]}

@@ -15,6 +15,8 @@ import lightning_gossip
 from lightning_gossip.membership.interpreter import module_command, path_in_environment
 from lightning_gossip.parameter_server.process import ShardProcess
 
+pytestmark = pytest.mark.processes
+
 NOT_DEPENDED_ON = ("matplotlib", "scipy", "torchvision")  # torchmetrics would import them, which takes seconds
 SOURCES = Path(lightning_gossip.__file__).parent
 

@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
 
+pytestmark = pytest.mark.forks
+
 
 def strategies() -> dict[str, Any]:
     return {

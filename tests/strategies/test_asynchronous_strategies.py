@@ -21,6 +21,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 
+pytestmark = pytest.mark.forks
+
 
 def asynchronous(make: Any = ElasticGossipStrategy, **options: Any) -> Any:
     options = {"start_method": "fork", "timeout": timedelta(seconds=30), "evaluate": "replica", **options}

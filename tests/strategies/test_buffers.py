@@ -15,6 +15,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
 
+pytestmark = pytest.mark.forks
+
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(start_method="fork", **kwargs)

@@ -17,6 +17,8 @@ import lightning_gossip
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.replica import updates
 
+pytestmark = pytest.mark.forks
+
 PACKAGE = str(Path(lightning_gossip.__file__).parent)
 MEASURED = 3  # a batch in the middle of an epoch
 

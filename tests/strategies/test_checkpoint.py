@@ -30,6 +30,8 @@ from lightning_gossip import ElasticGossipStrategy, GossipStrategy
 from lightning_gossip.checkpoints import files
 from lightning_gossip.checkpoints.saved_state import completed
 
+pytestmark = pytest.mark.forks
+
 STRATEGIES: dict[str, Any] = {
     "elastic": lambda **kwargs: ElasticGossipStrategy(alpha=0.3, **kwargs),
     "pull": lambda **kwargs: GossipStrategy("pull", **kwargs),

@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_gossip import ElasticGossipStrategy
 
+pytestmark = pytest.mark.forks
+
 
 class EveryTenth(Callback):
     """Saves with `trainer.save_checkpoint`, as users do."""

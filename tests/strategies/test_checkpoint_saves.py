@@ -20,7 +20,7 @@ from test_checkpoint import Noisy, make, replica_of
 from lightning_gossip.checkpoints import files
 from lightning_gossip.integration import ranks
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class FailingIO(files.AtomicCheckpointIO):

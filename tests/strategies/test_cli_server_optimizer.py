@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DownpourStrategy
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 
+pytestmark = pytest.mark.forks
+
 
 class Model(Linear):
     def train_dataloader(self) -> Any:

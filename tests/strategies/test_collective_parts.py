@@ -13,6 +13,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from lightning_gossip import DiLoCo, Gossip, LocalSGD, LocalSGDStrategy
 
+pytestmark = pytest.mark.forks
+
 
 class Sharded(Linear):
     def configure_optimizers(self):

@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 
+pytestmark = pytest.mark.forks
+
 STRATEGIES: dict[str, Any] = {
     "elastic": lambda: ElasticGossipStrategy(start_method="fork"),
     "outer step": lambda: ElasticGossipStrategy(period=2, outer_lr=0.7, outer_momentum=0.5, start_method="fork"),

@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
+pytestmark = pytest.mark.forks
+
 LOOPS = [Gossip, LocalSGD, DiLoCo]
 
 

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
 
+pytestmark = pytest.mark.forks
+
 
 class Unsized(IterableDataset):
     """Rows without a known length."""

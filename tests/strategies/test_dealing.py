@@ -19,6 +19,8 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 
+pytestmark = pytest.mark.forks
+
 # -- epochs -----------------------------------------------------------------------------------------------------------
 
 

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.epochs.decisions import who_waited
 
+pytestmark = pytest.mark.forks
+
 
 @pytest.mark.long
 @pytest.mark.one_in(3)

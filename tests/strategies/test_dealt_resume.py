@@ -17,6 +17,8 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 
+pytestmark = pytest.mark.forks
+
 
 class AtSaves(Callback):
     """Records the samples of the current epoch that were trained before a checkpoint was saved."""

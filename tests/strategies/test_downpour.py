@@ -31,6 +31,8 @@ from lightning_gossip.checkpoints import files
 from lightning_gossip.parameter_server import process
 from lightning_gossip.parameter_server.process import ShardProcess
 
+pytestmark = pytest.mark.forks
+
 LR = 0.01
 State = dict[str, Tensor]
 

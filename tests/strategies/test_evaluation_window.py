@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.strategies.base import ReplicaStrategy
 
+pytestmark = pytest.mark.forks
+
 PAIRS = [
     ("on_validation_start", "on_validation_end"),
     ("on_validation_epoch_start", "on_validation_epoch_end"),

@@ -16,7 +16,7 @@ from lightning_gossip import ReplicaFabricStrategy
 
 
 @pytest.mark.long
-@pytest.mark.processes
+@pytest.mark.launches
 @pytest.mark.faults
 @pytest.mark.parametrize("rank", [2, 0])
 def test_the_other_ranks_continue_without_a_killed_rank(tmp_path: Path, rank: int) -> None:

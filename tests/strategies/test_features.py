@@ -36,6 +36,8 @@ from torchmetrics import MeanMetric
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.integration import metrics
 
+pytestmark = pytest.mark.forks
+
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30), **kwargs)

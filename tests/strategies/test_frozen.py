@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.checkpoints import files
 
+pytestmark = pytest.mark.forks
+
 
 class Adapted(Linear):
     """A frozen base, a frozen parameter that each rank changes by itself, and a layer that trains."""

@@ -21,6 +21,8 @@ from lightning_gossip.epochs.decisions import LAST_BATCHES
 from lightning_gossip.epochs.remaining_batches import EpochPosition, RemainingBatches, TrainingData
 from lightning_gossip.membership.elastic.membership import place_among
 
+pytestmark = pytest.mark.forks
+
 BATCHES = [[0, 1], [2, 3], [4, 5]]
 
 

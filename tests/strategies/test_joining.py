@@ -28,7 +28,7 @@ from lightning_gossip.membership.elastic.coordinator import OVER
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.transport import state_transfer
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class Pace(Callback):

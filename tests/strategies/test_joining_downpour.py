@@ -25,7 +25,7 @@ from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.process import ShardProcess
 from lightning_gossip.parameter_server.shard_links import ShardLost
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class Began(Callback):

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DiLoCoStrategy
 from lightning_gossip.checkpoints import files
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class Deep(Linear):

@@ -19,7 +19,7 @@ import pytest
 import torch
 from launched import Ended, Process, Program, wait_for
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
 
 def program(*arguments: Any, **options: Any) -> pytest.MarkDecorator:

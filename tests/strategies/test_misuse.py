@@ -22,6 +22,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 from lightning_gossip.integration.usage_errors import OF_DDP
 
+pytestmark = pytest.mark.forks
+
 CLASSES: list[Any] = [GossipStrategy, ElasticGossipStrategy, LocalSGDStrategy, DiLoCoStrategy, DownpourStrategy]
 
 

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCo, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGD
 
+pytestmark = pytest.mark.forks
+
 
 class Adds(torch.optim.Optimizer):
     """SGD that is none of torch's."""

@@ -18,6 +18,8 @@ import lightning_gossip
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, GossipMonitor, LocalSGDStrategy
 from lightning_gossip.strategies.base import ReplicaStrategy
 
+pytestmark = pytest.mark.forks
+
 # 6 steps per epoch: an epoch ends during a transfer and during a round
 ROUNDS: dict[str, Any] = {"period": 4, "delay": 3}
 

@@ -15,6 +15,8 @@ from torch import nn
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
 from lightning_gossip.integration.launch.ownership import unshare_parameters
 
+pytestmark = pytest.mark.forks
+
 
 class Tied(Linear):
     """Two layers with one weight, a buffer that counts, and a view of one flat parameter."""

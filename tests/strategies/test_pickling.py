@@ -20,6 +20,8 @@ from lightning.pytorch.callbacks import Callback, EMAWeightAveraging, ModelCheck
 from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric, MetricCollection, MetricTracker
 
+pytestmark = pytest.mark.forks
+
 
 class Measured(Linear):
     """Has its metrics in its hyperparameters too, like the modules of pytorch-forecasting and chemprop."""

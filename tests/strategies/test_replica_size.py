@@ -30,6 +30,8 @@ from lightning_gossip import (
 )
 from lightning_gossip.transport.replica_group import ranks_per_replica
 
+pytestmark = pytest.mark.forks
+
 STRATEGIES: dict[str, Any] = {
     "elastic": (ElasticGossipStrategy, {"period": 2}),
     "elastic, delay": (ElasticGossipStrategy, {"period": 3, "delay": 2}),

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from restarting import run_attempts
 
-pytestmark = [pytest.mark.processes, pytest.mark.faults]
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 KILLED, RAISED = ("--fault", "SIGKILL:1:20"), ("--fault", "raise:0:20")  # in the third of four epochs
 

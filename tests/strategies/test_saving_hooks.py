@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.checkpoints import files
 
+pytestmark = pytest.mark.forks
+
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(start_method="fork", period=10**6, **kwargs)

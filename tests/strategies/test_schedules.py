@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_gossip import ElasticGossipStrategy
 
+pytestmark = pytest.mark.forks
+
 UNEVEN = (0.03, 0.01)
 """Seconds per step, for each of two ranks."""
 

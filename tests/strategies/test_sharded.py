@@ -25,6 +25,8 @@ from lightning_gossip import (
     LocalSGDStrategy,
 )
 
+pytestmark = pytest.mark.forks
+
 DILOCO = {"period": 4, "wire_dtype": None, "outer_warmup": 0}
 SCHEMES = {
     "DiLoCo, delay": (DiLoCoStrategy, DILOCO | {"delay": 3}),

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
 from lightning_gossip.checkpoints import files
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class ForkedSlurm(LightningEnvironment, SLURMEnvironment):

@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
-import forked  # not its names: conftest.py would fork the store, which cannot share the tensors of started ranks
+import forked
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -22,7 +22,7 @@ from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.integration.launch import launchers, processes
 from lightning_gossip.integration.launch.launchers import ReplicaSubprocessLauncher
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.processes  # not `forks`: a forked store cannot share the tensors of started ranks
 
 
 class Started(forked.Linear):

@@ -16,6 +16,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGDStrategy
 
+pytestmark = pytest.mark.forks
+
 BATCH = 4
 
 

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from lightning_gossip import ElasticGossipStrategy
 
+pytestmark = pytest.mark.forks
+
 
 class Contrastive(Walk):
     """Gathers a tensor from all ranks every few steps, as a contrastive loss does.

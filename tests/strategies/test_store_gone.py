@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 GONE = "the run's store is gone: the process that held it (rank 0's, or the launcher's) has ended"
 OPTIONS: Any = {"start_method": "fork", "timeout": timedelta(seconds=60), "min_replicas": 1}

@@ -24,6 +24,8 @@ from torchmetrics import MeanMetric
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy, WeightedPeers
 from lightning_gossip.strategies import base
 
+pytestmark = pytest.mark.forks
+
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30), **kwargs)

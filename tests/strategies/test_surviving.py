@@ -28,7 +28,7 @@ from lightning_gossip.monitoring import run_folder
 from lightning_gossip.tools import report_plots
 from lightning_gossip.tools.event_files import read_run
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 STEPS = 6  # per epoch of four ranks
 

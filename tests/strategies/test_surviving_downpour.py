@@ -27,7 +27,7 @@ from lightning_gossip.checkpoints import files
 from lightning_gossip.parameter_server.client import DownpourClient
 from lightning_gossip.parameter_server.process import ShardProcess
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 LR = 0.01
 

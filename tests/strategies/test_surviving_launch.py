@@ -19,7 +19,7 @@ from running import members
 from lightning_gossip.checkpoints import files
 from lightning_gossip.membership.store import VARIABLE
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
 SURVIVING = ("--timeout", 60, "--min-replicas", 1, "--epochs", 3)
 

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 STRATEGIES: dict[str, Any] = {
     "elastic": (ElasticGossipStrategy, {}),

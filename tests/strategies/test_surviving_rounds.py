@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DiLoCoStrategy, LocalSGDStrategy
 from lightning_gossip.checkpoints import files
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 # 6 steps per epoch with four ranks, 8 with three: rounds cross epochs
 ROUNDS: dict[str, Any] = {"period": 4, "delay": 3}

@@ -22,6 +22,8 @@ from lightning_gossip import (
     LocalSGDStrategy,
 )
 
+pytestmark = pytest.mark.forks
+
 STRATEGIES: dict[str, Any] = {
     "elastic": lambda: ElasticGossipStrategy(evaluate="replica", start_method="fork"),
     "local sgd": lambda: LocalSGDStrategy(period=2, evaluate="replica", start_method="fork"),

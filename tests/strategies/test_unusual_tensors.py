@@ -18,6 +18,8 @@ from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.checkpoints import saving as checkpoints
 from lightning_gossip.replica.tensors import digest
 
+pytestmark = pytest.mark.forks
+
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30), **kwargs)

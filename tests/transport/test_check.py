@@ -14,6 +14,8 @@ from machines import Machines
 
 from lightning_gossip.__main__ import main
 
+pytestmark = pytest.mark.forks
+
 
 @pytest.fixture
 def machines(tmp_path):

@@ -10,7 +10,7 @@ import torch
 from machines import Machines, training
 from waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(300)]
 
 CUT, OUTAGE = 2, 30
 """The machine, and the seconds."""

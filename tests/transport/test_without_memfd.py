@@ -20,6 +20,8 @@ from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import shared_memory
 
+pytestmark = pytest.mark.forks
+
 
 class WithoutMemfd(Linear):
     """A model that disables `memfd_create` on some ranks, as a sandbox does."""
