@@ -113,6 +113,20 @@ class Exchange(ABC):
         """Return the builder of the consensus model: the mean of the replicas, unless overridden."""
         return Consensus(module)
 
+    def consensus_weight(self) -> float:
+        """Return this replica's weight in the consensus model, at least 0; called after :meth:`pause`.
+
+        Only the ratios matter. If all weights are 0, the replicas count equally.
+        """
+        return 1.0
+
+    def reference(self) -> tuple[Mapping[str, Tensor], torch.dtype | None]:
+        """Return values of parameters that all replicas know, by name, and the wire dtype; called after :meth:`pause`.
+
+        The consensus model travels as differences to them, rounded to that dtype. They may be on any device.
+        """
+        return {}, None
+
     def consensus_after(self) -> Consensus | None:
         """Return the builder of the consensus model after :meth:`close`; None for the mean of the replicas."""
         return None
