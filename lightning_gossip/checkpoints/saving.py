@@ -22,6 +22,7 @@ from lightning_gossip.epochs.batches import BatchDistribution
 from lightning_gossip.epochs.checkpoint_requests import BY_ALL
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
+from lightning_gossip.integration import resuming
 from lightning_gossip.integration.names import _PATH, pl, rank_zero_warn
 from lightning_gossip.integration.run_strategy import RunStrategy, T
 from lightning_gossip.replica.consensus.context import ConsensusContext, on_device
@@ -61,6 +62,16 @@ class Checkpoints:
         return "no checkpoint was saved" if last is None else f"the last checkpoint is {last}"
 
     # -- resuming ---------------------------------------------------------------------------------------------------
+
+    def agree_on_path(self) -> None:
+        """Let ranks that find no checkpoint on their own disk load that of the first rank which does."""
+
+        def choose(own: _PATH | None) -> _PATH | None:
+            found = self._strategy.gather(own and str(own))
+            return own or next(filter(None, found), None)
+
+        if (trainer := self._strategy.trainer) is not None and not self._strategy.running.membership.joining:
+            resuming.choose_path(trainer, choose)
 
     def resume(self, trainer: pl.Trainer) -> None:
         """Continue from the loaded checkpoint, if there is one."""
