@@ -1,18 +1,18 @@
 """State of the outer step: the global parameters after the last round, and the momentum.
 
-It takes the memory of two copies of the exchanged parameters, or one without momentum.
+It takes the host memory of two copies of the exchanged parameters, or one without momentum.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import repeat
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.rules.mixing import CHUNK
+from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, host_empty
+from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.outer import OuterStep
 
 
@@ -21,10 +21,12 @@ class OuterState:
 
     Args:
         step: outer step that is made with the pseudo-gradients.
+        widens: whether the state of parameters that are narrower than float32 is kept in float32.
     """
 
-    def __init__(self, step: OuterStep) -> None:
+    def __init__(self, step: OuterStep, widens: bool = True) -> None:
         self.step = step
+        self._widens = widens
         self.global_parameters: dict[str, Tensor] = {}
         self.velocities: dict[str, Tensor] = {}
         self._followed: dict[str, Tensor] = {}  # the parameters to which the global values belong
@@ -38,27 +40,22 @@ class OuterState:
         """Add new parameters of ``exchanged``, with their current values and zero momentum."""
         for name, parameter in self.new_among(exchanged).items():
             self._followed[name] = parameter
-            self.global_parameters[name] = parameter.detach().clone(memory_format=torch.contiguous_format)
+            dtype = wide(parameter.dtype) if self._widens else parameter.dtype
+            self.global_parameters[name] = host_copy(parameter, dtype)
             if self.step.momentum > 0:
-                self.velocities[name] = torch.zeros_like(self.global_parameters[name])
+                self.velocities[name] = host_empty(parameter.shape, dtype).zero_()
 
-    def pieces(self, name: str, *tensors: Tensor) -> Iterator[tuple[Any, ...]]:
-        """Split a parameter's global value, its momentum and ``tensors`` of the same shape at the same positions.
-
-        The momentum is None without one. On a CPU the pieces fit into the cache, so that intermediate results need
-        almost no memory.
-        """
-        start, velocity = self.global_parameters[name], self.velocities.get(name)
-        if start.device.type != "cpu" or not all(tensor.is_contiguous() for tensor in tensors):
-            return iter([(start, velocity, *tensors)])
-        cut = [repeat(None) if x is None else x.view(-1).split(CHUNK) for x in (start, velocity, *tensors)]
-        return zip(*cut, strict=False)
+    def changed(self, pieces: Pieces, name: str, where: slice) -> tuple[Tensor, Tensor | None]:
+        """Return a piece of a parameter's global value and of its momentum (None without one), to change in place."""
+        velocity = self.velocities.get(name)
+        start = pieces.changed(self.global_parameters[name], where)
+        return start, None if velocity is None else pieces.changed(velocity, where)
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum."""
         return {
-            "starts": {name: start.clone() for name, start in self.global_parameters.items()},
-            "velocities": {name: velocity.clone() for name, velocity in self.velocities.items()},
+            "starts": {name: host_copy(start) for name, start in self.global_parameters.items()},
+            "velocities": {name: host_copy(velocity) for name, velocity in self.velocities.items()},
         }
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:

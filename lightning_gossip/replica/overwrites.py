@@ -2,7 +2,7 @@
 
 A few elements are compared before an exchange, after it, and after the next update. If they are back where they were,
 that is no proof yet: the gradients of this rank's own data may have moved them back. So one element is displaced
-during the following update, once its gradient is computed. An optimizer that adds its update keeps the displacement.
+during the following update, once its gradient is computed. An optimizer that adds its update keeps the offset.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lightning_gossip.replica.tensors import sample, sample_stride
 _PARAMETERS = 8
 """Number of parameters from which elements are compared."""
 
-_COMPARISONS, _DISPLACEMENTS = 1000, 2
+_COMPARISONS, _OFFSETS = 1000, 2
 """An optimizer is trusted once it has passed this number of either."""
 
 
@@ -28,17 +28,17 @@ class OverwriteCheck:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._comparisons = self._displacements = 0
+        self._comparisons = self._offsets = 0
         self._parameters: Sequence[Tensor] = ()  # empty unless an exchange came after the last update
         self._before: list[Tensor] = []
         self._after: list[Tensor] = []
         self._has_updated = False
-        self._suspect: tuple[Tensor, float] | None = None  # a view of one element, and the size of its displacement
+        self._suspect: tuple[Tensor, float] | None = None  # a view of one element, and the size of its offset
         self._displaced = 0.0, 0.0  # from which value, and by how much
 
     def before_exchange(self, parameters: Sequence[Tensor]) -> None:
         """Note elements of the ``parameters`` that the optimizer trains, as its last update left them."""
-        if not self._parameters and self._comparisons < _COMPARISONS and self._displacements < _DISPLACEMENTS:
+        if not self._parameters and self._comparisons < _COMPARISONS and self._offsets < _OFFSETS:
             real = [p for p in parameters if p.is_floating_point()]
             self._parameters = real[:: 1 + len(real) // _PARAMETERS]
             self._before = self._samples()
@@ -68,7 +68,7 @@ class OverwriteCheck:
                     " trains alone. Keep such copies in `optimizer.state[parameter]`, or use mixed precision."
                 )
             element.sub_(shift)
-            self._suspect, self._displacements = None, self._displacements + 1
+            self._suspect, self._offsets = None, self._offsets + 1
         elif self._parameters:
             self._compare()
         self._has_updated, self._parameters = False, ()

@@ -72,18 +72,19 @@ class OuterStep:
         return OuterStep(1 + part * (self.lr - 1), part * self.momentum)
 
     @torch.no_grad()
-    def descend(self, theta: Tensor, start: Tensor, velocity: Tensor | None, gradient: Tensor) -> None:
+    def descend(self, theta: Tensor | None, start: Tensor, velocity: Tensor | None, gradient: Tensor) -> None:
         """Make DiLoCo's step, v ← γ v + Δ, a ← a − η (Δ + γ v), as ``torch.optim.SGD(nesterov=True)`` does.
 
         Args:
-            theta: changed in place by the same amount as a.
+            theta: changed in place by the same amount as a, unless it is None.
             start: global parameters a, changed in place.
             velocity: v, changed in place; None without momentum, also in :meth:`propose` and :meth:`absorb`.
             gradient: Δ, the mean over replicas of a − θ_i; overwritten.
         """
         direction = self._look_ahead(velocity, gradient)
         start.add_(direction, alpha=-self.lr)
-        theta.add_(direction, alpha=-self.lr)
+        if theta is not None:
+            theta.add_(direction, alpha=-self.lr)
 
     @torch.no_grad()
     def propose(self, theta: Tensor, start: Tensor, velocity: Tensor | None, out: Tensor | None = None) -> Tensor:

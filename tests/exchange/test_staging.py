@@ -13,13 +13,10 @@ from torch import Tensor
 
 from lightning_gossip.exchange.gossip import pairwise
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.staging import Staging
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import shared_memory
-from lightning_gossip.transport.all_reduce import AllReduce
 from lightning_gossip.transport.interface import Staged
 from lightning_gossip.transport.link_transport import LinkTransport
 
@@ -113,63 +110,6 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
     background = "staging" if same_host else "link-"
     # when two ranks first connect to each other's shared memory, the training thread copies the snapshots
     assert sum(name.startswith(background) for name in copy_threads) == (2 if same_host else 4)
-
-
-class GatedStaging(Staging):
-    """Copies to the host that wait for ``gate``."""
-
-    def __init__(self, copies: list[SlowCopy], gate: threading.Event) -> None:
-        super().__init__(HOST)
-        self.copies, self.gate = copies, gate
-
-    def stage(self, snapshot: Tensor, buffer: Tensor) -> Staged:
-        buffer.zero_()
-        self.copies.append(copy := SlowCopy(snapshot.clone(), buffer, self.gate))
-        return copy
-
-
-@pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
-@pytest.mark.parametrize("delay", [0, 3])
-def test_pseudo_gradients_and_means_are_copied_in_the_background(
-    monkeypatch: pytest.MonkeyPatch, delay: int, wire_dtype: torch.dtype | None
-) -> None:
-    """A pseudo-gradient is sent only after its copy to the host is complete."""
-    copies: list[SlowCopy] = []
-    gates = [threading.Event(), threading.Event()]
-
-    def body(me: Rank) -> dict[str, Tensor]:
-        generator = torch.Generator().manual_seed(me.rank)
-        model = {f"{layer}.weight": torch.linspace(-1, 1, 300).requires_grad_() for layer in "abc"}
-        reducer = AllReduce(me.links, me.coordinator)
-        rounds = Rounds(
-            me.rank,
-            2,
-            4,
-            OuterStep(0.7, 0.9),
-            reducer,
-            lambda: model,
-            delay=delay,
-            fragments=2,
-            wire_dtype=wire_dtype,
-        )
-        for _ in range(13 + delay):
-            gates[me.rank].clear()
-            rounds.begin_step()  # must not wait for the copy: the gate is closed
-            gates[me.rank].set()
-            with torch.no_grad():
-                for parameter in model.values():
-                    parameter.add_(torch.randn(parameter.shape, generator=generator))
-            rounds.end_step()
-        rounds.finish()
-        return {name: p.detach().clone() for name, p in model.items()}
-
-    unstaged = run_ranks(2, body)
-    monkeypatch.setattr(Rounds, "_staging_of", lambda self, device: GatedStaging(copies, gates[self.rank]))
-    for model, same in zip(run_ranks(2, body), unstaged, strict=True):
-        assert all(torch.equal(value, same[name]) for name, value in model.items())
-    copy_threads = [name for copy in copies for name in copy.copy_threads]
-    assert len(copy_threads) == len(copies) >= 12
-    assert all(name.startswith("all-reduce-") for name in copy_threads)
 
 
 def test_replicas_on_the_host_are_not_staged() -> None:

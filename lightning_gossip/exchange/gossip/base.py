@@ -72,6 +72,10 @@ class GossipExchange(Exchange):
         """Return the builder of the consensus model, which becomes the anchor of snapshots."""
         return Consensus(module, lambda: self._anchor.renew(self._parameters(), self.trained.names))
 
+    def reference(self) -> tuple[Mapping[str, Tensor], torch.dtype | None]:
+        """Return the anchor, if there is one, and the wire dtype."""
+        return self._anchor.value.tensors, self._anchor.wire_dtype
+
     def _state(self, stats: ExchangeStats) -> dict[str, Any]:
         state: dict[str, Any] = {"step": self.step, "stats": asdict(stats), "in_flight": None}
         state |= self.trained.state_dict()

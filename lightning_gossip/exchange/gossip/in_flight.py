@@ -43,5 +43,6 @@ class InFlight:
 
     def open(self, snapshots: Iterable[Tensor]) -> list[FlatBuffer]:
         """Return the values in these snapshots of the exchange."""
-        values = (opened(self.layout, snapshot, self.anchor.tensors) for snapshot in snapshots)
+        device = next(iter(self.parameters.values())).device
+        values = (opened(self.layout, snapshot, self.anchor.tensors, device) for snapshot in snapshots)
         return [FlatBuffer(self.layout.opened, storage) for storage in values]

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
-from lightning_gossip.replica.snapshots.flat_mixing import Scratch
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, ranges
 from lightning_gossip.replica.trained import Trained
 from lightning_gossip.rules.mixing import is_finite, sum_of_differences
 from lightning_gossip.rules.outer import OuterStep
@@ -29,10 +29,9 @@ class OuterGossip:
     """
 
     def __init__(self, step: OuterStep, trained: Trained) -> None:
-        self._state = OuterState(step)
+        self._state = OuterState(step, widens=False)
         self._trained = trained
         self._exact: FlatBuffer | None = None
-        self._scratch = Scratch()
 
     def follow(self, exchanged: Mapping[str, Tensor]) -> None:
         """Begin a step: see :meth:`OuterState.follow`."""
@@ -60,12 +59,16 @@ class OuterGossip:
         exact, outer = self._exact_of(snapshot), self._state.step.at(step)
         others = self._trained.without_optimizer(parameters)
         for name, proposal in exact.views.items():
-            for start, velocity, theta, y in self._state.pieces(name, parameters[name].detach(), proposal):
-                if name in others:
-                    y.copy_(theta)
-                else:
-                    outer.propose(theta, start, velocity, out=y)
-                torch.sub(y, theta, out=start)
+            device = parameters[name].device
+            for where in ranges(proposal.numel(), device):
+                with Pieces(device) as pieces:
+                    start, velocity = self._state.changed(pieces, name, where)
+                    theta, y = pieces.read(parameters[name], where), pieces.overwritten(proposal, where)
+                    if name in others:
+                        y.copy_(theta)
+                    else:
+                        outer.propose(theta, start, velocity, out=y)
+                    torch.sub(y, theta, out=start)
         if exact is not snapshot:
             snapshot.pack(exact.views, anchor)
         return exact
@@ -119,47 +122,42 @@ class OuterGossip:
         snapshots = [buffer.views for buffer in (own, *received)]
         proposed = None if proposal is None else proposal.views
         others = self._trained.without_optimizer(parameters)
-        mixed: list[tuple[Any, ...]] = []
-        finite = True
-        replaced = self._state.new_among(parameters)
-        for name in own.views:
-            if name in replaced:  # since the snapshot
-                continue
-            parameter, next_start = parameters[name].detach(), (proposed or snapshots[0])[name]
-            for start, velocity, theta, y, mine, *theirs in self._state.pieces(
-                name, parameter, next_start, *(views[name] for views in snapshots)
-            ):
-                if proposed is not None:
-                    theta.add_(start)
-                    start.copy_(y)
-                if theirs and finite:
-                    momentum = None if name in others else velocity
-                    finite = self._absorb(theta, start, momentum, mine, theirs, -weight)
-                    mixed.append((theta, start, momentum, mine, *theirs))
-        if not finite:
-            for theta, start, velocity, mine, *theirs in mixed[:-1]:
-                self._absorb(theta, start, velocity, mine, theirs, weight)
-        return finite
+        replaced = self._state.new_among(parameters)  # since the snapshot
 
-    def _absorb(
-        self,
-        theta: Tensor,
-        start: Tensor,
-        velocity: Tensor | None,
-        mine: Tensor,
-        theirs: Sequence[Tensor],
-        weight: float,
-    ) -> bool:
-        """Move a piece by weight · Σ_k (mine − theirs_k) if that is finite; return whether it is."""
-        move = sum_of_differences(mine, theirs, self._scratch.like(start)).mul_(weight)
-        if not is_finite(move):
-            return False
-        self._state.step.absorb(move, theta, start, velocity)
-        return True
+        def move(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
+            """Apply the outer step to a piece, and then the mixing if that is finite; None leaves either out."""
+            with Pieces(parameters[name].device) as pieces:
+                theta = pieces.changed(parameters[name], where)
+                start, velocity = self._state.changed(pieces, name, where)
+                if proposals is not None:
+                    theta.add_(start)
+                    start.copy_(pieces.read(proposals[name], where))
+                if weight is None:
+                    return False
+                mine, *theirs = (pieces.read(views[name], where) for views in snapshots)
+                mixing = sum_of_differences(mine, theirs, torch.empty_like(start)).mul_(weight)
+                if finite := is_finite(mixing):
+                    self._state.step.absorb(mixing, theta, start, None if name in others else velocity)
+                return finite
+
+        places = [
+            (name, where)
+            for name, view in snapshots[0].items()
+            if name not in replaced
+            for where in ranges(view.numel(), parameters[name].device)
+        ]
+        mixed = 0  # pieces before the first one that is not finite
+        for number, place in enumerate(places):
+            mixed += move(*place, proposed, -weight if received and mixed == number else None)
+        if not received or mixed == len(places):
+            return True
+        for place in places[:mixed]:
+            move(*place, None, weight)
+        return False
 
     def reset(self) -> None:
         """Reset global parameters and momentum; the next step starts from the current parameters."""
-        self._state = OuterState(self._state.step)
+        self._state = OuterState(self._state.step, widens=False)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the outer state as tensors; see the class for its contents after :meth:`propose`."""
@@ -173,5 +171,5 @@ class OuterGossip:
         if not snapshot.layout.narrows:
             return snapshot
         if self._exact is None or self._exact.layout.fingerprint != snapshot.layout.unrounded.fingerprint:
-            self._exact = FlatBuffer.empty(snapshot.layout.unrounded, snapshot.storage.device)
+            self._exact = FlatBuffer.empty(snapshot.layout.unrounded, HOST)
         return self._exact

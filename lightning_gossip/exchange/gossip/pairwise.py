@@ -244,7 +244,7 @@ class PairwiseExchange(GossipExchange):
             )
         tensors = {name: parameters[name] for name in saved["names"]}
         device = next(iter(tensors.values())).device
-        anchor = Anchor({name: value.to(device) for name, value in saved.get("anchor", {}).items()})
+        anchor = Anchor({name: value.cpu() for name, value in saved.get("anchor", {}).items()})
         had_none = self._anchor.used and not anchor.tensors
         layout = FlatLayout(tensors, WITHOUT_ANCHOR) if had_none else self._layout_of(tensors)
         # old checkpoints contain only the size, not the layout

@@ -1,4 +1,10 @@
-"""Buffers of a round of LocalSGD and DiLoCo: the pseudo-gradient, its rounded copy, and the mean."""
+"""Buffers of a round of LocalSGD and DiLoCo: the pseudo-gradient, its rounded copy, and the mean.
+
+All are in host memory, and pass through the parameters' device in pieces.
+
+Parameters that are narrower than float32 have global values a in float32. A replica starts a round from a rounded to
+its own dtype, and its pseudo-gradient is measured from there. What the rounding drops stays in a for later rounds.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +18,9 @@ from torch import Tensor
 from lightning_gossip.arguments import WIRE_DTYPES
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.replica.snapshots import blocks
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, Segment, empty_bytes
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, Segment
 from lightning_gossip.replica.snapshots.flat_mixing import is_finite
-from lightning_gossip.replica.snapshots.staging import Staging
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, beside_training, empty_bytes, host_copy
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
 from lightning_gossip.rules.mixing import CHUNK
@@ -30,38 +36,44 @@ class RoundBuffers:
     Args:
         layout: layout of the sent data.
         world_size: maximum number of replicas.
-        device: device of the parameters.
-        staging: copies between device and host, if sent data is in host memory and the parameters are not.
+        device: device of the parameters, which computes.
     """
 
-    def __init__(self, layout: FlatLayout, world_size: int, device: torch.device, staging: Staging | None) -> None:
-        self.layout = layout
-        self.pseudo_gradient = FlatBuffer.empty(layout.unrounded, device)
-        self.rounded = FlatBuffer.empty(layout, device) if layout.narrows else self.pseudo_gradient
-        self._staging = staging
-        self.sent = self.rounded.storage
-        nbytes = buffer_bytes(layout.nbytes, world_size, layout.unit)
-        if staging is None:
-            self.received = empty_bytes(nbytes, device)
-        else:
-            pinned = device.type != "cpu"
-            self.sent = torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=pinned)
-            self.received = torch.empty(nbytes, dtype=torch.uint8, pin_memory=pinned)
+    def __init__(self, layout: FlatLayout, world_size: int, device: torch.device) -> None:
+        self.layout, self.device = layout, device
+        self.pseudo_gradient = FlatBuffer.empty(layout.unrounded, HOST)
+        self.rounded = FlatBuffer.empty(layout, HOST) if layout.narrows else self.pseudo_gradient
+        self.received = empty_bytes(buffer_bytes(layout.nbytes, world_size, layout.unit), HOST)
+
+    @property
+    def sent(self) -> Tensor:
+        """The data that :meth:`fill` wrote for other replicas, 1-D, uint8."""
+        return self.rounded.storage
 
     @torch.no_grad()
-    def fill(self, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> Staged | None:
-        """Write the pseudo-gradient, ``global_parameters - parameters``, and start to copy it to the send buffer.
+    def fill(
+        self, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor], weight: float = 1.0
+    ) -> None:
+        """Write the pseudo-gradient, ``global_parameters - parameters``; what is sent is multiplied by ``weight``."""
+        if weight != 1 and self.rounded is self.pseudo_gradient:
+            self.rounded = FlatBuffer.empty(self.layout, HOST)
+        kept = None if self.rounded is self.pseudo_gradient else self.pseudo_gradient.views
+        for name, where, sent in self.rounded.filling(self.device):
+            with Pieces(self.device) as pieces:
+                theta = pieces.read(parameters[name], where)
+                start = pieces.read(global_parameters[name], where).to(theta.dtype)
+                change = torch.sub(start, theta, out=sent if kept is None else pieces.overwritten(kept[name], where))
+                if weight != 1:
+                    torch.mul(change, weight, out=sent)
+                elif kept is not None:
+                    sent.copy_(change)
 
-        Returns:
-            The copy that runs during training; None if the data is in the send buffer already.
-        """
-        if self._staging is not None:
-            self._staging.before_packing()
-        for name, pseudo_gradient in self.pseudo_gradient.views.items():
-            torch.sub(global_parameters[name], parameters[name].detach(), out=pseudo_gradient)
-        if self.rounded is not self.pseudo_gradient:
-            self.rounded.pack(self.pseudo_gradient.views)
-        return None if self._staging is None else self._staging.stage(self.rounded.storage, self.sent)
+    @torch.no_grad()
+    def add_to(self, parameters: Mapping[str, Tensor]) -> None:
+        """Add the change that :meth:`Round.make_step` has left to this replica's ``parameters``."""
+        for name, where, move in self.pseudo_gradient.pieces(self.device):
+            with Pieces(self.device) as pieces:
+                pieces.changed(parameters[name], where).add_(move)
 
 
 @dataclass
@@ -80,6 +92,7 @@ class Round:
         finite: whether the mean is finite. If not, there is no outer step.
         nonfinite: whether this replica's own pseudo-gradient is the reason for that.
         averaged: names of parameters that start the next round from their mean, without an outer step.
+        scale: factor of the mean.
     """
 
     step: int
@@ -92,6 +105,7 @@ class Round:
     finite: bool = True
     nonfinite: bool = False
     averaged: Collection[str] = ()
+    scale: float = 1.0
 
     @torch.no_grad()
     def make_step(self, mean: Tensor, state: OuterState) -> None:
@@ -100,24 +114,33 @@ class Round:
         If the mean is not finite, nothing changes, and ``nonfinite`` tells whether this replica is the cause.
 
         Args:
-            mean: 1-D, uint8, on the parameters' device; overwritten.
+            mean: 1-D, uint8; may be overwritten.
             state: outer state of this replica.
         """
         alone, layout = len(self.members) == 1, self.buffers.layout
         self.finite = (
             is_finite(mean, layout) if alone else marked_finite(layout, self.buffers.received, len(self.members))
         )
-        self.nonfinite = not self.finite and not is_finite(self.buffers.rounded.storage, layout)
+        self.nonfinite = not self.finite and not is_finite(self.buffers.sent, layout)
         if self.finite:
             self._descend(mean, layout, state)
         self.made = True
 
     def _descend(self, mean: Tensor, layout: FlatLayout, state: OuterState) -> None:
-        outer, moves = state.step.at(self.step), self.buffers.pseudo_gradient.views
-        for name, where, gradient in FlatBuffer(layout, mean).pieces():
-            rule, velocity = (OuterStep(), None) if name in self.averaged else (outer, state.velocities.get(name))
-            move, start = (x.view(-1)[where] for x in (moves[name], state.global_parameters[name]))
-            rule.descend(move, start, None if velocity is None else velocity.view(-1)[where], gradient.to(start.dtype))
+        outer, moves, device = state.step.at(self.step), self.buffers.pseudo_gradient.views, self.buffers.device
+        for name, where, values in FlatBuffer(layout, mean).pieces(device):
+            with Pieces(device) as pieces:
+                move, (start, velocity) = pieces.changed(moves[name], where), state.changed(pieces, name, where)
+                rule, velocity = (OuterStep(), None) if name in self.averaged else (outer, velocity)
+                gradient = values.to(start.dtype)
+                if self.scale != 1:
+                    gradient *= self.scale
+                if move.dtype == start.dtype:
+                    rule.descend(move, start, velocity, gradient)
+                else:
+                    before = start.to(move.dtype)
+                    rule.descend(None, start, velocity, gradient)
+                    move += start.to(move.dtype).sub_(before)
 
     def pass_over(self) -> None:
         """Set the change of this replica to zero.
@@ -134,7 +157,7 @@ class Round:
             "part": self.part,
             "names": list(self.parameters),
             "layout": self.buffers.layout.fingerprint,
-            "move": self.buffers.pseudo_gradient.storage.clone(),
+            "move": host_copy(self.buffers.pseudo_gradient.storage),
             "ranks": len(self.members),
             "finite": self.finite,
             "sick": self.nonfinite,
@@ -172,8 +195,7 @@ class Round:
         )
         buffers.pseudo_gradient.storage.copy_(saved["move"] if "move" in saved else saved["drift"])
         if "mean" in saved and finite:
-            mean = saved["mean"].to(buffers.pseudo_gradient.storage.device, copy=True)
-            round_._descend(mean, layout, state)
+            round_._descend(host_copy(saved["mean"]), layout, state)
         return round_
 
 
@@ -181,7 +203,7 @@ class BackgroundStep(Staged):
     """Makes the outer step of a round in the helper thread that receives the mean, during training.
 
     Args:
-        round_: round in flight, with buffers in host memory.
+        round_: round in flight.
         state: outer state of this replica.
     """
 
@@ -193,7 +215,8 @@ class BackgroundStep(Staged):
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
         """See :meth:`Staged.copy_to_device`."""
-        self._round.make_step(payload, self._state)
+        with beside_training(self._round.buffers.device):
+            self._round.make_step(payload, self._state)
         return payload
 
 
@@ -212,11 +235,12 @@ class MeanOver:
     receivers only need to look at that element.
 
     Args:
-        layout: layout of the buffers.
+        layout: layout of the buffers, which are in host memory.
+        device: converts blocks. Plain numbers are summed on the host, which is faster than copying them.
     """
 
-    def __init__(self, layout: FlatLayout) -> None:
-        self._layout = layout
+    def __init__(self, layout: FlatLayout, device: torch.device = HOST) -> None:
+        self._layout, self._device = layout, device
 
     def __call__(self, pieces: Sequence[Tensor], begin: int, out: Tensor) -> None:
         """Write the mean of ``pieces`` to ``out``.
@@ -229,13 +253,14 @@ class MeanOver:
         for segment, first, last in stretches(self._layout, begin, begin + out.numel()):
             if segment.blocks:
                 of_blocks, *terms = (x[first - begin : last - begin] for x in (out, *pieces))
-                if not blocks.mean(terms, of_blocks, segment.wire_dtype, wide(segment.dtype)):
+                with beside_training(self._device):
+                    finite = blocks.mean(terms, of_blocks, segment.wire_dtype, wide(segment.dtype), self._device)
+                if not finite:
                     blocks.scales(of_blocks, segment.wire_dtype)[0, 0] = float("nan")
                 continue
             width, finite = wide(segment.dtype), True
             numbers = [x[first - begin : last - begin].view(segment.wire_dtype) for x in (out, *pieces)]
-            chunk = CHUNK if out.device.type == "cpu" else numbers[0].numel()
-            for target, *terms in zip(*[x.split(chunk) for x in numbers], strict=True):
+            for target, *terms in zip(*[x.split(CHUNK) for x in numbers], strict=True):
                 total = target.copy_(terms[0]) if target.dtype == width else terms[0].to(width)
                 for term in terms[1:]:
                     total += term

@@ -20,8 +20,6 @@ made      a', v' and a' − θ(t)            none                               
 applied   a', v'; θ has moved by a' − θ   training, which may post the next
 ========  ==============================  ===================================  ====================================
 
-If parameters are on a GPU, the outer step is made in the training thread when the mean is received.
-
 Either all ranks apply a round or none does, so the global parameters are always the same on all replicas:
 
 ===========================  ==========================================================================================
@@ -59,7 +57,6 @@ from lightning_gossip.exchange.rounds.new_parameters import NewParameters
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite, NotFinite
 from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.snapshots.flat import FlatLayout
-from lightning_gossip.replica.snapshots.staging import Staging
 from lightning_gossip.replica.trained import Trained
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.rules.fragments import due, layers_of, strided
@@ -144,8 +141,12 @@ class Rounds(SynchronousExchange):
 
     @property
     def global_parameters(self) -> Mapping[str, Tensor]:
-        """Global parameters of all replicas, by name. Read-only; valid after :meth:`pause`."""
+        """Global parameters by name, on the host, float32 or wider. Read-only; valid after :meth:`pause`."""
         return self._state.global_parameters
+
+    def reference(self) -> tuple[Mapping[str, Tensor], torch.dtype | None]:
+        """Return the global parameters and the wire dtype."""
+        return self._state.global_parameters, self._wire_dtype
 
     def begin_step(self) -> None:
         """Begin a step: increment the step counter, and post the pseudo-gradient of every part whose round is due."""
@@ -288,17 +289,17 @@ class Rounds(SynchronousExchange):
         if not tensors:
             return
         buffers = self._buffers_of(part, tensors)
-        staged = buffers.fill(self._state.global_parameters, tensors)
+        buffers.fill(self._state.global_parameters, tensors)
         layout = buffers.layout
         averaged = self.trained.without_optimizer(tensors)
         round_ = Round(self.step, part, tensors, buffers, members, averaged=averaged)
         if members == (self.rank,):
-            round_.make_step(buffers.rounded.storage.clone(), self._state)
+            round_.make_step(buffers.received[: layout.nbytes].copy_(buffers.sent), self._state)
         else:
             # ranks that disagree about this would get different global parameters
             fingerprint = layout.fingerprint ^ zlib.crc32(repr(sorted(averaged)).encode())
             header = Header(Kind.REDUCTION, self.step, layout.nbytes, fingerprint, part)
-            mean, background = MeanOver(layout), staged or BackgroundStep(round_, self._state)
+            mean, background = MeanOver(layout, buffers.device), BackgroundStep(round_, self._state)
             round_.reduction = self._reducer.post(
                 header, buffers.sent, buffers.received, mean, background, members, layout.unit
             )
@@ -310,18 +311,10 @@ class Rounds(SynchronousExchange):
         layout = FlatLayout(tensors, self._wire_dtype)
         device = next(iter(tensors.values())).device
         kept = self._buffers.get(part)
-        same = (
-            kept is not None
-            and list(kept.layout.shapes) == list(tensors)
-            and kept.pseudo_gradient.storage.device == device
-        )
+        same = kept is not None and list(kept.layout.shapes) == list(tensors) and kept.device == device
         if kept is None or not same or kept.layout.fingerprint != layout.fingerprint:
-            kept = self._buffers[part] = RoundBuffers(layout, self.world_size, device, self._staging_of(device))
+            kept = self._buffers[part] = RoundBuffers(layout, self.world_size, device)
         return kept
-
-    def _staging_of(self, device: torch.device) -> Staging | None:
-        """Return the copies between device and host for one part, whose rounds never overlap; None if not needed."""
-        return Staging(device) if self.world_size > 1 and device.type != "cpu" else None
 
     def _receive(self, round_: Round) -> bool:
         """Wait until the outer step of a round is made. Remove a discarded round and return False."""
@@ -336,10 +329,6 @@ class Rounds(SynchronousExchange):
             del self._buffers[round_.part]  # links may be writing to them until they are closed
             return False
         round_.reduction = None
-        if not round_.made:
-            start = time.perf_counter()
-            round_.make_step(mean, self._state)
-            self.stats.mix_seconds += time.perf_counter() - start
         ranks, index = len(round_.members), round_.members.index(self.rank)
         layout = round_.buffers.layout
         self.stats.bytes_sent += bytes_sent(layout.nbytes, ranks, index, layout.unit)
@@ -381,9 +370,7 @@ class Rounds(SynchronousExchange):
     def _move(self, round_: Round) -> None:
         """Apply the outer step to this replica: add a' − θ(t)."""
         start = time.perf_counter()
-        moves = round_.buffers.pseudo_gradient.views
-        for name, parameter in round_.parameters.items():
-            parameter.detach().add_(moves[name])
+        round_.buffers.add_to(round_.parameters)
         if len(round_.members) > 1:
             self.stats.exchanges += 1
         self.stats.mix_seconds += time.perf_counter() - start

@@ -65,7 +65,7 @@ class NewParameters:
             if equal is None:
                 return False
             if not equal.all():
-                mean = reduce(FlatBuffer.packed(starts).storage.cpu(), MeanOver(layout), number + 1)
+                mean = reduce(FlatBuffer.packed(starts).storage, MeanOver(layout), number + 1)
                 if mean is None or not is_finite(mean, layout):
                     return False
                 FlatBuffer(layout, mean).copy_to(starts)

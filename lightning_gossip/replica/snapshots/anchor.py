@@ -31,6 +31,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.blocks import BITS
+from lightning_gossip.replica.snapshots.pieces import HOST, host_copy
 from lightning_gossip.replica.tensors import digest
 from lightning_gossip.rules.mixing import is_finite
 
@@ -45,7 +46,7 @@ OLD = 100
 
 @dataclass(frozen=True, eq=False)
 class Anchor:
-    """An anchor by the parameters' names, or none."""
+    """An anchor by the parameters' names, in host memory, or none."""
 
     tensors: Mapping[str, Tensor] = field(default_factory=dict)
 
@@ -121,9 +122,8 @@ class CurrentAnchor:
         if self.used:
             self._is_known = state is not None
             present = {name: c for name, c in (state or {}).items() if name in parameters}
-            self.value = Anchor({name: c.to(parameters[name]) for name, c in present.items()})
+            self.value = Anchor({name: c.to(HOST, parameters[name].dtype) for name, c in present.items()})
 
 
-@torch.no_grad()
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: p.detach().clone(memory_format=torch.contiguous_format) for name, p in tensors.items()}
+    return {name: host_copy(p) for name, p in tensors.items()}

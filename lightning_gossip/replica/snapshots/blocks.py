@@ -14,11 +14,13 @@ can be cut between any two of them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor
+
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, piece_size
 
 BLOCK = 128
 """Number of values with a common scale."""
@@ -29,9 +31,6 @@ _SCALES = 4 * _GROUP  # bytes
 _INT4: torch.dtype = vars(torch)["int4"]  # missing in torch's type stubs
 BITS = {torch.int8: 8, _INT4: 4}
 """Bits of a code, by the wire dtype."""
-
-_GROUPS_AT_ONCE = 128
-"""Number of groups that are converted at a time on a CPU; a few copies of them fit into a core's cache."""
 
 
 def blocks_of(numel: int) -> int:
@@ -50,66 +49,41 @@ def bytes_of(blocks: int, wire_dtype: torch.dtype) -> int:
 
 
 class BlockedTensors:
-    """Converts tensors to blocks and back, a few groups at a time.
+    """Converts tensors to blocks and back, one piece at a time. Tensors and blocks may be on the host.
 
     Args:
         shapes: shapes of the tensors, in the order of the blocks.
         dtype: dtype of the values, float32 or wider.
         wire_dtype: see :data:`BITS`.
-        device: device of the tensors and the blocks.
+        device: device that computes.
     """
 
     def __init__(
         self, shapes: Sequence[torch.Size], dtype: torch.dtype, wire_dtype: torch.dtype, device: torch.device
     ) -> None:
-        self._wire_dtype = wire_dtype
-        sizes = [shape.numel() for shape in shapes]
-        groups = -(-sum(map(blocks_of, sizes)) // _GROUP)
-        self._count = min(groups, _GROUPS_AT_ONCE) if device.type == "cpu" else groups
-        self._values, *self._scratch = torch.empty(3, self._count, _GROUP, BLOCK, dtype=dtype, device=device)
-        self._parts = self._divide(sizes, groups)
-
-    def _divide(self, sizes: Sequence[int], groups: int) -> list[_Part]:
-        """Return which elements of which tensors are in each successive part of ``self._count`` groups."""
-        most, flat = self._count * _GROUP * BLOCK, self._values.view(-1)
-        parts = [_Part() for _ in range(0, groups, max(1, self._count))]
-        position = 0  # in the sequence of all blocks' values
-        for index, size in enumerate(sizes):
-            start = 0
-            while start < size:
-                number, offset = divmod(position + start, most)
-                stop = min(size, start + most - offset)
-                parts[number].pieces.append((index, start, stop))
-                parts[number].views.append(flat[offset : offset + stop - start])
-                start = stop
-            position += blocks_of(size) * BLOCK
-        for part in parts:
-            part.is_full = sum(view.numel() for view in part.views) == most
-        return parts
+        self._dtype, self._bits, self._device = dtype, BITS[wire_dtype], device
+        self._parts = _divide([shape.numel() for shape in shapes], _groups_at_once(device), group_bytes(wire_dtype))
 
     def write(self, tensors: list[Tensor], blocks: Tensor, origin: list[Tensor] | None = None) -> None:
         """Write ``tensors``, or their differences to ``origin``, to ``blocks`` (1-D, uint8)."""
-        flat = [tensor.reshape(-1) for tensor in tensors]
-        origins = None if origin is None else [tensor.reshape(-1) for tensor in origin]
-        for part, groups in self._with_groups(blocks):
-            values = self._values[: len(groups)]
-            sources = part.of(flat)
-            if origins is None and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
-                values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
-            else:
-                if not part.is_full:
-                    values.zero_()
-                torch._foreach_copy_(part.views, sources)
-            if origins is not None:
-                torch._foreach_sub_(part.views, part.of(origins))
-            _write(values, groups, BITS[self._wire_dtype], self._scratch[0][: len(groups)])
+        for part, values, scratch in self._with_scratch(2):
+            with Pieces(self._device) as pieces:
+                sources = [pieces.read(tensors[index], where) for index, where in part.pieces]
+                if origin is None and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
+                    values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
+                else:
+                    torch._foreach_copy_(views := part.to_fill(values), sources)
+                    if origin is not None:
+                        torch._foreach_sub_(views, [pieces.read(origin[index], where) for index, where in part.pieces])
+                _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
 
-    def read(self, blocks: Tensor, tensors: list[Tensor]) -> None:
-        """Read ``tensors`` from ``blocks`` (1-D, uint8)."""
-        with _flattened(tensors) as flat:
-            for part, groups in self._with_groups(blocks):
-                _read(groups, self._values[: len(groups)], BITS[self._wire_dtype])
-                torch._foreach_copy_(part.of(flat), part.views)
+    def filling(self, blocks: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
+        """Yield places for the values, as :meth:`pieces` does; write what the caller puts there to ``blocks``."""
+        for part, values, scratch in self._with_scratch(2):
+            for (index, where), view in zip(part.pieces, part.to_fill(values), strict=True):
+                yield index, where, view
+            with Pieces(self._device) as pieces:
+                _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
 
     def pieces(self, blocks: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
         """Yield the values in ``blocks`` (1-D, uint8) piece by piece, without the memory for all of them.
@@ -117,38 +91,31 @@ class BlockedTensors:
         Yields:
             The index of a tensor, a range of its elements, and their values, which later pieces overwrite.
         """
-        for part, groups in self._with_groups(blocks):
-            _read(groups, self._values[: len(groups)], BITS[self._wire_dtype])
-            for (index, start, stop), values in zip(part.pieces, part.views, strict=True):
-                yield index, slice(start, stop), values
+        for part, values in self._with_scratch(1):
+            _read(Pieces(self._device).read(blocks, part.where), values, self._bits)
+            for (index, where), view in zip(part.pieces, part.views(values), strict=True):
+                yield index, where, view
 
     def mix(self, tensors: list[Tensor], own: Tensor, received: Sequence[Tensor], weight: float) -> None:
         """Subtract weight · Σ_k (own − received_k) from ``tensors``; the snapshots are blocks (1-D, uint8)."""
-        others = [_groups(snapshot, self._wire_dtype).split(self._count) for snapshot in received]
-        with _flattened(tensors) as flat:
-            for (part, groups), *theirs in zip(self._with_groups(own), *others, strict=True):
-                moves, mine, other = (values[: len(groups)] for values in (self._values, *self._scratch))
-                _read(groups, mine, BITS[self._wire_dtype])
-                for number, snapshot in enumerate(theirs):
-                    _read(snapshot, other, BITS[self._wire_dtype])
+        for part, moves, mine, other in self._with_scratch(3):
+            with Pieces(self._device) as pieces:
+                _read(pieces.read(own, part.where), mine, self._bits)
+                for number, snapshot in enumerate(received):
+                    _read(pieces.read(snapshot, part.where), other, self._bits)
                     if number == 0:
                         torch.sub(mine, other, out=moves)
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
-                torch._foreach_add_(part.of(flat), part.views, alpha=-weight)
+                targets = [pieces.changed(tensors[index], where) for index, where in part.pieces]
+                torch._foreach_add_(targets, part.views(moves), alpha=-weight)
 
-    def _with_groups(self, blocks: Tensor) -> Iterator[tuple[_Part, Tensor]]:
-        return zip(self._parts, _groups(blocks, self._wire_dtype).split(self._count), strict=True)
-
-
-@contextmanager
-def _flattened(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Return a 1-D view of each tensor, or of a copy that is written back at the end if it is not contiguous."""
-    contiguous = [tensor.contiguous() for tensor in tensors]
-    yield [tensor.view(-1) for tensor in contiguous]
-    for tensor, copy in zip(tensors, contiguous, strict=True):
-        if copy is not tensor:
-            tensor.copy_(copy)
+    def _with_scratch(self, count: int) -> Iterator[tuple[Any, ...]]:
+        """Yield each part with ``count`` buffers for its values, shape (groups, 16, 128)."""
+        most = self._parts[0].groups
+        scratch = torch.empty(count, most, _GROUP, BLOCK, dtype=self._dtype, device=self._device).unbind()
+        for part in self._parts:
+            yield part, *(scratch if part.groups == most else (values[: part.groups] for values in scratch))
 
 
 @dataclass
@@ -156,78 +123,103 @@ class _Part:
     """Some groups of blocks that are converted together.
 
     Attributes:
-        pieces: for each piece of a tensor in these groups, index of the tensor, first and last element.
-        views: the pieces' places among the values of the groups.
-        is_full: whether the groups have no other values, which must be 0.
+        groups: number of groups.
+        where: their bytes among all blocks.
+        pieces: for each piece of a tensor in these groups, the index of the tensor and a range of its elements.
+        lengths: number of values of each piece and of the padding behind it, in turns.
     """
 
-    pieces: list[tuple[int, int, int]] = field(default_factory=list)
-    views: list[Tensor] = field(default_factory=list)
-    is_full: bool = False
+    groups: int
+    where: slice
+    pieces: list[tuple[int, slice]] = field(default_factory=list)
+    lengths: list[int] = field(default_factory=list)
 
-    def of(self, flat: Sequence[Tensor]) -> list[Tensor]:
-        """Return the pieces of ``flat`` (each 1-D)."""
-        return [flat[index][start:stop] for index, start, stop in self.pieces]
+    def views(self, values: Tensor) -> list[Tensor]:
+        """Return the places of the pieces among the ``values`` of the groups."""
+        return list(values.view(-1).split_with_sizes(self.lengths)[::2])
+
+    def to_fill(self, values: Tensor) -> list[Tensor]:
+        """Return :meth:`views`, and set the padding to 0."""
+        return self.views(values.zero_() if any(self.lengths[1::2]) else values)
+
+
+def _divide(sizes: Sequence[int], count: int, nbytes: int) -> list[_Part]:
+    """Divide tensors of these sizes into parts of ``count`` groups, each group of ``nbytes``."""
+    groups, most = -(-sum(map(blocks_of, sizes)) // _GROUP), count * _GROUP * BLOCK
+    ends = [(first, min(first + count, groups)) for first in range(0, groups, count)]
+    parts = [_Part(last - first, slice(first * nbytes, last * nbytes)) for first, last in ends]
+    position = 0  # in the sequence of all blocks' values
+    for index, size in enumerate(sizes):
+        start = 0
+        while start < size:
+            number, offset = divmod(position + start, most)
+            stop = min(size, start + most - offset)
+            parts[number].pieces.append((index, slice(start, stop)))
+            parts[number].lengths += stop - start, -(stop - start) % BLOCK
+            start = stop
+        position += blocks_of(size) * BLOCK
+    parts[-1].lengths[-1] += groups * _GROUP * BLOCK - position
+    return parts
+
+
+def _groups_at_once(device: torch.device) -> int:
+    return piece_size(device) // (_GROUP * BLOCK)
 
 
 def scales(blocks: Tensor, wire_dtype: torch.dtype) -> Tensor:
     """Return the scales in ``blocks`` (1-D, uint8) as a view, shape (groups, 16)."""
-    return _scales(_groups(blocks, wire_dtype))
+    return blocks.view(-1, group_bytes(wire_dtype))[:, :_SCALES].view(torch.float32)
 
 
-def mean(pieces: Sequence[Tensor], out: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype) -> bool:
-    """Write the mean of several pieces (1-D, uint8, whole groups) to ``out``, summed in their order in ``dtype``.
+def mean(
+    terms: Sequence[Tensor], out: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype, device: torch.device = HOST
+) -> bool:
+    """Write the mean of ``terms`` (1-D, uint8, whole groups) to ``out``; ``device`` sums them in order in ``dtype``.
 
     Returns:
         Whether it is finite.
     """
-    bits = BITS[wire_dtype]
-    count = _GROUPS_AT_ONCE if out.device.type == "cpu" else max(1, out.numel())
-    sources = [_groups(piece, wire_dtype).split(count) for piece in pieces]
-    targets = _groups(out, wire_dtype).split(count)
-    scratch = torch.empty(2, len(targets[0]), _GROUP, BLOCK, dtype=dtype, device=out.device)
-    for target, *groups in zip(targets, *sources, strict=True):
-        total, term = scratch[:, : len(target)]
-        _read(groups[0], total, bits)
-        for others in groups[1:]:
-            _read(others, term, bits)
-            total += term
-        _write(total.div_(len(groups)), target, bits, term)
+    bits, nbytes = BITS[wire_dtype], group_bytes(wire_dtype)
+    groups, count = out.numel() // nbytes, _groups_at_once(device)
+    scratch = torch.empty(2, min(groups, count), _GROUP, BLOCK, dtype=dtype, device=device)
+    for first in range(0, groups, count):
+        where = slice(first * nbytes, (first + count) * nbytes)
+        total, values = scratch[:, : groups - first]
+        with Pieces(device) as pieces:
+            _read(pieces.read(terms[0], where), total, bits)
+            for term in terms[1:]:
+                _read(pieces.read(term, where), values, bits)
+                total += values
+            _write(total.div_(len(terms)), pieces.overwritten(out, where), bits, values)
     return bool(torch.isfinite(scales(out, wire_dtype)).all())
 
 
-def _groups(blocks: Tensor, wire_dtype: torch.dtype) -> Tensor:
-    return blocks.view(-1, group_bytes(wire_dtype))
+def _scales_and_codes(blocks: Tensor, count: int) -> tuple[Tensor, Tensor]:
+    """Return views of ``count`` groups (1-D, uint8), with the shapes (count, 16, 1) and (count, 16, bytes)."""
+    groups = blocks.view(torch.int8).view(count, -1)
+    return groups[:, :_SCALES].view(torch.float32).unsqueeze(2), groups[:, _SCALES:].view(count, _GROUP, -1)
 
 
-def _scales(groups: Tensor) -> Tensor:
-    return groups[:, :_SCALES].view(torch.float32)
-
-
-def _codes(groups: Tensor) -> Tensor:
-    return groups[:, _SCALES:].view(torch.int8).unflatten(1, (_GROUP, -1))
-
-
-def _write(values: Tensor, groups: Tensor, bits: int, scratch: Tensor) -> None:
-    """Write ``values``, shape (groups, 16, 128), to ``groups`` (2-D, uint8); ``scratch`` is overwritten."""
-    scale = _scales(groups)
-    scale.copy_(torch.abs(values, out=scratch).amax(dim=2).div_(2 ** (bits - 1) - 1))
+def _write(values: Tensor, blocks: Tensor, bits: int, scratch: Tensor) -> None:
+    """Write ``values``, shape (groups, 16, 128), to ``blocks`` (1-D, uint8); ``scratch`` is overwritten."""
+    scale, codes = _scales_and_codes(blocks, len(values))
+    scale.copy_(torch.abs(values, out=scratch).amax(dim=2, keepdim=True).div_(2 ** (bits - 1) - 1))
     divisor = torch.where(scale == 0, 1, scale)  # a block of zeros
-    codes = torch.div(values, divisor.unsqueeze(2), out=scratch).round_()
+    rounded = torch.div(values, divisor, out=scratch).round_()
     if bits == 4:
-        low, high = codes.to(torch.int8).chunk(2, dim=2)
-        torch.add(low & 15, high, alpha=16, out=_codes(groups))
+        low, high = rounded.to(torch.int8).chunk(2, dim=2)
+        torch.add(low & 15, high, alpha=16, out=codes)
     else:
-        _codes(groups).copy_(codes)
+        codes.copy_(rounded)
 
 
-def _read(groups: Tensor, values: Tensor, bits: int) -> None:
-    """Read ``values``, shape (groups, 16, 128), from ``groups`` (2-D, uint8)."""
-    codes, scale = _codes(groups), _scales(groups).unsqueeze(2).to(values.dtype)
+def _read(blocks: Tensor, values: Tensor, bits: int) -> None:
+    """Read ``values``, shape (groups, 16, 128), from ``blocks`` (1-D, uint8)."""
+    scale, codes = _scales_and_codes(blocks, len(values))
     if bits == 4:
         low, high = values.chunk(2, dim=2)
         low.copy_((codes * 16) >> 4)
         high.copy_(codes >> 4)
     else:
         values.copy_(codes)
-    values.mul_(scale)  # a product of two dtypes would allocate a converted copy
+    values.mul_(scale.to(values.dtype))  # a product of two dtypes would allocate a converted copy

@@ -7,29 +7,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots import blocks
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, empty_bytes, ranges
 from lightning_gossip.replica.tensors import wide
-from lightning_gossip.rules.mixing import CHUNK
 
 _ALIGNMENT = 64  # bytes; every segment starts on a cache line, whatever its dtype
-_LARGE = 2**22  # bytes from which NumPy asks for huge pages
-
-
-def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
-    """Return uninitialized memory (1-D, uint8).
-
-    Large buffers on the host come from NumPy, which asks Linux for huge pages. With torch's small pages, the first
-    write takes several times as long as a copy.
-    """
-    if device.type != "cpu" or nbytes < _LARGE:
-        return torch.empty(nbytes, dtype=torch.uint8, device=device)
-    memory = np.empty(nbytes + _ALIGNMENT, dtype=np.uint8)
-    start = -memory.ctypes.data % _ALIGNMENT
-    return torch.from_numpy(memory[start : start + nbytes])
 
 
 @dataclass(frozen=True)
@@ -98,6 +83,7 @@ class FlatLayout:
         self.nbytes = end
         described = repr([(s, [tuple(self.shapes[name]) for name in s.names]) for s in self.segments])
         self.fingerprint = int.from_bytes(hashlib.blake2b(described.encode(), digest_size=7).digest(), "big")
+        self._blocked: dict[tuple[int, torch.device], blocks.BlockedTensors] = {}
 
     @property
     def narrows(self) -> bool:
@@ -123,10 +109,14 @@ class FlatLayout:
         return FlatLayout({name: torch.empty(shape, dtype=dtypes[name], device="meta") for name, shape in shapes})
 
     def blocked(self, index: int, device: torch.device) -> blocks.BlockedTensors:
-        """Return a converter for the tensors of the segment with this number, which has blocks."""
-        segment = self.segments[index]
-        shapes = [self.shapes[name] for name in segment.names]
-        return blocks.BlockedTensors(shapes, wide(segment.dtype), segment.wire_dtype, device)
+        """Return the converter on ``device`` for the tensors of the segment with this number, which has blocks."""
+        if (index, device) not in self._blocked:
+            segment = self.segments[index]
+            shapes = [self.shapes[name] for name in segment.names]
+            self._blocked[index, device] = blocks.BlockedTensors(
+                shapes, wide(segment.dtype), segment.wire_dtype, device
+            )
+        return self._blocked[index, device]
 
     def split(self, storage: Tensor) -> list[Tensor]:
         """Return the segments of ``storage`` (1-D, uint8), each a 1-D view of its ``wire_dtype``."""
@@ -153,7 +143,6 @@ class FlatBuffer:
         self.segments = layout.split(storage)
         pairs = zip(layout.segments, self.segments, strict=True)
         self._views = [[] if segment.blocks else layout.views(segment, flat) for segment, flat in pairs]
-        self._blocked: dict[int, blocks.BlockedTensors] = {}  # by segment
 
     @property
     def views(self) -> dict[str, Tensor]:
@@ -167,9 +156,9 @@ class FlatBuffer:
         return cls(layout, empty_bytes(layout.nbytes, device))
 
     @classmethod
-    def packed(cls, tensors: Mapping[str, Tensor]) -> FlatBuffer:
-        """Return a buffer with copies of ``tensors``, on the device of the first one."""
-        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
+    def packed(cls, tensors: Mapping[str, Tensor], device: torch.device | None = None) -> FlatBuffer:
+        """Return a buffer with copies of ``tensors``, on ``device`` or else on that of the first one."""
+        device = device or next((tensor.device for tensor in tensors.values()), HOST)
         buffer = cls.empty(FlatLayout(tensors), device)
         buffer.pack(tensors)
         return buffer
@@ -181,7 +170,7 @@ class FlatBuffer:
             sources = [tensors[name].detach() for name in segment.names]
             if segment.blocks:
                 origin = [anchor[name] for name in segment.names] if anchor else None
-                self._blocks(index).write(sources, self.segments[index], origin)
+                self.layout.blocked(index, self._device_for(sources)).write(sources, self.segments[index], origin)
             else:
                 torch._foreach_copy_(self._views[index], sources)
 
@@ -191,44 +180,58 @@ class FlatBuffer:
         for index, segment in enumerate(self.layout.segments):
             targets = [tensors[name] for name in segment.names]
             if segment.blocks:
-                self._blocks(index).read(self.segments[index], targets)
+                device = self._device_for(targets)
+                for number, where, values in self.layout.blocked(index, device).pieces(self.segments[index]):
+                    with Pieces(device) as pieces:
+                        pieces.overwritten(targets[number], where).copy_(values)
             else:
                 torch._foreach_copy_(targets, self._views[index])
 
-    def pieces(self) -> Iterator[tuple[str, slice, Tensor]]:
-        """Yield the contents in pieces that fit into a CPU's cache; on a GPU, tensor by tensor.
+    def pieces(self, device: torch.device) -> Iterator[tuple[str, slice, Tensor]]:
+        """Yield the contents on ``device``, piece by piece.
 
         Yields:
             The name of a tensor, a range of its elements, and their values (1-D), which are valid until the next piece.
         """
         for index, segment in enumerate(self.layout.segments):
             if segment.blocks:
-                for number, where, values in self._blocks(index).pieces(self.segments[index]):
+                for number, where, values in self.layout.blocked(index, device).pieces(self.segments[index]):
                     yield segment.names[number], where, values
-                continue
-            size = CHUNK if self.storage.device.type == "cpu" else max(1, segment.numel)
-            for name, view in zip(segment.names, self._views[index], strict=True):
-                for start in range(0, view.numel(), size):
-                    yield name, slice(start, start + size), view.view(-1)[start : start + size]
+            for name, view in zip(segment.names, self._views[index], strict=False):
+                for where in ranges(view.numel(), device):
+                    yield name, where, Pieces(device).read(view, where)
 
-    def _blocks(self, index: int) -> blocks.BlockedTensors:
-        if index not in self._blocked:
-            self._blocked[index] = self.layout.blocked(index, self.storage.device)
-        return self._blocked[index]
+    def filling(self, device: torch.device) -> Iterator[tuple[str, slice, Tensor]]:
+        """Yield places on ``device``, as :meth:`pieces` yields values. The caller writes new contents to all."""
+        for index, segment in enumerate(self.layout.segments):
+            if segment.blocks:
+                for number, where, values in self.layout.blocked(index, device).filling(self.segments[index]):
+                    yield segment.names[number], where, values
+            for name, view in zip(segment.names, self._views[index], strict=False):
+                for where in ranges(view.numel(), device):
+                    with Pieces(device) as pieces:
+                        yield name, where, pieces.overwritten(view, where)
+
+    def _device_for(self, tensors: list[Tensor]) -> torch.device:
+        """Return the device that converts between this buffer and ``tensors``: the CPU only if both are on the host."""
+        return tensors[0].device if self.storage.device == HOST else self.storage.device
 
 
 @torch.no_grad()
-def opened(layout: FlatLayout, snapshot: Tensor, anchor: Mapping[str, Tensor] | None = None) -> Tensor:
+def opened(
+    layout: FlatLayout, snapshot: Tensor, anchor: Mapping[str, Tensor] | None = None, device: torch.device = HOST
+) -> Tensor:
     """Return the values in ``snapshot`` (1-D, uint8) in the layout ``layout.opened``; itself if it is not in blocks.
 
-    ``anchor`` is that of :meth:`FlatBuffer.pack`.
+    ``anchor`` is that of :meth:`FlatBuffer.pack`. Blocks are converted on ``device``, and written to host memory.
     """
     if not layout.in_blocks:
         return snapshot
-    values = FlatBuffer.empty(layout.opened, snapshot.device)
-    views = values.views
-    FlatBuffer(layout, snapshot).copy_to(views)
-    if anchor:
-        names = [name for segment in layout.segments if segment.blocks for name in segment.names]
-        torch._foreach_add_([views[name] for name in names], [anchor[name] for name in names])
-    return values.storage
+    result = FlatBuffer.empty(layout.opened, HOST)
+    views = result.views
+    anchored = {name for segment in layout.segments if segment.blocks for name in segment.names}
+    for name, where, values in FlatBuffer(layout, snapshot).pieces(device):
+        if anchor and name in anchored:
+            values += Pieces(device).read(anchor[name], where)
+        views[name].view(-1)[where].copy_(values)
+    return result.storage

@@ -7,46 +7,22 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.blocks import BlockedTensors
 from lightning_gossip.replica.snapshots.flat import FlatLayout
+from lightning_gossip.replica.snapshots.pieces import piece_size
 from lightning_gossip.rules import mixing
 
 
 class Scratch:
-    """Buffers for differences, by dtype, small enough for a CPU's cache.
-
-    A GPU needs none, because it mixes all elements at once.
-    """
+    """Buffers for differences, each of the size of a piece."""
 
     def __init__(self) -> None:
-        self._buffers: dict[torch.dtype, Tensor] = {}
-        self._layout: FlatLayout | None = None
-        self._blocked: dict[int, BlockedTensors] = {}  # of this layout, by segment
+        self._buffers: dict[tuple[torch.dtype, torch.device], Tensor] = {}
 
-    def __call__(self, dtype: torch.dtype, device: torch.device) -> Tensor | None:
-        """Return the buffer for a dtype; None to mix all elements at once."""
-        if device.type != "cpu":
-            return None
-        if dtype not in self._buffers:
-            self._buffers[dtype] = torch.empty(mixing.CHUNK, dtype=dtype)
-        return self._buffers[dtype]
-
-    def blocked(self, layout: FlatLayout, index: int, device: torch.device) -> BlockedTensors:
-        """Return the converter for the segment of ``layout`` with this number."""
-        if self._layout is not layout:
-            self._blocked, self._layout = {}, layout
-        if index not in self._blocked:
-            self._blocked[index] = layout.blocked(index, device)
-        return self._blocked[index]
-
-    def like(self, tensor: Tensor) -> Tensor:
-        """Return a buffer with the shape of ``tensor``; a new one if the tensor is larger than a chunk."""
-        buffer = self(tensor.dtype, tensor.device)
-        return (
-            torch.empty_like(tensor)
-            if buffer is None or tensor.numel() > buffer.numel()
-            else buffer[: tensor.numel()].view(tensor.shape)
-        )
+    def __call__(self, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Return the buffer for a dtype on a device."""
+        if (dtype, device) not in self._buffers:
+            self._buffers[dtype, device] = torch.empty(piece_size(device), dtype=dtype, device=device)
+        return self._buffers[dtype, device]
 
 
 def mix_segments(
@@ -75,10 +51,10 @@ def mix_segments(
         targets = [parameters[name] for name in segment.names]
         mine, *others = (segment.of(payload) for payload in (own, *received))
         if not segment.blocks:
-            return mixing.mix(targets, mine, others, weight, scratch(segment.dtype, own.device))
+            return mixing.mix(targets, mine, others, weight, scratch(segment.dtype, targets[0].device))
         if not all(mixing.is_finite(segment.marks(snapshot)) for snapshot in (mine, *others)):
             return False
-        scratch.blocked(layout, index, own.device).mix(targets, mine, others, weight)
+        layout.blocked(index, targets[0].device).mix(targets, mine, others, weight)
         return True
 
     for index in range(len(layout.segments)):
