@@ -291,6 +291,7 @@ class EpochDecisions:
             self._wanted.pop(what, None)
             if what == VALIDATION:
                 self._parts = max(self._parts, *(parts for _, _, parts in votes))
+                self._schedules.before_validation(agreed[0].batches)
         return agreed
 
     def _follow(self, what: str) -> None:
@@ -310,6 +311,8 @@ class EpochDecisions:
         if (there := self._ask(what, self._wanted.get(what))) is not None:
             with counts.counting_as(self._trainer, *there):
                 self._with_all(act)
+            if what == VALIDATION:
+                self._schedules.check_plateaus()
 
     def _with_all(self, act: Callable[[], None]) -> None:
         """Run an action that all ranks run now."""

@@ -37,6 +37,7 @@ class _Position:
         due: number of steps of the epoch that were due so far.
         ahead: number of scheduler steps beyond ``due``; negative if some are still missing.
         total: number of steps since the start of the training.
+        validated: batches of the epoch at the last validation, on the rank that began it.
     """
 
     ranks: int = 0
@@ -44,6 +45,7 @@ class _Position:
     due: int = 0
     ahead: int = 0
     total: int = 0
+    validated: int = 0
 
 
 class Schedules:
@@ -63,6 +65,7 @@ class Schedules:
         self._active = False
         self._position = _Position()
         self._considered = 0  # steps of the epoch that schedulers with a metric have seen
+        self._validating: int | None = None  # the batches at a validation that they have not seen yet
         self._answered = (-1, 0)  # a batch, and the number of steps that users were told to make after it
         self.idle = False
 
@@ -94,9 +97,7 @@ class Schedules:
         if not self._active:
             return
         self._progress.count()
-        position = self._position
-        if (epoch := loaders.epoch_of(self._trainer)) != position.epoch:
-            position.epoch, position.due, self._considered = epoch, 0, 0
+        position = self._in_this_epoch()
         if (due := self._due()) > position.due:
             position.ahead -= due - position.due
             position.due = due
@@ -108,19 +109,37 @@ class Schedules:
             )
             position.ahead += 1
 
+    def before_validation(self, batches: int) -> None:
+        """Note a validation of all ranks, which one of them has begun after ``batches`` batches of the epoch."""
+        self._in_this_epoch()
+        self._validating = batches
+
+    def _in_this_epoch(self) -> _Position:
+        position = self._position
+        if (epoch := loaders.epoch_of(self._trainer)) != position.epoch:
+            position.epoch, position.due, position.validated, self._considered = epoch, 0, 0, 0
+        return position
+
     def check_plateaus(self) -> None:
         """Step the schedulers with a metric, after the validation that may follow a batch.
 
         Each makes at most one step, even if several are due: a metric that it sees twice would count as no improvement.
+        A scheduler whose metric comes from validations counts their batches, so all ranks step it after the same ones.
         """
-        first, self._considered = self._considered, self._position.due
-        if not self._active or not self._trainer.lightning_module.automatic_optimization:
+        trainer, position = self._trainer, self._position
+        first, self._considered = self._considered, position.due
+        validated = range(0)
+        if self._validating is not None:
+            validated = range(position.validated + 1, self._validating + 1)
+            position.validated, self._validating = self._validating, None
+        if not self._active or not trainer.lightning_module.automatic_optimization:
             return
-        ends = [self._batches_after(step) for step in range(first + 1, self._considered + 1)]
-        for config in self._trainer.lr_scheduler_configs:
-            due = [batches for batches in ends if batches % config.frequency == 0]
-            if config.reduce_on_plateau and config.interval == "step" and due:
-                counts.step_schedulers(self._trainer, due[-1], self._position.total, config)
+        trained = [self._batches_after(step) for step in range(first + 1, self._considered + 1)]
+        for config in trainer.lr_scheduler_configs:
+            if config.reduce_on_plateau and config.interval == "step":
+                by_validation = trainer.enable_validation and config.monitor not in counts.training_metrics(trainer)
+                if due := [n for n in (validated if by_validation else trained) if n % config.frequency == 0]:
+                    counts.step_schedulers(trainer, due[-1], position.total, config)
 
     def take_owed(self) -> int:
         """Return the number of steps due after the current batch, for users who make them."""

@@ -268,6 +268,12 @@ def step_schedulers(trainer: pl.Trainer, batches: int, steps: int, plateau: Any 
             loop._update_learning_rates("step", update_plateau_schedulers=plateau is not None)
 
 
+def training_metrics(trainer: pl.Trainer) -> set[str]:
+    """Return the names of the metrics that the training loop has logged so far, not those of validations."""
+    names = {metric.meta.name for metric in trainer.fit_loop._results.values()}
+    return {name + ending for name in names for ending in ("", "_step", "_epoch")}
+
+
 @contextmanager
 def only_schedulers(trainer: pl.Trainer, configs: list[Any]) -> Iterator[None]:
     """Restrict the trainer temporarily to the given scheduler configurations."""

@@ -186,13 +186,16 @@ def test_a_rank_without_batches_may_miss_a_metric(tmp_path: Path) -> None:
     train(tmp_path, module, gossip(), devices=2, use_distributed_sampler=False, max_epochs=2)
 
 
-def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path) -> None:
+@pytest.mark.parametrize("interval", [20, 30], ids=["together", "due before the first validation"])
+def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path, interval: int) -> None:
     def no_better(optimizer: Any, _: int) -> Any:
         return lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=1e9, threshold_mode="abs")
 
     module = Scheduled(no_better, monitor="val_loss", frequency=20)
-    results = train(tmp_path, module, devices=2, val_check_interval=20, max_epochs=1)
-    assert results[0]["lr"] == results[1]["lr"] < 0.05, "the second validation was no better"
+    results = train(tmp_path, module, devices=2, val_check_interval=interval, max_epochs=2)
+    validations = len(results[0]["validated"])
+    assert results[0]["made"] == results[1]["made"] == validations >= 2
+    assert results[0]["lr"] == results[1]["lr"] == pytest.approx(0.1**validations), "only the first one was better"
 
 
 @pytest.mark.long
