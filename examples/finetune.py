@@ -13,7 +13,6 @@ AdamW with --momentum as its first beta, a warm-up, and a cosine over the whole 
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
@@ -21,9 +20,10 @@ import torch
 from command_line import make_parser, parse
 from pretrained import FineTuned, load, logits, with_adapters
 from tensor_data import TensorLoader
+from text_data import add_text_options
 from token_data import TokenData
 from torch.nn.functional import cross_entropy
-from training import end_with, print_rows, train_and_test
+from training import check_text, end_with, print_rows, train_and_test
 from transformers import AutoTokenizer
 
 
@@ -53,16 +53,16 @@ def main() -> None:
     add = parser.add_argument_group("this example").add_argument
     add("--model", default="distilbert/distilgpt2", help="name at Hugging Face, or folder, of a causal language model")
     add("--lora", type=int, default=8, metavar="RANK", help="train adapters of this rank; 0: all weights")
-    add("--data-dir", type=Path, metavar="DIR", help="folder of text files; None: Python's standard library")
-    add("--text-bytes", type=int, default=2**19, help="maximum size of the text, including the held-out part")
     add("--context", type=int, default=128, help="tokens of a training sequence")
+    add_text_options(parser, text_bytes=2**19)
     args = parse(parser, fill_in)
     pl.seed_everything(args.seed, verbose=False)
     try:
-        tokenizer, pretrained = AutoTokenizer.from_pretrained(args.model), load(args.model)
+        tokenizer = AutoTokenizer.from_pretrained(args.model)
+        check_text(data := TokenData(args, tokenizer))
+        pretrained = load(args.model)
     except (OSError, ValueError) as error:  # no such model, or none that predicts the next token
         end_with(error)
-    data = TokenData(args, tokenizer)
     module = FineTuned(with_adapters(pretrained, args.lora), args.lr, args.momentum)
     if (run := train_and_test(args, "finetune", module, data, metric="test_loss")) is None:
         return

@@ -10,7 +10,7 @@ from there:
 python examples/gpt.py --devices 4 --strategy all-reduce --run-id text
 python examples/gpt.py --devices 4 --strategy diloco --run-id text --resume --epochs 3
 
-The text comes from the files in --data-dir, by default the source code of Python's standard library. Losses are in nats
+The text comes from --data-dir, and by default it is the source code of Python's standard library. Losses are in nats
 per byte. The optimizer is AdamW, with --momentum as its first beta, a warm-up, and a cosine over the whole training.
 With an outer momentum, 0.5 is better than the default of 0.9.
 """
@@ -18,13 +18,12 @@ With an outer momentum, 0.5 is better than the default of 0.9.
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
 
 import lightning.pytorch as pl
 from command_line import make_parser, parse
 from language_model import SIZES, LanguageModel
-from text_data import TextData
-from training import train_and_test
+from text_data import TextData, add_text_options
+from training import check_text, train_and_test
 
 
 def fill_in(args: argparse.Namespace) -> None:
@@ -42,13 +41,13 @@ def main() -> None:
     parser = make_parser(__doc__, epochs=1, batch_size=64, lr=None, period=25)
     add = parser.add_argument_group("this example").add_argument
     add("--model", choices=tuple(SIZES), default="nano", help="0.17, 0.84, 4.9 or 32 million parameters")
-    add("--data-dir", type=Path, metavar="DIR", help="folder of text files; None: Python's standard library")
-    add("--text-bytes", type=int, default=4 * 2**20, help="maximum size of the text, including the held-out part")
+    add_text_options(parser, text_bytes=4 * 2**20)
     args = parse(parser, fill_in)
     pl.seed_everything(args.seed, verbose=False)
     size = SIZES[args.model]
+    check_text(data := TextData(args, size.context))
     model = LanguageModel(size, args.lr, args.momentum)
-    train_and_test(args, "gpt", model, TextData(args, size.context), metric="test_loss")
+    train_and_test(args, "gpt", model, data, metric="test_loss")
 
 
 if __name__ == "__main__":

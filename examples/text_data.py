@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import codecs
 import hashlib
 import os
-import sysconfig
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import lightning.pytorch as pl
 import numpy as np
 import torch
-from image_data import DataNotFoundError
 from numpy.typing import NDArray
 from shares import IndexSampler, dealt_loader, make_sampler, place_of
+from text_files import Texts
 from torch import Tensor
 from torch.utils.data import Sampler, SequentialSampler
 
@@ -40,53 +40,75 @@ def split(windows: int) -> Split:
     return Split(numbers[block < PARTS - 2], numbers[block == PARTS - 2], numbers[block == PARTS - 1])
 
 
-def source_files(folder: Path | None) -> list[Path]:
-    """Return a folder's text files, sorted; None stands for Python's standard library without its tests.
-
-    Raises:
-        DataNotFoundError: if there is none.
-    """
-    if folder is None:
-        library = Path(sysconfig.get_path("stdlib"))
-        skipped = {"site-packages", "dist-packages", "test", "tests", "idlelib", "__pycache__"}
-        found = (p for p in library.rglob("*.py") if not skipped & set(p.relative_to(library).parts))
-    else:
-        found = (p for p in folder.expanduser().rglob("*") if p.is_file() and is_text(p))
-    if not (files := sorted(found)):
-        raise DataNotFoundError(f"there is no text in {folder or library}: give a folder of text files by --data-dir")
-    return files
+def add_text_options(parser: argparse.ArgumentParser, text_bytes: int) -> None:
+    """Add the options of examples on text."""
+    add = parser.add_argument_group("text").add_argument
+    add(
+        "--data-dir",
+        type=Path,
+        metavar="PATH",
+        help="a file or a folder: text, or JSON Lines and CSV with `text`, `messages`, or `prompt` and `completion`;"
+        " None: Python's standard library",
+    )
+    add("--text-bytes", type=int, default=text_bytes, help="maximum size of the text, including the held-out part")
+    add("--text-field", metavar="NAME", help="another key or column that holds the text")
+    add("--encoding", type=known_encoding, help="of files that are not Unicode, such as cp1250; None: a guess")
 
 
-def is_text(path: Path) -> bool:
-    """Return whether a file has no zero in its first bytes."""
-    with path.open("rb") as file:
-        return b"\0" not in file.read(1024)
+def known_encoding(name: str) -> str:
+    """Return the standard name of an encoding, for argparse."""
+    try:
+        return codecs.lookup(name).name
+    except LookupError:
+        raise argparse.ArgumentTypeError(f"must be an encoding such as cp1252 or shift_jis, got {name!r}") from None
 
 
-def corpus(folder: Path | None, limit: int | None, cache: Path = CACHE) -> Path:
-    """Return one file with all text; it is written at the first call.
+def reading(args: argparse.Namespace) -> dict[str, str | None]:
+    """Return the arguments ``encoding`` and ``field`` of :class:`Texts`."""
+    return {"encoding": getattr(args, "encoding", None), "field": getattr(args, "text_field", None)}
+
+
+def cached(name: Path, texts: Texts, settings: object, write: Callable[[BinaryIO], object]) -> Path:
+    """Return a file that ``write`` fills from ``texts`` at the first call; its name begins like ``name``."""
+    digest = hashlib.sha256(repr((texts.identity(), settings)).encode()).hexdigest()[:16]
+    target = name.with_stem(f"{name.stem}-{digest}")
+    if not (target.exists() and target.with_suffix(".txt").exists()):
+        target.parent.mkdir(parents=True, exist_ok=True)
+        temporary = target.with_name(f".{target.name}.{os.getpid()}")
+        try:
+            with temporary.open("wb") as out:
+                write(out)
+            os.replace(temporary, target)
+            temporary.write_text(texts.report(), encoding="utf-8", errors="replace")
+            os.replace(temporary, target.with_suffix(".txt"))
+        finally:
+            temporary.unlink(missing_ok=True)
+    return target
+
+
+def print_sources(file: Path) -> None:
+    """Print what was read for a :func:`cached` file and what was left out, once on each machine."""
+    if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":
+        print(file.with_suffix(".txt").read_text(encoding="utf-8"), flush=True)
+
+
+def least_windows(args: argparse.Namespace) -> int:
+    """Return the number of training windows that give every rank one batch."""
+    return args.batch_size // (args.devices * args.num_nodes if args.data_shares == "whole" else 1)
+
+
+def corpus(path: Path | None, limit: int | None, cache: Path = CACHE, **options: str | None) -> Path:
+    """Return one file with all text in UTF-8; it is written at the first call.
 
     Args:
-        folder: see :func:`source_files`.
+        path, options: see :class:`Texts`.
         limit: maximum number of bytes; None for all.
         cache: folder for the file.
     """
-    files = source_files(folder)
-    described = repr([(str(p), (stat := p.stat()).st_size, stat.st_mtime_ns) for p in files] + [limit])
-    target = cache / f"text-{hashlib.sha256(described.encode()).hexdigest()[:16]}.bin"
-    if not target.exists():
-        cache.mkdir(parents=True, exist_ok=True)
-        temporary = target.with_name(f".{target.name}.{os.getpid()}")
-        left = float("inf") if limit is None else limit
-        with temporary.open("wb") as out:
-            for path in files:
-                text = path.read_bytes()
-                out.write(text[: int(min(left, len(text)))])
-                left -= len(text)
-                if left <= 0:
-                    break
-        os.replace(temporary, target)
-    return target
+    texts = Texts(path, **options)
+    return cached(
+        cache / "text.bin", texts, limit, lambda out: out.writelines(texts.documents(limit, record_end="\n\n"))
+    )
 
 
 class WindowLoader:
@@ -151,12 +173,23 @@ class TextData(pl.LightningDataModule):
         self.data: NDArray[np.uint8] = np.empty(0, np.uint8)
         self.split = split(0)
 
+    def _file(self) -> Path:
+        return corpus(self.args.data_dir, self.args.text_bytes, **reading(self.args))
+
+    def check(self) -> None:
+        """Print what is read; raise ``ValueError`` if it is too little for a batch, a validation and a test."""
+        print_sources(file := self._file())
+        rounds, rest = divmod(least_windows(self.args) - 1, BLOCK * (PARTS - 2))
+        least = max(BLOCK * (PARTS - 1) + 1, rounds * BLOCK * PARTS + rest + 1) * self.context + 1
+        if (size := file.stat().st_size) < least:
+            raise ValueError(f"{size:,} bytes of text are too few: it takes {least:,}. Give more, within --text-bytes")
+
     def prepare_data(self) -> None:
-        corpus(self.args.data_dir, self.args.text_bytes)
+        self._file()
 
     def setup(self, stage: str) -> None:
         if not len(self.data):
-            self.data = np.memmap(corpus(self.args.data_dir, self.args.text_bytes), np.uint8, mode="r")
+            self.data = np.memmap(self._file(), np.uint8, mode="r")
             self.split = split((len(self.data) - 1) // self.context)
 
     def train_dataloader(self) -> Any:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
-import os
 import random
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
+from jinja2 import TemplateError
 from tensor_data import Labelled, Sets, TensorData, TensorLoader
-from text_data import CACHE, source_files
+from text_data import CACHE, cached, least_windows, print_sources, reading
+from text_files import Texts, as_lines
 from torch import Tensor
 
 HELD_OUT = 0.2
@@ -19,13 +20,15 @@ HELD_OUT = 0.2
 EVALUATION_BATCH = 8
 
 
-def windows(tokenizer: Any, context: int, folder: Path | None, limit: int, held_out: int) -> tuple[Labelled, Labelled]:
+def windows(
+    tokenizer: Any, context: int, folder: Path | None, limit: int, held_out: int, **options: str | None
+) -> tuple[Labelled, Labelled]:
     """Return training windows and held-out windows, as tokens and those that follow, shape ``(windows, context)``.
 
     Args:
         tokenizer: of the pretrained model, from ``transformers``.
         context: tokens of a window.
-        folder: of text files; None stands for Python's standard library.
+        folder, options: see :class:`Texts`.
         limit: maximum number of bytes; files are taken in a random order, the same at each call.
         held_out: maximum number of held-out windows, which are evenly spread over the held-out text.
 
@@ -33,7 +36,7 @@ def windows(tokenizer: Any, context: int, folder: Path | None, limit: int, held_
         DataNotFoundError: if there is no text.
         ValueError: if there is less than one window for either.
     """
-    every = _tokens(tokenizer, folder, limit)
+    every = torch.load(_tokens(tokenizer, folder, limit, **options))
     train, rest = every[: (cut := round(len(every) * (1 - HELD_OUT)))], every[cut:]
     if len(rest) <= context:
         raise ValueError(f"{len(every)} tokens of text are too few for windows of {context}: give more text")
@@ -47,25 +50,28 @@ def _cut(tokens: Tensor, context: int) -> Labelled:
     return Labelled(both[:, :-1], both[:, 1:])
 
 
-def _tokens(tokenizer: Any, folder: Path | None, limit: int) -> Tensor:
-    """Return all tokens, 1-D, int64; they are kept in a file, so that a second call is fast."""
-    files = source_files(folder)
-    random.Random(0).shuffle(files)
-    stats = [(str(path), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in files]
-    described = repr((tokenizer.name_or_path, len(tokenizer), limit, stats))
-    kept = CACHE / f"tokens-{hashlib.sha256(described.encode()).hexdigest()[:16]}.pt"
-    if not kept.exists():
+def _tokens(tokenizer: Any, folder: Path | None, limit: int, **options: str | None) -> Path:
+    """Return a file with all tokens, 1-D, int64; it is kept, so that a second call is fast."""
+    texts = Texts(folder, **options)
+    random.Random(0).shuffle(texts.files)
+    chat = partial(_by_template, tokenizer) if tokenizer.chat_template else as_lines
+
+    def write(out: BinaryIO) -> None:
         tokens: list[int] = []
-        for path in files:
-            text = path.read_bytes()[:limit]
-            tokens += [*tokenizer(text.decode(errors="replace"), verbose=False)["input_ids"], tokenizer.eos_token_id]
-            limit -= len(text)
-            if limit <= 0:
-                break
-        CACHE.mkdir(parents=True, exist_ok=True)
-        torch.save(torch.tensor(tokens), temporary := kept.with_suffix(f".{os.getpid()}"))
-        os.replace(temporary, kept)
-    return torch.load(kept)
+        for text in texts.documents(limit, chat):
+            document = tokenizer(text.decode(errors="replace"), verbose=False)["input_ids"]
+            twice = document[:2] == [tokenizer.bos_token_id] * 2  # from the template and from the tokenizer
+            tokens += [*document[twice:], tokenizer.eos_token_id]
+        torch.save(torch.tensor(tokens), out)
+
+    return cached(CACHE / "tokens.pt", texts, (tokenizer.name_or_path, len(tokenizer), limit), write)
+
+
+def _by_template(tokenizer: Any, messages: list[dict[str, Any]]) -> str:
+    try:
+        return tokenizer.apply_chat_template(messages, tokenize=False)
+    except TemplateError as error:
+        raise ValueError(f"the model's chat template refuses these messages: {error}") from None
 
 
 class TokenData(TensorData):
@@ -81,9 +87,21 @@ class TokenData(TensorData):
         super().__init__(args)
         self._tokenizer, self._held_out = tokenizer, held_out
 
+    def check(self) -> None:
+        """Print what is read; raise ``ValueError`` if it is too little for a batch and a held-out window."""
+        args = self.args
+        print_sources(_tokens(self._tokenizer, args.data_dir, args.text_bytes, **reading(args)))
+        if (found := len(self.load().train.labels)) < (least := least_windows(args)):
+            raise ValueError(
+                f"{found} training windows of {args.context} tokens are less than a batch of {least}:"
+                " give more text, or lower --batch-size or --context"
+            )
+
     def load(self) -> Sets:
         args = self.args
-        train, rest = windows(self._tokenizer, args.context, args.data_dir, args.text_bytes, self._held_out)
+        train, rest = windows(
+            self._tokenizer, args.context, args.data_dir, args.text_bytes, self._held_out, **reading(args)
+        )
         return Sets(train, rest, rest)
 
     def val_dataloader(self) -> Any:

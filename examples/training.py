@@ -218,6 +218,14 @@ def prepare_before_launch(data: pl.LightningDataModule) -> None:
             end_with(error)
 
 
+def check_text(data: Any) -> None:
+    """Say what text is read, before any rank trains; exit with a message and status 2 if it does not serve."""
+    try:
+        data.check()
+    except (DataNotFoundError, ValueError) as error:
+        end_with(error)
+
+
 def end_with(error: object) -> NoReturn:
     """Exit with a message and status 2, as for inconsistent options."""
     print(f"{Path(sys.argv[0]).name}: error: {error}", file=sys.stderr)

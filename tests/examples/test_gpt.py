@@ -22,6 +22,7 @@ sys.path.insert(0, str(EXAMPLES))
 
 import command_line
 import text_data
+import text_files
 from language_model import GPT, SIZES, LanguageModel
 from shares import make_sampler
 
@@ -96,7 +97,7 @@ def test_text_is_memory_mapped_and_every_window_is_in_one_part(tmp_path: Path, m
 
 
 def test_the_default_text_is_the_standard_library() -> None:
-    files = text_data.source_files(None)
+    files = text_files.Texts(None).files
     assert len(files) > 100
     assert all(path.suffix == ".py" and "site-packages" not in path.parts for path in files)
 
@@ -109,8 +110,8 @@ def test_contiguous_shares_are_disjoint_ranges() -> None:
 
 
 def test_a_folder_without_text_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(text_data.DataNotFoundError, match="there is no text in"):
-        text_data.source_files(tmp_path)
+    with pytest.raises(text_files.DataNotFoundError, match="there is no text in"):
+        list(text_files.Texts(tmp_path).documents(None))
 
 
 @pytest.mark.long

@@ -1,0 +1,143 @@
+"""`--data-dir` of the examples on text reads files as people have them."""
+
+import codecs
+import json
+import runpy
+import sys
+from types import SimpleNamespace
+
+import pytest
+from fake_images import EXAMPLES
+
+sys.path.insert(0, str(EXAMPLES))
+
+import text_data
+import text_files
+import token_data
+
+pytestmark = pytest.mark.one_in(1)
+
+TEXT = "Zoë était déjà à Besançon, où l'été\nest très chaud.\n"
+RUSSIAN = "Вчера вечером мы долго гуляли по старому городу и говорили о книгах.\n"
+CHAT = [{"role": "user", "content": "Zoë?"}, {"role": "assistant", "content": [{"type": "text", "text": "Yes."}]}]
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_data.corpus, "__defaults__", (tmp_path / "cache",))
+    monkeypatch.setattr(token_data, "CACHE", tmp_path / "cache")
+
+
+def folder_of(tmp_path, files):
+    for name, content in files.items():
+        (path := tmp_path / ".home" / "notes" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content.encode() if isinstance(content, str) else content)
+    return tmp_path / ".home" / "notes"
+
+
+def read(path, **options):
+    return text_data.corpus(path, None, **options).read_bytes().decode()
+
+
+def lines(*records):
+    return "".join(json.dumps(record) + "\n" for record in records)
+
+
+FILES = {
+    "mark.md": (codecs.BOM_UTF8 + TEXT.encode(), TEXT),
+    "notepad.txt": (TEXT.replace("\n", "\r\n").encode("utf-16"), TEXT),
+    "unmarked.txt": (TEXT.encode("utf-16-le"), TEXT),
+    "stray.txt": (TEXT + "\0", TEXT),
+    "latin.txt": (TEXT.encode("latin-1"), TEXT),
+    "russian.txt": (RUSSIAN.encode("cp1251"), RUSSIAN),
+    "cut.txt": (TEXT.encode() + "é".encode()[:1], TEXT + "\ufffd"),
+    "text.jsonl": (lines({"text": "Zoë", "id": 1}, {"text": None}) + "\n" + lines({"text": "b"}), "Zoë\n\nb\n\n"),
+    "separator.jsonl": ('{"text": "a\u2028b"}\n', "a\u2028b\n\n"),
+    "pairs.jsonl": (
+        lines({"prompt": "Who?", "completion": "Zoë"}, {"prompt": "It is", "completion": " blue"}),
+        "Who?\nZoë\n\nIt is blue\n\n",
+    ),
+    "chat.jsonl": (lines({"messages": CHAT}), "user: Zoë?\nassistant: Yes.\n\n"),
+    "turns.jsonl": (lines({"prompt": CHAT[:1], "completion": CHAT[1:]}), "user: Zoë?\nassistant: Yes.\n\n"),
+    "array.json": (json.dumps([{"text": "a"}, {"text": "b"}], indent=2), "a\n\nb\n\n"),
+    "lines.json": (lines({"text": "a"}, {"text": "b"}), "a\n\nb\n\n"),
+    "plain.csv": ('id,text\n1,"a, ""b""\nc"\n2,007\n', 'a, "b"\nc\n\n007\n\n'),
+    "EXCEL.CSV": ("Export;\r\n;\r\n Prompt;Completion\r\nWer, bitte?;Zoë\r\n".encode("cp1252"), "Wer, bitte?\nZoë\n\n"),
+    "column.csv": ("text\na, b\n", "a, b\n\n"),
+    "tabs.tsv": ('text\tid\n"Hi," she said\t1\n', '"Hi," she said\n\n'),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_file_is_read_as_meant_alone_and_in_a_folder(tmp_path, name):
+    content, meant = FILES[name]
+    folder = folder_of(tmp_path, {name: content})
+    assert read(folder) == meant
+    assert read(folder / name) == meant
+
+
+def test_options_name_the_encoding_and_the_field(tmp_path):
+    folder = folder_of(tmp_path, {"a.csv": "id,Body\n1,čaj\n".encode("iso8859-2")})
+    assert read(folder, encoding="iso8859-2", field="body") == "čaj\n\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("a.jsonl", '{"text": "a"}\n{"text": "b\n', "a.jsonl, line 2: .* JSON"),
+        ("a.jsonl", lines({"text": "a"}, {"body": "b"}), "a.jsonl, line 2: .*body.*--text-field"),
+        ("a.jsonl", lines({"messages": ["hello"]}), "a.jsonl, line 1: .*`role` and `content`"),
+        ("a.csv", "id,text\n1,a, b\n", "a.csv, line 2: 3 cells"),
+        ("a.csv", 'id,text\n1,"a\n2,b\n', "a.csv, line 3: "),
+        ("a.csv", "id,kind\n1,text\n", "(?s)there is no text in.*--text-field"),
+    ],
+)
+def test_a_broken_file_is_named_with_its_line(tmp_path, name, content, message):
+    with pytest.raises((ValueError, text_files.DataNotFoundError), match=message):
+        read(folder_of(tmp_path, {name: content}))
+
+
+def test_hidden_and_binary_files_are_left_out_and_too_little_text_is_reported_first(tmp_path, monkeypatch, capsys):
+    files = {".env": "PASSWORD=1", ".git/config": "[core]", "paper.pdf": "%PDF-1.4\n1 0 obj", "a.txt": TEXT}
+    files |= {"photo.jpg": b"\xff\xd8\xff\xe0\0\x10JFIF\0" + bytes(range(256)), "budget.csv": "month,sum\n1,2\n"}
+    folder = folder_of(tmp_path, files | {"sub/b.txt": TEXT.encode("utf-16")})
+    assert read(folder) == 2 * TEXT
+    monkeypatch.setattr(sys, "argv", ["gpt.py", "--data-dir", str(folder), "--log-dir", str(tmp_path / "logs")])
+    monkeypatch.setenv("LOCAL_RANK", "0")  # as under torchrun
+    with pytest.raises(SystemExit, match="2"):
+        runpy.run_path(str(EXAMPLES / "gpt.py"), run_name="__main__")
+    out, error = capsys.readouterr()
+    for line in ("read as utf-8: a.txt", "read as utf-16: sub/b.txt", "left out, hidden: .env, .git"):
+        assert line in out
+    assert "left out, not text: paper.pdf, photo.jpg" in out
+    assert "budget.csv" in out
+    assert f"{2 * len(TEXT.encode())} bytes of text are too few: it takes 19,521" in error
+
+
+class Tokenizer:
+    """Tokens are characters."""
+
+    name_or_path, eos_token_id, bos_token_id, chat_template = "letters", 0, 1, "a template"
+
+    def __len__(self):
+        return 256
+
+    def __call__(self, text, add_special_tokens=True, **_):
+        return {"input_ids": [1] * add_special_tokens + list(map(ord, text))}
+
+    def apply_chat_template(self, messages, tokenize):
+        return "\1" + "".join(f"<{message['role']}>{message['content']}" for message in messages)
+
+
+def test_each_record_is_a_document_and_chats_follow_the_models_template(tmp_path):
+    folder = folder_of(tmp_path, {"a.jsonl": lines({"text": "Zoë"}, {"messages": CHAT}, {"text": "x" * 20})})
+    train, _ = token_data.windows(Tokenizer(), 1, folder, 1000, 1)
+    assert "".join(map(chr, train[0].flatten())).startswith("\1Zoë\0\1<user>Zoë?<assistant>Yes.\0\1x")
+
+
+def test_tokens_must_fill_a_batch_and_the_limit_is_reported(tmp_path, capsys):
+    args = {"data_dir": folder_of(tmp_path, {"a.txt": "x" * 500}), "text_bytes": 100, "context": 8, "batch_size": 16}
+    args |= {"data_shares": "fixed", "encoding": None, "text_field": None}
+    with pytest.raises(ValueError, match="10 training windows of 8 tokens are less than a batch of 16"):
+        token_data.TokenData(SimpleNamespace(**args), Tokenizer()).check()
+    assert "--text-bytes 100 leaves out the rest" in capsys.readouterr().out
