@@ -26,7 +26,7 @@ VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) -> None:
     """Each rank starts with its own replica, ends bit for bit like the stored run, and writes the same entries."""
@@ -47,7 +47,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     assert list(lost(run_folder(before)["metadata"], run_folder(tmp_path)["metadata"])) == []
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 @pytest.mark.one_in(5)
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
@@ -55,14 +55,14 @@ def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: P
     check_end(run, fit(tmp_path, run.name, **earlier_defaults))
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) -> None:
     run = Path("0.3.0/diloco")
     fit(tmp_path, run.name, shutil.copytree(STORED / run, tmp_path / "before") / "middle.ckpt")
     check_end(run, fit(tmp_path, run.name, tmp_path / "1.ckpt"))
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize("run", [run for run in RUNS if EXAMPLES[run.name].by_step], ids=str)
 def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
         equal(run, seen["replica"], replica)
 
 
-@pytest.mark.processes
+@pytest.mark.forks
 def test_strategies_among_stored_hyperparameters_load_and_train(tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / "strategies_0.3.0.ckpt", weights_only=False)

@@ -3,7 +3,7 @@
 For each example, ``stored/<version>/<example>/`` gets a checkpoint from the middle of the training with its replica
 files, the run's folder, and the final models. The tests resume from there with the current code. Run this program for
 each release, with that release's package. It imports no other file of this repository, so that an older package can be
-put first on ``PYTHONPATH``.
+put first on ``PYTHONPATH``. The variable ``VERSION`` names the folder for a commit between two releases.
 
 The numbers are multiples of powers of two, few enough that no sum is ever rounded. So a training ends with the same
 bits on every processor. If ranks run at different speeds, this holds for the mean of their models.
@@ -12,6 +12,7 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 import sys
@@ -65,6 +66,9 @@ EXAMPLES = {
     "local_sgd": Example(lambda **launch: package.LocalSGDStrategy(period=4, **launch)),
     "diloco": Example(
         lambda **launch: package.DiLoCoStrategy(**ROUNDS, outer_lr=0.5, outer_momentum=0.5, fragments=2, **launch)
+    ),
+    "diloco_unrounded": Example(
+        lambda **launch: EXAMPLES["diloco"].strategy(wire_dtype=None, outer_warmup=0, **launch)
     ),
     "diloco_int4": Example(
         lambda **launch: package.DiLoCoStrategy(period=4, wire_dtype="int4", outer_warmup=8, **launch), rounds=True
@@ -191,7 +195,7 @@ def fit(folder: Path, name: str, ckpt_path: Path | None = None, **options: Any) 
 
 def store(name: str) -> None:
     """Train an example and keep its first checkpoint, its end and its run folder, without the names of this host."""
-    target = STORED / package.__version__ / name
+    target = STORED / os.environ.get("VERSION", package.__version__) / name
     shutil.rmtree(target, ignore_errors=True)
     with TemporaryDirectory() as temporary:
         folder = Path(temporary)
