@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 VARIABLE = "TORCHELASTIC_USE_AGENT_STORE"
 """Torch's own environment variable: ``True`` if a process other than rank 0 holds the store."""
 
-_ESTABLISHED, _LISTENING = "01", "0A"
+_STATES = {psutil.CONN_ESTABLISHED: "01", psutil.CONN_LISTEN: "0A"}  # as /proc/net/tcp has them
 _TAKEN = 10.0
 """Seconds for which the store of the last run may still use the port."""
 
@@ -63,10 +63,9 @@ def serve_store(
     Raises:
         OSError: if the port is taken.
         PublicAddress: if ``host`` is one.
-        RuntimeError: if the system does not show its connections (other than Linux).
     """
     pause, deadline = threading.Event(), time.monotonic() + _TAKEN
-    while port and _count(port, _LISTENING):  # also at another address: connections are counted by port
+    while port and _count(port, psutil.CONN_LISTEN):  # also at another address: connections are counted by port
         if time.monotonic() > deadline:
             raise OSError(taken(port))
         pause.wait(0.1)
@@ -172,12 +171,8 @@ def taken(port: int) -> str:
 
 
 def connections(port: int) -> int:
-    """Return the number of connections from other processes to a port of this host.
-
-    Raises:
-        RuntimeError: if the system does not show them.
-    """
-    return _count(port, _ESTABLISHED) - 1  # without the client in the store's own process
+    """Return the number of connections from other processes to a port of this host."""
+    return _count(port, psutil.CONN_ESTABLISHED) - 1  # without the client in the store's own process
 
 
 def _count(port: int, state: str) -> int:
@@ -189,9 +184,9 @@ def _count(port: int, state: str) -> int:
         except OSError:
             continue
         shown = True  # also if there is no connection yet
-    if not shown:
-        raise RuntimeError("the store counts its connections in /proc/net/tcp, which this system does not have")
-    return sum(row[1].endswith(f":{port:04X}") and row[3] == state for row in rows)
+    if not shown:  # macOS shows the connections of other processes to root only; the store's own suffice
+        return sum(own.laddr.port == port and own.status == state for own in psutil.Process().net_connections("tcp"))
+    return sum(row[1].endswith(f":{port:04X}") and row[3] == _STATES[state] for row in rows)
 
 
 def start_store(port: int, host: str | None = None, timeout: timedelta = _TIMEOUT) -> subprocess.Popen[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import socket
 import time
 from collections.abc import Iterable
@@ -84,7 +85,7 @@ def _describe(target: probes.Target, main: str, version: str) -> Machine:
         versions["lightning"] = metadata.version("lightning")
     interface, towards_main = map(addresses.interface_of, (target[0], addresses.own_address(main)))
     free = psutil.virtual_memory().available / 2**30
-    return Machine(socket.gethostname(), interface, *target, towards_main, versions, free)
+    return Machine(socket.gethostname(), interface, *target, towards_main, versions, free, platform.system())
 
 
 def _measure(others: _Others, machines: dict[int, Machine], seconds: float) -> dict[int, Route]:

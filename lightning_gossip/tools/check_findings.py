@@ -25,6 +25,7 @@ class Machine:
         towards_main: the interface that leads to the main address.
         versions: of the packages that have to be equal, by name.
         free_gib: available memory.
+        system: its operating system; empty if an older version runs there.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Machine:
     towards_main: str
     versions: dict[str, str]
     free_gib: float
+    system: str = ""
 
 
 @dataclass
@@ -109,6 +111,12 @@ class Findings:
                 )
 
     def _versions(self) -> Iterator[str]:
+        for node, machine in self.machines.items():
+            if len({machine.system, self.machines[0].system} - {""}) > 1:
+                yield (
+                    f"node {node} runs {machine.system}, node 0 runs {self.machines[0].system}, and gloo is reported"
+                    " not to connect different systems. Run Linux on both, for example in a container."
+                )
         for package, first in self.machines[0].versions.items():
             release = first.partition("+")[0]  # builds for the CPU and for CUDA work together
             for node, machine in self.machines.items():

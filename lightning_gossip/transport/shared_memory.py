@@ -23,12 +23,12 @@ no process waits for another.
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import mmap
 import os
 import secrets
 import weakref
+from contextlib import suppress
 from dataclasses import astuple, dataclass
 
 import numpy as np
@@ -37,6 +37,9 @@ from torch import Tensor
 
 from lightning_gossip.transport.gpu import page_lock, unlock
 from lightning_gossip.transport.header import Header
+
+with suppress(ImportError):  # Windows has none, and no such memory either
+    import fcntl
 
 log = logging.getLogger(__name__)
 

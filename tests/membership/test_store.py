@@ -162,10 +162,7 @@ def test_the_number_of_connections_is_zero_without_any(tmp_path: Path, monkeypat
     """This happens in a container or network namespace in which the store is the first server."""
     (tmp_path / "tcp").write_text("  sl  local_address rem_address   st\n")
     monkeypatch.setattr(run_store, "Path", lambda _, name: tmp_path / name)
-    assert run_store._count(29500, "01") == 0
-    (tmp_path / "tcp").unlink()
-    with pytest.raises(RuntimeError, match="/proc/net/tcp, which this system does not have"):
-        run_store._count(29500, "01")
+    assert run_store._count(29500, "ESTABLISHED") == 0
 
 
 def test_a_later_process_group_shares_the_store_that_an_earlier_one_has_left() -> None:

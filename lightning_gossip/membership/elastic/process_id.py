@@ -7,6 +7,8 @@ import socket
 from functools import lru_cache
 from pathlib import Path
 
+import psutil
+
 
 def own_process() -> str:
     """Return the identifier of this process for others: its host and container, its number, and its start time."""
@@ -37,7 +39,7 @@ def _host() -> str:
 def _started(pid: int) -> str:
     """Return the start time of a process in the kernel's ticks; empty if it has ended, also as a zombie.
 
-    Without ``/proc``, the result only tells whether a process has this number.
+    Without ``/proc`` it is psutil's, which on Linux would change whenever the clock is set.
     """
     try:
         # the name in parentheses may contain spaces and parentheses
@@ -47,9 +49,9 @@ def _started(pid: int) -> str:
         if Path("/proc/self").exists():
             return ""
     try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
+        process = psutil.Process(pid)
+        return "" if process.status() == psutil.STATUS_ZOMBIE else str(process.create_time())
+    except psutil.NoSuchProcess:
         return ""
-    except PermissionError:
-        pass
-    return "runs"
+    except psutil.AccessDenied:
+        return "runs"
