@@ -140,6 +140,7 @@ def _add_plan_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+    from lightning_gossip.arguments import NICKNAMES, make_folder
     from lightning_gossip.tools import plan_inputs
     from lightning_gossip.tools.extras import without_missing
     from lightning_gossip.tools.plan import as_text, make_plan, write_csv
@@ -147,12 +148,16 @@ def _plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int
 
     names = ("ranks", "mbit", "latency_ms", "straggler", "wire_dtype", "cores_per_rank")
     given = {name: getattr(arguments, name) for name in names}
+    if dtype := (arguments.wire_dtype or "").lower().removeprefix("torch."):
+        given["wire_dtype"] = NICKNAMES.get(dtype, dtype)
     try:
         if arguments.checkpoint is None:
             parameters, nbytes = plan_inputs.parse_parameters(arguments.parameters), None
         else:
             parameters, nbytes = plan_inputs.read_checkpoint(arguments.checkpoint)
         step = 1.0 if arguments.measure else arguments.step_ms
+        if arguments.out is not None:
+            make_folder("out", arguments.out)
         workload = Workload(parameters, nbytes=nbytes, step_ms=step, **given)
         if arguments.measure:
             workload = replace(workload, step_ms=plan_inputs.measure_step(parameters))
@@ -164,7 +169,6 @@ def _plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int
     print(as_text(plan))
     if arguments.out is None:
         return 0
-    arguments.out.mkdir(parents=True, exist_ok=True)
     write_csv(plan, arguments.out / "plan.csv")
     print(f"\n{arguments.out / 'plan.csv'}")
     with without_missing("plan", "plan.png is left out"):
@@ -200,7 +204,10 @@ def _report(runs: Sequence[Path], out: Path, accuracy_tag: str | None, loss_tag:
     with without_missing("report", "no run can be read"):
         from lightning_gossip.tools.report import write_report
 
-        written = write_report(runs, out, accuracy_tag, loss_tag)
+        try:
+            written = write_report(runs, out, accuracy_tag, loss_tag)
+        except (OSError, ValueError) as error:
+            print(f"lightning-gossip report: {error}", file=sys.stderr)
     for file in written:
         print(file)
     return 0 if written else 1

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import tempfile
 from collections.abc import Collection
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -62,10 +64,25 @@ def check_timeout(name: str, value: Any) -> timedelta:
     return value
 
 
+def make_folder(name: str, value: Path) -> None:
+    """Create the folder ``value`` unless it exists.
+
+    Raises:
+        ValueError: if it is a file, or files cannot be written there.
+    """
+    try:
+        value.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=value).close()
+    except OSError as error:
+        raise ValueError(
+            f"`{name}` must be a folder that can be written, got {str(value)!r}: {error.strerror}"
+        ) from None
+
+
 WIRE_DTYPES = {name: getattr(torch, name) for name in ("float32", "bfloat16", "float16", "int8", "int4")}
 """Dtypes in which parameters can be sent, by name."""
 
-_NICKNAMES = {
+NICKNAMES = {
     "bf16": "bfloat16",
     "fp16": "float16",
     "16": "float16",
@@ -81,7 +98,7 @@ def check_wire_dtype(name: str, value: Any) -> torch.dtype | None:
     Raises:
         ValueError: if they cannot.
     """
-    if isinstance(value, str) and (meant := _NICKNAMES.get(value)):
+    if isinstance(value, str) and (meant := NICKNAMES.get(value)):
         raise ValueError(f"`{name}` must be a dtype or its name: use {meant!r} instead of {value!r}")
     check_choice(name, value, (None, *WIRE_DTYPES.values(), *WIRE_DTYPES))
     return WIRE_DTYPES.get(value, value)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-_MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9}
+_MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
+_GROUPED = re.compile(r"[1-9]\d{0,2}(,\d\d)*(,\d{3})+(\.\d*)?")
+_SHARD = re.compile(r"-(\d+)-of-(\d+)(?=\.)")
+_MODELS = ("adapter_model.safetensors", "adapter_model.bin", "model.safetensors", "pytorch_model.bin")
+"""Files of ``save_pretrained``. A folder may hold its model several times, and the first of these counts."""
 MOST_MEASURED = 250_000_000
 """Largest number of parameters to measure; with gradients and momentum they take 3 GB."""
 _LAYERS, _BATCH, _STEPS = 4, 32, 10
@@ -21,20 +27,23 @@ _ADAPTER, _FROZEN = re.compile(r"lora_|modules_to_save"), "base_layer."  # in th
 
 
 def parse_parameters(text: str) -> int:
-    """Read a number of parameters such as 25M, 1.3B or 4810.
+    """Read a number of parameters such as 25M, 1.3B, 1,3B or 4,810.
 
     Raises:
         ValueError: if ``text`` is not such a number.
     """
-    digits = text.strip().rstrip("kKmMbBgG")
-    multiple = _MULTIPLES.get(text.strip()[len(digits) :].lower())
+    compact = re.sub(r"[\s_']", "", text).lower()
+    digits = compact.rstrip("".join(_MULTIPLES))
+    multiple = _MULTIPLES.get(compact[len(digits) :], math.nan)
+    if digits.count(".") > 1:
+        digits = digits.translate(str.maketrans(".,", ",."))
     try:
-        number = float(digits.replace(",", "").replace("_", ""))
+        number = float(digits.replace(",", "" if _GROUPED.fullmatch(digits) else ".")) * multiple
     except ValueError:
         number = math.nan
-    if multiple is None or not math.isfinite(number) or round(number * multiple) < 1:
+    if not 1 <= number <= 1e15 or (multiple == 1 and not number.is_integer()):
         raise ValueError(f"`parameters` must be a number above 0, such as 4810, 25M or 1.3B, got {text!r}")
-    return round(number * multiple)
+    return round(number)
 
 
 def read_checkpoint(file: Path) -> tuple[int, int]:
@@ -45,35 +54,71 @@ def read_checkpoint(file: Path) -> tuple[int, int]:
 
     Args:
         file: a Lightning ``.ckpt``, a state_dict, a dict with one under "model", a ``.safetensors`` file, or a folder
-            of such files as ``save_pretrained`` writes it.
+            as ``save_pretrained`` writes it. A shard stands for all shards of its model.
 
     Raises:
-        ValueError: if it does not contain a model.
+        ValueError: if it does not contain a model, or a shard is missing.
     """
-    loaded = _safetensors(file) if file.is_dir() or file.suffix == ".safetensors" else _load(file)
-    named = _tensors_of(loaded)
+    loaded = [_safetensors(part) if part.suffix == ".safetensors" else _load(part) for part in _files(file)]
+    named = {name: tensor for part in loaded for name, tensor in _tensors_of(part).items()}
     if not named:
         raise ValueError(f"`checkpoint` must contain the state_dict of a model, got {str(file)!r} without one")
     adapters = [tensor for name, tensor in named.items() if _ADAPTER.search(name)]
     whole = not any(_FROZEN in name for name in named)  # a file with adapters alone has nothing frozen
     kept = named.values() if whole or not adapters else adapters
     distinct = {(t.untyped_storage().data_ptr(), t.storage_offset(), t.shape): t for t in kept}
-    trained = _optimized(loaded, named.values()) or list(distinct.values())
+    trained = _optimized(loaded[0], named.values()) or list(distinct.values())
     return sum(t.numel() for t in trained), sum(t.nbytes for t in trained)
+
+
+def _files(path: Path) -> list[Path]:
+    """Return the files of one model."""
+    if not path.is_dir():
+        found = [path]
+    else:
+        whole = defaultdict(list)
+        for file in sorted(path.iterdir()):
+            whole[_SHARD.sub("", file.name).removesuffix(".index.json")].append(file)
+        found = next((whole[name] for name in _MODELS if name in whole), None) or sorted(path.glob("*.safetensors"))
+        if index := next((file for file in found if file.name.endswith(".index.json")), None):
+            try:
+                found = [path / name for name in json.loads(index.read_bytes())["weight_map"].values()]
+            except (OSError, ValueError, LookupError, TypeError, AttributeError):
+                raise ValueError(f"`checkpoint` has no `weight_map` in {str(index)!r}. Download it again.") from None
+    files = set(found)
+    for file in set(found):
+        if shard := _SHARD.search(file.name):
+            numbers = (str(number).zfill(len(shard[1])) for number in range(1, int(shard[2]) + 1))
+            files |= {file.with_name(_SHARD.sub(f"-{number}-of-{shard[2]}", file.name)) for number in numbers}
+    if files != {path} and (missing := sorted(file.name for file in files if not file.exists())):
+        raise ValueError(f"`checkpoint` {str(path)!r} lacks {missing[0]}. Download all shards, or pass `parameters`.")
+    return sorted(files)
 
 
 def _optimized(loaded: Mapping[str, Any], tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return a tensor like each parameter with an optimizer state; none unless all states show their shapes."""
-    by_shape = {tensor.shape: tensor for tensor in tensors}
-    shapes = []
+    by_shape = defaultdict(list)
+    for tensor in tensors:
+        by_shape[tuple(tensor.shape)].append(tensor)
+    found = []
     for optimizer in loaded.get("optimizer_states", ()):
         if not (states := optimizer.get("state")):  # as under SGD without momentum
             return []
         for state in states.values():
-            own = (value.shape for value in state.values() if isinstance(value, Tensor))
-            shapes.append(max(own, key=lambda shape: (shape.numel(), len(shape)), default=None))
-    found = [by_shape[shape] for shape in shapes if shape in by_shape]
-    return found if len(found) == len(shapes) else []
+            if not (alike := by_shape.get(_shape_of(state))):
+                return []
+            found.append(alike.pop())
+    return found
+
+
+def _shape_of(state: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the shape of the parameter with this state. Adafactor keeps the means of its rows and columns."""
+    shapes = {name: tuple(value.shape) for name, value in state.items() if isinstance(value, Tensor)}
+    if "row_var" in shapes:  # torch's
+        return (*shapes["row_var"][:-1], shapes["col_var"][-1])
+    if "exp_avg_sq_row" in shapes:  # that of transformers
+        return (*shapes["exp_avg_sq_row"], shapes["exp_avg_sq_col"][-1])
+    return max(shapes.values(), key=lambda shape: (math.prod(shape), len(shape)), default=())
 
 
 def _safetensors(path: Path) -> dict[str, Tensor]:
@@ -82,9 +127,8 @@ def _safetensors(path: Path) -> dict[str, Tensor]:
         from safetensors.torch import load_file
     except ModuleNotFoundError as error:
         raise ValueError(f"`checkpoint` {str(path)!r} needs safetensors. Run `pip install safetensors`.") from error
-    files = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     try:
-        return {name: tensor for file in files for name, tensor in load_file(file).items()}
+        return load_file(path)
     except (OSError, SafetensorError) as error:
         raise ValueError(f"`checkpoint` must be readable by safetensors, got {str(path)!r}: {error}") from error
 

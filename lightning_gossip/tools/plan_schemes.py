@@ -76,6 +76,9 @@ class Workload:
         check_number("straggler", self.straggler, low=1)
         check_wire_dtype("wire_dtype", self.wire_dtype)
         check_number("cores_per_rank", self.cores_per_rank, low=0, open_low=True)
+        for name in ("mbit", "step_ms", "straggler", "cores_per_rank"):  # beyond these, the simulations overflow
+            check_number(name, getattr(self, name), low=1e-6, high=1e12)
+        check_number("latency_ms", self.latency_ms, low=0, high=1e12)
 
     @property
     def size(self) -> int:

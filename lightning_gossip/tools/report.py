@@ -7,6 +7,7 @@ the other output is still written.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from lightning_gossip.arguments import make_folder
 from lightning_gossip.tools import report_plots
 from lightning_gossip.tools.event_files import Run, UnreadableRunError, find_runs, read_run
 from lightning_gossip.tools.extras import without_missing
@@ -40,6 +42,7 @@ _COLUMNS = (
 )
 WORDS = {heading for _, heading, form in _COLUMNS if form == "{}"}
 """Headings of columns with text."""
+_MARKUP = re.compile(r"[\\|$*`<\[~]|(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is none
 _SCALE = {"bytes_sent_per_rank": 1e-6, "wait_seconds_per_step": 1e3}
 
 
@@ -58,6 +61,9 @@ def write_report(
 
     Returns:
         The written files; empty if no run could be read.
+
+    Raises:
+        ValueError: if ``out`` cannot be a folder.
     """
     runs = read_runs(paths)
     if not runs:
@@ -66,7 +72,7 @@ def write_report(
         if not any(tag in run.tags for run in runs.values()):
             known = ", ".join(sorted(set().union(*(run.tags for run in runs.values()))))
             _complain(f"no run has the tag {tag!r}; there are: {known}")
-    out.mkdir(parents=True, exist_ok=True)
+    make_folder("out", out)
     written: list[Path] = []
     results = [plot for plot in report_plots.accuracy_and_loss(runs, accuracy_tag, loss_tag) if plot.curves]
     network = [plot for plot in report_plots.network(runs) if plot.curves]
@@ -79,7 +85,7 @@ def write_report(
     table = pd.DataFrame([final_numbers(label, run, accuracy_tag, loss_tag) for label, run in runs.items()])
     table = table.dropna(axis="columns", how="all")
     table.to_csv(out / "summary.csv", index=False)
-    (out / "summary.md").write_text(as_markdown(table))
+    (out / "summary.md").write_text(as_markdown(table), encoding="utf-8")
     with without_missing("report", "report.html is left out"):
         from lightning_gossip.tools.report_page import write_page
 
@@ -155,7 +161,7 @@ def as_markdown(table: pd.DataFrame) -> str:
         "| " + " | ".join(head) + " |",
         "|" + "|".join(" --- " if heading in WORDS else " ---: " for heading in head) + "|",
     ]
-    lines += ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
+    lines += ["| " + " | ".join(_MARKUP.sub(r"\\\g<0>", cell) for cell in row) + " |" for row in rows]
     lines += [
         "",
         "Updates: up to the last one logged. Accuracy, loss, consensus distance and bytes: each rank's last value,"

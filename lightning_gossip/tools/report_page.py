@@ -103,7 +103,8 @@ def write_page(
                 f'<script type="application/json" id="figures">{_inert(json.dumps(figures))}</script>',
                 f"<script>const NAMES = {_inert(json.dumps(_AGAINST))};{_SCRIPT}</script></body></html>",
             ]
-        )
+        ),
+        encoding="utf-8",
     )
     return file
 
@@ -129,15 +130,15 @@ def _figure(plot: Plot, runs: Mapping[str, Run]) -> go.Figure:
                 figure.add_trace(_trace(curve, "low", number, plot.log, **hidden))
                 fill = {"fill": "tonexty", "fillcolor": f"rgba({r},{g},{b},0.18)"}
                 figure.add_trace(_trace(curve, "high", number, plot.log, **hidden, **fill))
-            name = label + plot.subjects.get(label, "")
+            name = _literal(label) + plot.subjects.get(label, "")
             figure.add_trace(_trace(curve, "mean", number, plot.log, name=name, mode="lines+markers", line=line))
         if label in plot.consensus:
             dashed = line | {"dash": "dash"}
-            name = f"{label}, consensus model"
+            name = f"{_literal(label)}, consensus model"
             figure.add_trace(_trace(plot.consensus[label], "mean", number, plot.log, name=name, line=dashed))
         if label in plot.curves or label in plot.consensus:
             figure.add_traces(_moments(run, number))
-    axis: dict[str, Any] = {"title": {"text": plot.label}, "gridcolor": "#e5e5e5", "exponentformat": "power"}
+    axis: dict[str, Any] = {"title": {"text": _literal(plot.label)}, "gridcolor": "#e5e5e5", "exponentformat": "power"}
     axis |= {"type": "log"} if plot.log else {"rangemode": "tozero"} if plot.from_zero else {}
     figure.update_layout(
         showlegend=False,
@@ -191,6 +192,11 @@ def _table(table: Sequence[Sequence[str]], words: Collection[str]) -> str:
 
 def _colour(number: int) -> str:
     return COLOURS[number % len(COLOURS)]
+
+
+def _literal(text: str) -> str:
+    """Escape text for plotly, which reads tags such as ``<b>``."""
+    return html.escape(text, quote=False)
 
 
 def _inert(text: str) -> str:

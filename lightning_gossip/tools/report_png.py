@@ -45,6 +45,7 @@ def draw(plot: Plot, runs: Mapping[str, Run], out: Path, *, against: str = "step
     with rc_context(STYLE):
         figure = Figure(figsize=(_WIDTH, _HEIGHT + _LEGEND_LINE * lines), layout="constrained")
         axes = figure.add_subplot(ylabel=plot.label)
+        axes.yaxis.label.set_parse_math(False)
         axes.set_xlabel("Updates of each replica" if against == "step" else f"Wall time ({unit_name})")
         if plot.log:
             axes.set_yscale("log")
@@ -58,7 +59,7 @@ def draw(plot: Plot, runs: Mapping[str, Run], out: Path, *, against: str = "step
                 curve = plot.curves[label]
                 every = max(1, len(curve) // _MARKERS_A_LINE)
                 # markers have different positions for each run, so that they are visible on overlapping curves
-                style |= {"markevery": (index * every // len(runs), every), "label": legend[label]}
+                style |= {"markevery": (index * every // len(runs), every), "label": "run"}
                 if plot.from_zero:
                     style |= {"clip_on": False, "zorder": 3}  # draws a line at 0 completely and above the axis
                 _draw_curve(axes, curve.assign(x=curve[against] / scale), style, log=plot.log)
@@ -72,13 +73,16 @@ def draw(plot: Plot, runs: Mapping[str, Run], out: Path, *, against: str = "step
         if plot.from_zero:
             axes.set_ylim(bottom=0)
         spread = plot.has_band
-        figure.legend(
+        box = figure.legend(
             loc="outside lower center",
             title=plot.note
             + ("mean over ranks (line), min–max (band)" if spread else "")
             + ("; " if spread and any(moments.values()) else "")
             + ("a rank is lost (dots), or joins (dashes and dots)" if any(moments.values()) else ""),
         )
+        # As a curve's label, a name would be left out if it begins with an underscore, and $…$ would be a formula.
+        for text, label in zip(box.get_texts(), filter(legend.__contains__, runs), strict=False):
+            text.set(text=legend[label], parse_math=False)
         file = out / f"{plot.name}_vs_{'updates' if against == 'step' else 'time'}.png"
         figure.savefig(file, dpi=DPI)
     return file

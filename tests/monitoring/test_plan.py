@@ -40,8 +40,11 @@ OPTIONS = ["--ranks", "4", "--mbit", "200", "--step-ms", "28.4"]
 
 @pytest.mark.parametrize(
     ("text", "number"),
-    [("4810", 4810), ("25M", 25_000_000), ("1.3B", 1_300_000_000), ("350k", 350_000), ("2.9e6", 2_900_000)],
-)
+    [("4810", 4810), ("25M", 25_000_000), ("1.3B", 1_300_000_000), ("350k", 350_000), ("2.9e6", 2_900_000),
+     ("1,5B", 1_500_000_000), ("0,125 b", 125_000_000), ("141,108", 141_108), ("1,500M", 1_500_000_000),
+     ("1.500.000", 1_500_000), ("1 500 000", 1_500_000), ("1T", 10**12)],
+)  # fmt: skip
+@pytest.mark.one_in(1)
 def test_parameter_counts_accept_suffixes_and_exponents(text: str, number: int) -> None:
     assert parse_parameters(text) == number
 
@@ -67,6 +70,36 @@ def test_frozen_parameters_do_not_count_if_an_optimizer_shows_them(optimizer: An
     made.step()
     torch.save({"state_dict": network.state_dict(), "optimizer_states": [made.state_dict()]}, tmp_path / "model.ckpt")
     assert read_checkpoint(tmp_path / "model.ckpt") == (numel, 4 * numel)
+
+
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize("library", ["torch.optim", "transformers.optimization"])
+def test_factored_states_count_as_their_matrices(library: str, tmp_path: Path) -> None:
+    layers = nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 32), nn.Linear(32, 8), nn.Linear(8, 1)
+    network = nn.Sequential(*layers, nn.Linear(1, 32))
+    made = pytest.importorskip(library).Adafactor(network.parameters())
+    network(torch.ones(8)).sum().backward()
+    made.step()
+    torch.save({"state_dict": network.state_dict(), "optimizer_states": [made.state_dict()]}, tmp_path / "model.ckpt")
+    assert read_checkpoint(tmp_path / "model.ckpt")[0] == sum(p.numel() for p in network[1:].parameters())
+
+
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize("name", ["model{}.safetensors", "pytorch_model{}.bin"])
+def test_a_folder_counts_one_whole_model(name: str, tmp_path: Path) -> None:
+    save_file = pytest.importorskip("safetensors.torch").save_file
+    save = torch.save if name.endswith(".bin") else save_file
+    save_file({"other.name": torch.ones(30)}, tmp_path / "consolidated.safetensors")
+    torch.save({"lr": torch.ones(1)}, tmp_path / "training_args.bin")
+    shards = [tmp_path / name.format(f"-0000{n}-of-00002") for n in (1, 2)]
+    for n, shard in enumerate(shards, start=1):
+        save({f"layer{n}": torch.ones(10 * n)}, shard)
+    assert read_checkpoint(tmp_path) == read_checkpoint(shards[0]) == (30, 120)
+    shards[1].unlink()
+    with pytest.raises(ValueError, match=f"lacks {shards[1].name}"):
+        read_checkpoint(tmp_path)
+    shards[0].rename(tmp_path / name.format(""))
+    assert read_checkpoint(tmp_path) == (10, 40)
 
 
 def test_only_the_adapters_of_a_model_count(tmp_path: Path) -> None:
@@ -101,7 +134,11 @@ def wrong(tmp_path: Path) -> list[tuple[list[str], str]]:
         ([*size, *OPTIONS, "--step-ms", "nan"], "`step_ms` must be a number in (0, inf), got nan"),
         ([*size, *OPTIONS, "--straggler", "0.5"], "`straggler` must be a number in [1, inf), got 0.5"),
         ([*size, *OPTIONS, "--cores-per-rank", "0"], "`cores_per_rank` must be a number in (0, inf), got 0.0"),
-        ([*size, *OPTIONS, "--wire-dtype", "bf16"], "`wire_dtype` must be a dtype or its name: use 'bfloat16'"),
+        ([*size, *OPTIONS, "--wire-dtype", "int3"], "`wire_dtype` must be one of"),
+        (["--parameters", "1e308B", *OPTIONS], "`parameters` must be a number above 0"),
+        (["--parameters", "1.500", *OPTIONS], "`parameters` must be a number above 0"),
+        ([*size, *OPTIONS, "--mbit", "1e-320"], "`mbit` must be a number in [1e-06, 1e+12], got 1e-320"),
+        ([*size, *OPTIONS, "--out", str(tmp_path / "text.ckpt")], "`out` must be a folder that can be written, got"),
         ([*size, *OPTIONS, "--measure"], "argument --measure: not allowed with argument --step-ms"),
         ([*size, *OPTIONS[:4]], "one of the arguments --step-ms --measure is required"),
         (OPTIONS, "one of the arguments --parameters --checkpoint is required"),

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
+from matplotlib.backends.backend_agg import RendererAgg
 from matplotlib.image import imread
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from torch.utils.tensorboard import SummaryWriter
@@ -371,3 +372,29 @@ def test_a_run_that_diverged_at_once_stays_in_the_table(tmp_path: Path) -> None:
     row = final_numbers("a|b", run)
     assert np.isnan(row["val_loss"])
     assert "| a\\|b |" in as_markdown(pd.DataFrame([row]))
+
+
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize("name", ["lr_$LR_$SEED", "_first <b>*try*"])
+def test_names_of_runs_and_tags_stay_text(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    drawn = []
+    draw_text = RendererAgg.draw_text
+
+    def spy(self: Any, gc: Any, x: Any, y: Any, text: str, *args: Any, ismath: bool, **kwargs: Any) -> None:
+        drawn.append((text, ismath))
+        draw_text(self, gc, x, y, text, *args, ismath=ismath, **kwargs)
+
+    monkeypatch.setattr(RendererAgg, "draw_text", spy)
+    run = write_run(tmp_path / name, [{"$a_$": [(1, 1.0), (2, 0.5)]}])
+    assert main(["report", str(run), "--loss-tag", "$a_$", "--out", str(tmp_path / "out")]) == 0
+    assert {(name, False), ("$a_$", False)} <= set(drawn)
+    escaped = {"l": r"lr\_\$LR\_\$SEED", "_": r"\_first \<b>\*try\*"}[name[0]]
+    assert f"| {escaped} |" in (tmp_path / "out" / "summary.md").read_text()
+    page = (tmp_path / "out" / "report.html").read_text()
+    [figure] = json.loads(page.partition('id="figures">')[2].partition("</script>")[0])
+    assert figure["data"][0]["name"] == name.replace("<b>", "&lt;b&gt;"), "plotly reads tags"
+
+
+def test_an_out_that_is_a_file_is_named(gossip_run: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["report", str(gossip_run), "--out", str(gossip_run / "metadata.json")]) == 1
+    assert "`out` must be a folder that can be written" in capsys.readouterr().err
