@@ -27,6 +27,7 @@ from typing_extensions import override
 from lightning_gossip.exchange.stats import NonFinite
 from lightning_gossip.membership.barrier import Barrier
 from lightning_gossip.membership.membership import Membership
+from lightning_gossip.replica.consensus.averaging import Reference
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.models import shared_parameters
 
@@ -88,6 +89,9 @@ class Exchange(ABC):
     def end_step(self) -> None:
         """End a step, after the optimizer's update."""
 
+    def count(self, samples: int) -> None:  # noqa: B027
+        """Note the samples of a batch that this replica trains."""
+
     def before_update(self) -> None:  # noqa: B027
         """Handle a coming change of the parameters within a step; called before the change."""
 
@@ -120,7 +124,7 @@ class Exchange(ABC):
         """
         return 1.0
 
-    def reference(self) -> tuple[Mapping[str, Tensor], torch.dtype | None]:
+    def reference(self) -> Reference:
         """Return values of parameters that all replicas know, by name, and the wire dtype; called after :meth:`pause`.
 
         The consensus model travels as differences to them, rounded to that dtype. They may be on any device.

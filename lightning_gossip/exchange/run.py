@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -29,6 +29,7 @@ from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
+from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.context import ConsensusContext
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.untrained import Untrained
@@ -71,6 +72,7 @@ class Run:
         self.closing.callback(membership.close)  # closed last: others read there why this one ended
         self._first_step: FirstStep | None = None
         self._shared: SharedReplica | None = None
+        self._averaging = Averaging()  # keeps a consensus model until the next step, for a checkpoint and the end
         self._watching = ExitStack()  # the callbacks around changes of parameters
         self._unhook: Callable[[], None] | None = None  # None once updates show nothing new
         self.closing.push(self._watching)
@@ -93,6 +95,9 @@ class Run:
         self.closing.callback(exchange.close)
         if self.ranks is not None and not self.membership.sharded:
             self._shared = SharedReplica(exchange, replica, self.ranks, self.membership)
+        reference = (self._shared or exchange).reference
+        self._averaging = Averaging(exchange.consensus_weight, self._replica_number, reference, keeps=True)
+        self.closing.callback(self._averaging.reset)
         self.consensus = self.make_consensus()
         self._first_step = FirstStep(replica.module)
         self.closing.callback(self._first_step.close)
@@ -127,6 +132,7 @@ class Run:
 
     def begin_step(self) -> None:
         """Begin a step, before the forward pass."""
+        self._averaging.kept = None
         try:
             if self._thread != threading.get_ident():
                 self._watch()
@@ -185,6 +191,7 @@ class Run:
     def restart_from_first(self, reason: str) -> None:
         """Discard exchanges in flight, and continue from the module of the first member."""
         self.membership.barrier(reason)
+        self._averaging.reset()
         self.exchange.discard()
         self.copy_first(self._replica.module)
         self.exchange.restart()
@@ -193,28 +200,52 @@ class Run:
     def make_consensus(self, after_end: bool = False) -> Consensus:
         """Return a new builder of the consensus model, for this training or for the time after its end."""
         module, exchange = self._replica.module, self.exchange
-        consensus = (exchange.consensus_after() or Consensus(module)) if after_end else exchange.consensus(module)
+        if after_end:  # the memory of the reference is released by then
+            consensus, weight = exchange.consensus_after() or Consensus(module), exchange.consensus_weight()
+            consensus.averaging = Averaging(partial(float, weight), self._replica_number)
+        else:
+            consensus = exchange.consensus(module)
+            consensus.averaging = self._averaging
         consensus.untrained = self._untrained
         return consensus
 
+    @property
+    def _replica_number(self) -> int:
+        return self.membership.place.rank // self.membership.replica_size
+
     def build(self, consensus: Consensus, reason: str) -> float:
         """Build a consensus model, which can then be entered or adopted, and return the consensus distance."""
+        of_replicas = consensus.averaging is self._averaging  # not of weights that a callback has loaded
+        if of_replicas:
+            self.settle(reason)
         consensus.prepare()
-        distance = self.membership.collective(f"consensus for {reason}", consensus.build)
+        shared = self._shared if of_replicas else None
+        with nullcontext() if shared is None else shared.sharing_reference():
+            distance = self.membership.collective(f"consensus for {reason}", consensus.build)
         if consensus is self.consensus:
             self.distance, self.built = distance, self.built + 1
         return distance
 
+    def settle(self, reason: str) -> None:
+        """Apply rounds in flight on all ranks, if they follow the clock: ranks apply those at different moments."""
+        if getattr(self.scheme, "by_the_clock", False):
+            self.membership.barrier(f"rounds before {reason}")
+            self.finish()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this rank needs to continue, beside those of its module and optimizers."""
-        return self.exchange.state_dict() | {"copies": dict(self._copies.decided)}
+        return self.exchange.state_dict() | self._own_state()
 
     def state_to_join(self) -> dict[str, Any]:
         """Return the state with which a joining rank starts; called on its donor alone."""
-        return self.exchange.state_to_join() | {"copies": dict(self._copies.decided)}
+        return self.exchange.state_to_join() | self._own_state()
+
+    def _own_state(self) -> dict[str, Any]:
+        return {"copies": dict(self._copies.decided), "consensus": self._averaging.loaded.hex()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from the result of :meth:`state_dict` or :meth:`state_to_join`."""
+        self._averaging.reset(bytes.fromhex(state.get("consensus", "")))
         self._copies.decided = dict(state.get("copies", {}))
         self.exchange.load_state_dict(dict(state))
         self._untrained.note_again()

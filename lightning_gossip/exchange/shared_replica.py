@@ -17,7 +17,9 @@ from typing_extensions import override
 
 from lightning_gossip.exchange.interface import Exchange, Replica, SynchronousExchange
 from lightning_gossip.exchange.stats import ExchangeStats
+from lightning_gossip.membership.collectives import broadcast_, first_ranks, over
 from lightning_gossip.membership.membership import Membership
+from lightning_gossip.replica.consensus.averaging import Reference
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
@@ -46,6 +48,10 @@ class NoExchange(SynchronousExchange):
     end_step = pause = reset_links = discard = finish = close = _nothing
 
     @override
+    def consensus_weight(self) -> float:
+        return 0.0  # the rank that exchanges gives the weight of the replica
+
+    @override
     def state_dict(self) -> dict[str, Any]:
         return {"step": self.step, "stats": asdict(self.stats)}
 
@@ -71,6 +77,7 @@ class SharedReplica:
         self._exchange, self._replica, self._ranks, self._membership = exchange, replica, ranks, membership
         self._step = exchange.step  # the last one that began here
         self._buffer: FlatBuffer | None = None
+        self._reference: Reference = {}, None
         # the same on all ranks of the replica, of which only the first has the scheme's exchange
         exchange.joins_together = bool(*self._tell([exchange.joins_together]))
 
@@ -89,6 +96,28 @@ class SharedReplica:
         """Apply the exchanges in flight."""
         with self._copying():
             self._exchange.finish()
+
+    def reference(self) -> Reference:
+        """Return the reference of the first rank's exchange, within :meth:`sharing_reference`."""
+        return self._reference
+
+    @contextmanager
+    def sharing_reference(self) -> Iterator[None]:
+        """Give all ranks of the replica a copy of the first rank's reference, for one consensus model."""
+        self._exchange.pause()
+        tensors, wire_dtype = self._exchange.reference()
+        with over(self._ranks.host_group):
+            kinds = {name: (t.shape, t.dtype) for name, t in tensors.items()} if wire_dtype else {}
+            kinds, wire_dtype = first_ranks((kinds, wire_dtype))
+            copies = {}
+            for name, (shape, dtype) in kinds.items():
+                copies[name] = tensors[name].cpu() if self._ranks.is_first else torch.empty(shape, dtype=dtype)
+                broadcast_(copies[name].view(-1).view(torch.uint8))
+        self._reference = copies, wire_dtype
+        try:
+            yield
+        finally:
+            self._reference = {}, None
 
     @contextmanager
     def _copying(self) -> Iterator[None]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -60,14 +60,14 @@ def group_rank() -> int:
 
 def collective_device() -> torch.device:
     """Return the device on which the group's collectives take tensors."""
-    group = _group.get()  # torch knows the backend of groups that it has created itself
-    backend = dist.get_backend(group) if group is None else group.name()
-    return torch.device("cuda") if backend == "nccl" else torch.device("cpu")
+    group = _group.get() or dist.distributed_c10d._get_default_group()
+    devices = group._device_types  # without a named backend, a group may serve only the accelerator
+    return torch.device("cpu") if torch.device("cpu") in devices or not devices else devices[0]
 
 
-def broadcast_(tensor: Tensor) -> None:
-    """Replace ``tensor`` by that of rank 0."""
-    dist.broadcast(tensor, group=_group.get(), group_src=0)
+def broadcast_(tensor: Tensor, source: int = 0) -> None:
+    """Replace ``tensor`` by that of the group's rank ``source``."""
+    dist.broadcast(tensor, group=_group.get(), group_src=source)
 
 
 def all_reduce_(tensor: Tensor) -> None:
@@ -75,9 +75,28 @@ def all_reduce_(tensor: Tensor) -> None:
     dist.all_reduce(tensor, group=_group.get())
 
 
-def first_ranks(value: Any) -> Any:
-    """Return the value of the group's first rank, which must be picklable; a collective."""
+def start_all_gather(tensor: Tensor) -> Callable[[], Tensor]:
+    """Start to gather ``tensor`` (1-D); return a function that waits, and returns one row for each rank."""
+    rows = tensor.new_empty(group_size(), tensor.numel())
+    work: Any = dist.all_gather(list(rows), tensor, group=_group.get(), async_op=True)
+
+    def wait() -> Tensor:
+        work.wait()
+        return rows
+
+    return wait
+
+
+def all_to_all(tensor: Tensor) -> Tensor:
+    """Send each rank its equal part of ``tensor`` (1-D); return the received parts, one row for each rank."""
+    received = torch.empty_like(tensor)
+    dist.all_to_all_single(received, tensor, group=_group.get())
+    return received.view(group_size(), -1)
+
+
+def first_ranks(value: Any, source: int = 0) -> Any:
+    """Return the value of the group's first rank, or of ``source``, which must be picklable; a collective."""
     values = [value]
     if group_size() > 1:
-        dist.broadcast_object_list(values, group=_group.get(), group_src=0)
+        dist.broadcast_object_list(values, group=_group.get(), group_src=source)
     return values[0]

@@ -7,12 +7,14 @@ from collections.abc import Callable, Collection, Mapping
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_gossip.membership.collectives import broadcast_, group_rank
+from lightning_gossip.membership.collectives import gathered_bytes, group_rank
 from lightning_gossip.parameter_server.client import DownpourClient
-from lightning_gossip.replica.consensus.mean import squares_to
+from lightning_gossip.replica.consensus.averaging import Comparison
+from lightning_gossip.replica.consensus.mean import same, squares_to, take_first_
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.models import shared_parameters
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.snapshots.pieces import HOST
 from lightning_gossip.replica.tensors import digest
 
 
@@ -41,7 +43,7 @@ class ServerConsensus(Consensus):
         """Use the server's current parameters from now on, without the server; ranks that may be rank 0 must pull."""
         if (client := self._client) is not None:
             self._client, self._barrier, self._names = None, lambda reason: None, tuple(client.names)
-            self._pulled = FlatBuffer.packed(client.pulled().views).views if pulls else {}
+            self._pulled = FlatBuffer.packed(client.pulled().views, HOST).views if pulls else {}
         self.note()
 
     @override
@@ -56,7 +58,8 @@ class ServerConsensus(Consensus):
             else:  # the module may contain other weights since `note`, which must not be pushed as an update
                 client.drain()
             self._barrier("all pushes are on the server")
-            self._names, self._pulled = client.names, {} if group_rank() else client.pulled().views
+            pulls = group_rank() == 0 and self.averaging.kept is None
+            self._names, self._pulled = client.names, client.pulled().views if pulls else {}
 
     @override
     def note(self) -> None:
@@ -73,20 +76,18 @@ class ServerConsensus(Consensus):
         return any(name not in parameters or digest(parameters[name]) != known for name, known in noted.items())
 
     @override
-    def _build(self, parameters: FlatBuffer) -> Tensor:
-        if not self._names or self._flagged:
-            return super()._build(parameters)
-        held = {name: view for name, view in parameters.views.items() if name in self._names}
-        rest = {name: view for name, view in parameters.views.items() if name not in held}
-        averaged = FlatBuffer.packed(rest)
-        if group_rank() == 0:
-            if not self._pulled and self._client is not None:  # the rank that has pulled was lost
-                self._pulled = self._client.pulled().views
-            for name, view in held.items():
-                view.copy_(self._pulled[name])
-        if held:
-            broadcast_(parameters.storage)
-        squares = super()._build(averaged)
-        averaged.copy_to(rest)
-        own = dict(self._module.named_parameters())
-        return sum((squares_to(own[name].flatten(), view.flatten()) for name, view in held.items()), squares)
+    def _build(self, own: Mapping[str, Tensor], found: Comparison, out: FlatBuffer) -> Tensor:
+        views = out.views
+        held = [] if self._flagged else [name for name in own if name in self._names]
+        if not held:
+            return super()._build(own, found, out)
+        is_first = group_rank() == 0
+        if is_first and not self._pulled and self._client is not None:  # its kept model is old, or rank 0 was lost
+            self._pulled = self._client.pulled().views
+        for name in held:
+            views[name].copy_(self._pulled[name] if is_first else own[name])
+        all_have_it = is_first and all(name not in found.differing and same(own[name], views[name]) for name in held)
+        if not gathered_bytes(bytes([all_have_it]))[0][0]:
+            take_first_(out.storage)
+        squares = self.averaging.average({name: own[name] for name in own if name not in self._names}, found, views)
+        return sum((squares_to(own[name], views[name]) for name in held), squares)

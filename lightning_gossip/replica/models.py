@@ -15,10 +15,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_gossip.membership.collectives import broadcast_, gathered, gathered_bytes, group_size
+from lightning_gossip.membership.collectives import gathered, gathered_bytes, group_size
 from lightning_gossip.membership.elastic.retry import Disagreement
+from lightning_gossip.replica.consensus.mean import take_first_
 from lightning_gossip.replica.memory import distinct, outside
 from lightning_gossip.replica.sharding import LocalShard, along, local_parameters, sharded_layers, whole
+from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import describe, digest, elements, has_mean
 
 log = logging.getLogger(__name__)
@@ -245,12 +247,12 @@ def _firsts(tensors: Mapping[str, Tensor], module: nn.Module) -> dict[str, Tenso
     report_mismatches(agreement, shared_parameters(module))
     found = {}
     for name in agreement.differing:
-        # as bytes, which every backend supports; contiguous, because ranks may have different memory layouts
+        # contiguous, because ranks may have different memory layouts
         data = elements(tensors[name])
         if data is None:
             raise RuntimeError(f"{name} cannot be written in place")  # excluded by `agree`
-        found[name] = data.clone(memory_format=torch.contiguous_format)
-        broadcast_(found[name].view(-1).view(torch.uint8))
+        found[name] = host_copy(data)
+        take_first_(found[name].view(-1))
     return found
 
 

@@ -132,8 +132,8 @@ def _bytes(flat: Tensor) -> bytes:
     sums = []
     weights = _weights(flat.device)
     for block in flat[: 8 * words].view(torch.int64).split(_WORDS if flat.device.type == "cpu" else words):
-        products = [torch.mul(some, weights[: some.numel()]).sum() for some in block.split(_WORDS)]
-        sums += products
+        # the shift brings the highest bit down: there, any two changes would cancel, such as signs of float64
+        sums += [(some >> 32).add_(some).mul_(weights[: some.numel()]).sum() for some in block.split(_WORDS)]
     return _copied_bytes(torch.stack(sums)) + _copied_bytes(flat[8 * words :])
 
 

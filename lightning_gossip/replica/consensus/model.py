@@ -5,6 +5,8 @@ are equal on all ranks stay untouched (:mod:`~lightning_gossip.replica.models` d
 the replicas keep rank 0's buffers, because buffers such as codebooks that follow moving averages would otherwise
 diverge further with every step. The same holds for what only rank 0 maintains
 (:mod:`~lightning_gossip.replica.consensus.untrained`).
+
+The consensus model, and the replica while it is set aside, are in host memory. The device holds a few messages of them.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ import torch
 from torch import Tensor, nn
 
 from lightning_gossip.membership.collectives import all_reduce_, collective_device, gathered, group_rank, group_size
-from lightning_gossip.replica.consensus.mean import MESSAGE, average_, take_first_
+from lightning_gossip.replica.consensus.averaging import Averaged, Averaging, Comparison
+from lightning_gossip.replica.consensus.mean import average, norm_of, same, squares_to, take_first_
 from lightning_gossip.replica.consensus.modes import Modes
 from lightning_gossip.replica.consensus.untrained import Untrained
 from lightning_gossip.replica.models import (
@@ -29,9 +32,18 @@ from lightning_gossip.replica.models import (
     shared_parameters,
     take_unsharded,
 )
-from lightning_gossip.replica.sharding import LocalShard, along, local, local_parameters, sharded_layers, with_shard
-from lightning_gossip.replica.snapshots.flat import FlatBuffer
-from lightning_gossip.replica.tensors import elements, has_mean, wide
+from lightning_gossip.replica.sharding import (
+    LocalShard,
+    along,
+    is_distributed,
+    local,
+    local_parameters,
+    sharded_layers,
+    with_shard,
+)
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.pieces import HOST
+from lightning_gossip.replica.tensors import elements, has_mean
 from lightning_gossip.replica.updates import moving
 
 _ROUNDING = 16
@@ -46,7 +58,7 @@ class Consensus:
 
     Args:
         module: this rank's replica.
-        on_loaded: called once the module holds a newly built consensus model, on all ranks.
+        on_loaded: called once the module holds a consensus model of other replicas than the last time, on all ranks.
     """
 
     def __init__(self, module: nn.Module, on_loaded: Callable[[], None] = lambda: None) -> None:
@@ -55,6 +67,8 @@ class Consensus:
         self._modes = Modes(module)
         self.untrained = Untrained(module)
         """Knows the tensors that this rank has changed by itself; by default none, so that all are averaged."""
+        self.averaging = Averaging()
+        """Knows weights, reference and the last result; by default it computes the exact mean each time."""
         self._built: _Copy | None = None
         self._replica: _Copy | None = None
         self._square_of_alike = 0.0  # ‖·‖² of the parameters that are equal on all ranks
@@ -89,10 +103,8 @@ class Consensus:
         self._built = None
         self._modes.find()
         take_unsharded(self._module)
-        with along(self._module, "replica"):
-            with self._modes.training():
-                built = _Copy(self._differing())
-            distance, norm = self._average(built)
+        with along(self._module, "replica"), self._modes.training():
+            built, distance, norm = self._average(self._differing())
         if sharded_layers(self._module):
             with along(self._module, "member"):
                 distance, norm = map(sum, zip(*gathered((distance, norm)), strict=True))
@@ -102,9 +114,9 @@ class Consensus:
     def adopt(self) -> None:
         """Replace the module's contents by the consensus model for good."""
         with self._modes.training(), moving():
-            self._take_built().restore()
-            self._on_loaded()
+            self._load(self._take_built())
         self.untrained.note_again()
+        self.averaging.kept = None
         self.forget()
 
     def enter(self) -> None:
@@ -113,9 +125,15 @@ class Consensus:
         with self._modes.training():
             self._replica = self._consensus.now()
             self._replica.others.storage.copy_(self._consensus.others.storage)
-            self._consensus.restore()
-            self._on_loaded()
+            self._load(self._consensus)
         self.untrained.note(self._consensus.others.views)
+
+    def _load(self, consensus: _Copy) -> None:
+        consensus.restore()
+        # after a resume, the same replicas would give another anchor by rounding, and so another training
+        if not consensus.key or consensus.key != self.averaging.loaded:
+            self.averaging.loaded = consensus.key
+            self._on_loaded()
 
     def _take_built(self) -> _Copy:
         built, self._built = self._built, None
@@ -141,17 +159,18 @@ class Consensus:
     @contextmanager
     def aside(self) -> Iterator[None]:
         """Restore the replica in the module within a ``with`` block, between :meth:`enter` and :meth:`leave`."""
-        if self._replica is None or self._consensus is None:
+        if self._replica is None or (consensus := self._consensus) is None:
             yield
             return
         with self._modes.training():
-            present = self._consensus.now()
-            changed = {name for name in self._consensus.changed() if not self._consensus.is_parameter(name)}
-            self._replica.restore(except_for=changed)
+            changed = consensus.changed(rounding=0)
+            present = consensus.now(only=changed)
+            self._replica.restore(except_for={name for name in changed if not consensus.is_parameter(name)})
         try:
             yield
         finally:
             with self._modes.training():
+                consensus.restore(except_for=changed)
                 present.restore()
 
     def undo_forward_passes(self, unless_replaced: bool = False) -> set[str]:
@@ -250,34 +269,39 @@ class Consensus:
     def _norm_of(self, name: str, parameter: Tensor, contents: bytes) -> float:
         known, norm = self._norms.get(name, (b"", 0.0))
         if not contents or known != contents:
-            norm = _norm(parameter)
+            norm = norm_of(parameter)
             self._norms[name] = contents, norm
         return norm
 
-    def _average(self, copy: _Copy) -> tuple[float, float]:
-        """Make ``copy`` the consensus model; return the mean over ranks of ‖θ_i − θ̄‖², and ‖θ̄‖²."""
-        distance, norm = self._build(copy.parameters).tolist()
-        if group_size() > 1:
-            for flat in copy.statistics.segments:
-                average_(flat)
-            for flat in copy.others.segments:
-                take_first_(flat)
-            total = torch.tensor([distance], dtype=torch.float64, device=collective_device())
-            all_reduce_(total)
-            distance = float(total) / group_size()
-            norm += self._square_of_alike
-        return distance, norm
+    def _average(self, shared: _Shared) -> tuple[_Copy, float, float]:
+        """Return the consensus model, the mean over ranks of ‖θ_i − θ̄‖², and ‖θ̄‖²."""
+        if group_size() == 1:
+            return _Copy.of(shared), 0.0, 0.0
+        own, statistics, others = shared.groups()
+        found = self.averaging.compare(own, self._flagged)
+        averaged = self.averaging.kept if found.is_kept else None
+        if averaged is None:
+            self.averaging.kept = None  # before its successor takes memory
+            parameters = _on_host(own)
+            averaged = Averaged(parameters, self._build(own, found, parameters), found.key)
+            self.averaging.kept = averaged if self.averaging.keeps else None
+        # buffers are small, and a validation changes some of them
+        copy = _Copy(shared, averaged.parameters, _on_host(statistics), FlatBuffer.packed(others, HOST), found.key)
+        average(statistics, found.weights, copy.statistics.views)
+        for flat in copy.others.segments:
+            take_first_(flat)
+        distance, norm = averaged.squares.tolist()
+        total = torch.tensor([distance], dtype=torch.float64, device=collective_device())
+        all_reduce_(total)
+        return copy, float(total) / group_size(), norm + self._square_of_alike
 
-    def _build(self, parameters: FlatBuffer) -> Tensor:
-        """Replace ``parameters``, a copy of this replica's, by the consensus model's; here, the mean over ranks.
+    def _build(self, own: Mapping[str, Tensor], found: Comparison, out: FlatBuffer) -> Tensor:
+        """Write the consensus model's values of the parameters ``own`` to ``out``; here, the mean over ranks.
 
         Returns:
             ‖θ_i − θ̄‖² of this rank and ‖θ̄‖², shape (2,), float64.
         """
-        squares = torch.zeros(2, dtype=torch.float64)
-        for flat in parameters.segments:
-            squares += average_(flat)
-        return squares
+        return self.averaging.average(own, found, out.views)
 
 
 @dataclass(frozen=True)
@@ -295,21 +319,32 @@ class _Shared:
         found = {name: elements(now[name]) for name in self.parameters + self.statistics + self.others if name in now}
         return {name: own for name, own in found.items() if own is not None}
 
+    def groups(self) -> list[dict[str, Tensor]]:
+        """Return the current parameters, statistics and others."""
+        present, groups = self.present(), (self.parameters, self.statistics, self.others)
+        return [{name: present[name] for name in names if name in present} for names in groups]
 
+
+@dataclass(frozen=True, eq=False)
 class _Copy:
-    """Flat copies of tensors of a module."""
+    """Flat copies of tensors of a module, in host memory."""
 
-    def __init__(self, shared: _Shared) -> None:
-        self._shared = shared
-        present = shared.present()
-        groups = (shared.parameters, shared.statistics, shared.others)
-        self.parameters, self.statistics, self.others = (
-            FlatBuffer.packed({name: present[name] for name in names if name in present}) for names in groups
-        )
+    _shared: _Shared
+    parameters: FlatBuffer
+    statistics: FlatBuffer
+    others: FlatBuffer
+    key: bytes = b""  # of a consensus model's comparison
 
-    def now(self) -> _Copy:
-        """Return new copies of the same tensors' current contents."""
-        return _Copy(self._shared)
+    @classmethod
+    def of(cls, shared: _Shared, only: Collection[str] | None = None) -> _Copy:
+        """Return copies of the current contents of the shared tensors, or of some of them."""
+        groups = [{name: t for name, t in group.items() if only is None or name in only} for group in shared.groups()]
+        parameters, statistics, others = (FlatBuffer.packed(group, HOST) for group in groups)
+        return cls(shared, parameters, statistics, others)
+
+    def now(self, only: Collection[str] | None = None) -> _Copy:
+        """Return new copies of the same tensors, or of some of them."""
+        return _Copy.of(self._shared, only)
 
     @torch.no_grad()
     def restore(self, except_for: Collection[str] = ()) -> None:
@@ -342,14 +377,14 @@ class _Copy:
             own = present.get(name)
             if own is None or not _fits(own, copied):
                 return False
-            return _same(own, copied) or bool(rounding and self.is_parameter(name) and _near(own, copied, rounding))
+            return same(own, copied) or bool(rounding and self.is_parameter(name) and _near(own, copied, rounding))
 
         return {name for name, copied in self._views() if not holds(name, copied)}
 
     def parameters_unlike(self, other: _Copy) -> set[str]:
         """Return the names of the parameters whose copies differ between this object and ``other``."""
         theirs = dict(other._views())
-        return {name for name, copied in self._views() if self.is_parameter(name) and not _same(copied, theirs[name])}
+        return {name for name, copied in self._views() if self.is_parameter(name) and not same(copied, theirs[name])}
 
     def _views(self) -> Iterator[tuple[str, Tensor]]:
         for buffer in (self.parameters, self.statistics, self.others):
@@ -377,12 +412,13 @@ def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> 
     for name in agree(tensors).differing:
         own = elements(tensors[name])
         if own is not None:
-            copy = own.clone(memory_format=torch.contiguous_format)
-            whole = copy.view(-1)
+            # a shard must be on the device of its mesh
+            device = own.device if is_distributed(state[name]) else HOST
+            copy = torch.empty(own.shape, dtype=own.dtype, device=device)
             if averaged(name) and has_mean(own):
-                average_(whole)
+                average({name: own}, None, {name: copy})
             else:
-                take_first_(whole)
+                take_first_(copy.copy_(own).view(-1))
             made_alike[name] = with_shard(state[name], copy.expand(tensors[name].shape))
     return {name: made_alike.get(name, value) for name, value in state.items()}
 
@@ -391,22 +427,11 @@ def _fits(one: Tensor, other: Tensor) -> bool:
     return one.shape == other.shape and one.dtype == other.dtype
 
 
-def _same(one: Tensor, other: Tensor) -> bool:
-    """Whether two tensors of the same dtype are equal bit for bit, including NaN."""
-    word = {1: torch.uint8, 2: torch.int16, 4: torch.int32}.get(one.dtype.itemsize, torch.int64)
-    return torch.equal(*(tensor.reshape(-1).view(word) for tensor in (one, other)))
-
-
 def _near(one: Tensor, other: Tensor, rounding: int) -> bool:
-    difference = _norm(one.to(wide(one.dtype)) - other.to(wide(other.dtype)))
-    return not difference > rounding * torch.finfo(one.dtype).eps * _norm(other)
+    difference, norm = squares_to(one, other).sqrt().tolist()
+    return not difference > rounding * torch.finfo(one.dtype).eps * norm
 
 
-def _norm(tensor: Tensor) -> float:
-    """Return ‖x‖ in float64; 0 if the tensor has no norm."""
-    own = elements(tensor)
-    if own is None or not has_mean(own):
-        return 0.0
-    dtype = torch.complex128 if own.is_complex() else torch.float64
-    chunks = own.reshape(-1).split(MESSAGE)
-    return float(sum(float(torch.linalg.vector_norm(chunk.to(dtype))) ** 2 for chunk in chunks) ** 0.5)
+def _on_host(like: Mapping[str, Tensor]) -> FlatBuffer:
+    """Return uninitialized host memory for these tensors."""
+    return FlatBuffer.empty(FlatLayout(like), HOST)

@@ -1,0 +1,142 @@
+"""What must cross the link for the parameters of a consensus model.
+
+The ranks first exchange hashes of their parameters. All decide from the same hashes, so they decide alike, whatever
+their steps are and whoever has changed a parameter:
+
+=================================================================  =====================================================
+finding                                                            what travels
+=================================================================  =====================================================
+all ranks have kept the result for exactly these parameters        nothing
+a tensor is equal on all ranks                                     nothing
+all ranks have the same reference for it, and a narrow wire dtype  rounded differences (:mod:`.narrow`)
+otherwise                                                          the tensor (:mod:`.mean`)
+=================================================================  =====================================================
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.membership.collectives import gathered_bytes, group_rank
+from lightning_gossip.replica.consensus.mean import average, norm_of
+from lightning_gossip.replica.consensus.narrow import EXACT, INT8, WIRE, average_differences, precision_for
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.tensors import digest
+
+Reference = tuple[Mapping[str, Tensor], torch.dtype | None]
+"""Values of parameters that all replicas know, by name, and the dtype to which differences to them are rounded."""
+
+_HASH = 8  # bytes
+_HEAD = struct.Struct(f"<{_HASH}sqd")  # key of the kept result, replica, weight
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The parameters of all ranks, compared; the same on all.
+
+    Attributes:
+        key: a hash of the parameters of all ranks.
+        is_kept: whether all ranks have the result for this key.
+        differing: names of the parameters that are not equal on all ranks.
+        weights: of the ranks, with the sum 1; None if they are equal.
+    """
+
+    key: bytes = b""
+    is_kept: bool = False
+    differing: Collection[str] = ()
+    weights: list[float] | None = None
+
+
+@dataclass(frozen=True)
+class Averaged:
+    """The parameters of a consensus model in host memory, ‖θ_i − θ̄‖² and ‖θ̄‖², and the key of their comparison."""
+
+    parameters: FlatBuffer
+    squares: Tensor
+    key: bytes
+
+
+class Averaging:
+    """Averages the parameters of one rank's replica with the others.
+
+    Args:
+        weight: returns the current weight of this rank.
+        replica: number of this rank's replica, whose ranks all get the largest of their weights; None for the rank.
+        reference: returns the current reference.
+        keeps: whether a result outlives its use, until the owner resets ``kept``.
+
+    Attributes:
+        kept: the last result.
+        loaded: key of the last result that was loaded into the module; empty for none.
+    """
+
+    def __init__(
+        self,
+        weight: Callable[[], float] = lambda: 1.0,
+        replica: int | None = None,
+        reference: Callable[[], Reference] = lambda: ({}, None),
+        keeps: bool = False,
+    ) -> None:
+        self._weight, self._replica, self._reference, self.keeps = weight, replica, reference, keeps
+        self.kept: Averaged | None = None
+        self.loaded = b""
+
+    def reset(self, loaded: bytes = b"") -> None:
+        """Forget the last result."""
+        self.kept, self.loaded = None, loaded
+
+    def compare(self, own: Mapping[str, Tensor], flag: bool) -> Comparison:
+        """Compare ``own``, which has the same names on all ranks; ``flag`` is part of the key. A collective."""
+        kept = b"" if self.kept is None else self.kept.key
+        head = _HEAD.pack(kept, group_rank() if self._replica is None else self._replica, self._weight())
+        rows = gathered_bytes(head + b"".join(map(digest, own.values())))
+        keys, replicas, weights = zip(*(_HEAD.unpack_from(row) for row in rows), strict=True)
+        hashes = [row[_HEAD.size :] for row in rows]
+        key = hashlib.blake2b(repr((list(own), flag)).encode() + b"".join(hashes), digest_size=_HASH).digest()
+        differing = {name for name, column in zip(own, _columns(hashes, _HASH), strict=True) if len(set(column)) > 1}
+        largest = dict(sorted(zip(replicas, weights, strict=True)))
+        weighted = [largest[replica] for replica in replicas]
+        shares = None if len(set(weighted)) == 1 else [weight / sum(weighted) for weight in weighted]
+        return Comparison(key, set(keys) == {key}, differing, shares)
+
+    def average(self, own: Mapping[str, Tensor], found: Comparison, out: Mapping[str, Tensor]) -> Tensor:
+        """Write the mean over ranks of ``own`` to ``out``; return ‖θ_i − θ̄‖² and ‖θ̄‖². A collective."""
+        squares = torch.zeros(2, dtype=torch.float64)
+        for name in [name for name in own if name not in found.differing]:
+            out[name].copy_(own[name])
+            squares[1] += norm_of(own[name]) ** 2
+        if not (differing := {name: tensor for name, tensor in own.items() if name in found.differing}):
+            return squares
+        reference, wire_dtype = self._reference()
+        precisions = _agree_on_precisions(differing, reference, wire_dtype)
+        for precision, dtype in ((WIRE, wire_dtype), (INT8, torch.int8), (EXACT, None)):
+            tensors = {name: tensor for name, tensor in differing.items() if precisions[name] == precision}
+            if dtype is None:
+                squares += average(tensors, found.weights, out)
+            else:
+                squares += average_differences(tensors, reference, dtype, found.weights, out)
+        return squares
+
+
+def _agree_on_precisions(
+    own: Mapping[str, Tensor], reference: Mapping[str, Tensor], wire_dtype: torch.dtype | None
+) -> dict[str, int]:
+    """Return for each tensor the highest precision that a rank needs; a collective."""
+    needed = {name: precision_for(tensor, reference.get(name), wire_dtype) for name, tensor in own.items()}
+    # a layer that each rank has added by itself has its own reference until its first round
+    told = (bytes([p]) + (bytes(_HASH) if p == EXACT else digest(reference[name])) for name, p in needed.items())
+    columns = _columns(gathered_bytes(b"".join(told)), 1 + _HASH)
+    return {
+        name: max(entry[0] for entry in column) if len({entry[1:] for entry in column}) == 1 else EXACT
+        for name, column in zip(own, columns, strict=True)
+    }
+
+
+def _columns(rows: list[bytes], width: int) -> list[list[bytes]]:
+    return [[row[start : start + width] for row in rows] for start in range(0, len(rows[0]), width)]

@@ -1,0 +1,200 @@
+"""What crosses the link for a consensus model, with ranks as threads: nothing, rounded differences, or the tensors."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from traffic import count_collectives, here
+
+from lightning_gossip.membership.collectives import over
+from lightning_gossip.replica.consensus import mean, narrow
+from lightning_gossip.replica.consensus.averaging import Averaging
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.tensors import digest
+
+pytestmark = pytest.mark.one_in(1)
+
+SHAPES = {"wide": (200, 501), "turned": (300, 100), "bias": (100,)}
+
+
+@pytest.fixture(autouse=True)
+def counting(monkeypatch):
+    """Count the bytes that a rank gives to collectives, in messages that are smaller than the tensors."""
+    monkeypatch.setattr(narrow, "MESSAGE", 3 * 2**13)
+    monkeypatch.setattr(mean, "MESSAGE", 2**15)
+    count_collectives(monkeypatch)
+
+
+def on_ranks(ranks, body):
+    store = dist.HashStore()
+
+    def rank(number):
+        group = dist.ProcessGroup(store, number, ranks)
+        options = dist.ProcessGroupGloo._Options()
+        options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+        options._timeout = timedelta(seconds=60)
+        backend = dist.ProcessGroupGloo(store, number, ranks, options)
+        group._set_default_backend(group.BackendType.GLOO)
+        group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)
+        with over(group):
+            return body(number)
+
+    with ThreadPoolExecutor(ranks) as pool:
+        return list(pool.map(rank, range(ranks)))
+
+
+def drawn(seed, dtype=torch.float32):
+    generator = torch.Generator().manual_seed(seed)
+    return {name: torch.randn(shape, generator=generator).to(dtype) for name, shape in SHAPES.items()}
+
+
+def replica(rank, moved=0.01, dtype=torch.float32):
+    """Return the reference, `drawn(100)`, plus noise of this rank; one tensor is transposed in rank 1's memory."""
+    values = {name: (drawn(100)[name] + moved * noise).to(dtype) for name, noise in drawn(rank).items()}
+    if rank == 1:
+        values["turned"] = values["turned"].T.contiguous().T
+    return nn.ParameterDict(values)
+
+
+def builder(module, wire_dtype=torch.int4, weight=1.0, reference=None, number=None):
+    consensus = Consensus(module)
+    reference = drawn(100) if reference is None else reference
+    consensus.averaging = Averaging(lambda: weight, number, lambda: (reference, wire_dtype), keeps=True)
+    return consensus
+
+
+def built(consensus):
+    """Return the consensus model, and the bytes that it took, in models of float32."""
+    here.sent = 0
+    consensus.build()
+    consensus.enter()
+    values = {name: p.detach().clone() for name, p in consensus._module.items()}
+    consensus.leave()
+    consensus.forget()
+    return values, here.sent / sum(4 * p.numel() for p in values.values())
+
+
+def common(results):
+    """Return the model that all ranks have, bit for bit, and the most that one has sent."""
+    (first, _), *others = results
+    for values, _ in others:
+        assert all(values[name].double().numpy().tobytes() == first[name].double().numpy().tobytes() for name in first)
+    return first, max(sent for _, sent in results)
+
+
+def exact(name, weights, **kwargs):
+    stacked = np.stack([replica(rank, **kwargs)[name].detach().double().numpy() for rank in range(len(weights))])
+    return np.average(stacked, axis=0, weights=weights)
+
+
+def in_blocks(values, levels):
+    flat = np.pad(values.ravel(), (0, -values.size % 128)).reshape(-1, 128)
+    scale = np.abs(flat).max(axis=1, keepdims=True) / np.float32(levels)
+    return (np.round(flat / scale) * scale).ravel()[: values.size].reshape(values.shape)
+
+
+@pytest.mark.parametrize(("weights", "dtype"), [((1, 1), torch.float32), ((3, 1), torch.bfloat16), ((1, 0, 3), None)])
+def test_four_bits_equal_their_formula(weights, dtype):
+    dtype = dtype or torch.float32
+    results = on_ranks(len(weights), lambda rank: built(builder(replica(rank, dtype=dtype), weight=weights[rank])))
+    values, sent = common(results)
+    assert sent < (0.15 if len(weights) == 2 else 0.2)
+    for name in ("wide", "turned"):
+        start = drawn(100)[name].numpy()
+        moves = [replica(rank, dtype=dtype)[name].detach().float().numpy() - start for rank in range(len(weights))]
+        total = sum(in_blocks(move, 7) * np.float32(w / sum(weights)) for move, w in zip(moves, weights, strict=True))
+        expected = start + (total if len(weights) == 2 else in_blocks(total, 7))
+        assert torch.equal(values[name], torch.from_numpy(expected).to(dtype))
+    np.testing.assert_allclose(values["bias"].double(), exact("bias", weights, dtype=dtype), torch.finfo(dtype).eps)
+
+
+@pytest.mark.parametrize(
+    ("wire_dtype", "moved", "bytes_", "error"),
+    [
+        (torch.int8, 0.01, 0.26, 1e-4),
+        (torch.bfloat16, 0.01, 0.5, 2e-5),
+        (torch.int4, 0.5, 0.26, 3e-3),  # too far from the reference for 4 bits
+        (None, 0.01, 1, 1e-7),
+    ],
+)
+def test_bytes_and_error_follow_the_wire_dtype_and_the_distance(wire_dtype, moved, bytes_, error):
+    values, sent = common(on_ranks(2, lambda rank: built(builder(replica(rank, moved), wire_dtype))))
+    assert sent == pytest.approx(bytes_, abs=0.02)
+    assert np.std(values["wide"].numpy() - exact("wide", (1, 1), moved=moved)) < error
+
+
+@pytest.mark.parametrize(
+    ("given", "replicas", "meant"),
+    [
+        ((2, 0), None, (1, 0)),
+        ((0, 0), None, (1, 1)),
+        ((0, 2, 5), None, (0, 2, 5)),
+        ((3, 0, 1, 0), (0, 0, 1, 1), (3, 3, 1, 1)),
+    ],
+)
+def test_weights_of_the_exact_mean(given, replicas, meant):
+    def body(rank):
+        return built(builder(replica(rank), None, given[rank], number=replicas and replicas[rank]))
+
+    values, _ = common(on_ranks(len(given), body))
+    for name in SHAPES:
+        np.testing.assert_allclose(values[name], exact(name, meant), atol=3e-7)
+
+
+def test_equal_tensors_are_not_sent():
+    values, sent = common(on_ranks(2, lambda rank: built(builder(replica(0)))))
+    assert sent < 0.001
+    assert all(torch.equal(values[name], p) for name, p in replica(0).items())
+
+
+@pytest.mark.parametrize("fault", ["another reference", "no reference", "infinite"])
+def test_the_mean_is_exact_where_differences_cannot_be_used(fault):
+    def body(rank):
+        module, reference = replica(rank), drawn(100)
+        if fault == "infinite":
+            module["wide"].data[0, 1] = reference["wide"][0, 1] = -np.inf
+        elif rank == 1 and fault == "no reference":
+            del reference["wide"]
+        elif rank == 1:
+            reference["wide"][0, 1] += 0.5
+        return built(builder(module, reference=reference))
+
+    values, sent = common(on_ranks(2, body))
+    expected = exact("wide", (1, 1))[0]
+    if fault == "infinite":
+        expected[1] = -np.inf
+    np.testing.assert_allclose(values["wide"][0], expected, atol=3e-7)
+    assert sent < 0.85
+
+
+@pytest.mark.parametrize("event", ["nothing", "a buffer changes", "one element changes", "a step"])
+def test_a_kept_model_is_used_only_if_nothing_happened_on_any_rank(event):
+    def body(rank):
+        module = replica(rank)
+        module.register_buffer("seen", torch.tensor(rank))
+        consensus = builder(module)
+        first, _ = built(consensus)
+        if rank == 1 and event == "a buffer changes":
+            module.seen += 1
+        if rank == 1 and event == "one element changes":
+            module["wide"].data[7, 7] += 0.125
+        if rank == 1 and event == "a step":
+            consensus.averaging.kept = None
+        second, sent = built(consensus)
+        moved = float(second["wide"][7, 7] - first["wide"][7, 7])
+        assert moved == (pytest.approx(0.0625, abs=0.01) if event == "one element changes" else 0)
+        return second, sent
+
+    _, sent = common(on_ranks(2, body))
+    assert sent < 0.001 if event in ("nothing", "a buffer changes") else sent > 0.13
+
+
+def test_the_hash_sees_changed_signs():
+    values = torch.randn(2**16, dtype=torch.float64)
+    assert digest(values) != digest(-values)

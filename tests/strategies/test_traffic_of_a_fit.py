@@ -1,0 +1,112 @@
+"""A `fit` with the Trainer's defaults sends one consensus model for each epoch, and saves what it has validated."""
+
+from __future__ import annotations
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from forked import fit, recorded
+from torch import nn
+from torch.utils.data import DataLoader
+from traffic import count_collectives, here
+
+from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
+
+pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+
+MODEL = 4 * 256 * 256  # bytes
+
+
+class Square(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(256, 256, bias=False)
+
+    def training_step(self, batch, index):
+        return self.layer(batch).square().mean()
+
+    def validation_step(self, batch, index):
+        recorded(self)["validated"] = self.layer.weight.detach().clone()
+
+    def on_train_end(self):
+        recorded(self)["sent"] = here.sent / MODEL
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), lr=2e-4)
+
+
+def run(folder, monkeypatch, module, strategy, **kwargs):
+    count_collectives(monkeypatch)
+    monkeypatch.setattr(here, "sent", 0)
+    data = DataLoader(torch.randn(16, 256, generator=torch.Generator().manual_seed(1)))
+    kwargs = {"max_epochs": 3, "limit_val_batches": 1, "enable_checkpointing": True} | kwargs
+    ranks = fit(folder, module, strategy, train=data, val=data, **kwargs)
+    saved = torch.load(max(folder.glob("checkpoints/*.ckpt")), weights_only=True)
+    return ranks, saved["state_dict"]["layer.weight"]
+
+
+def case(strategy, models, long=False, **arguments):
+    name = "-".join([strategy.__name__, *arguments])
+    return pytest.param(strategy, arguments, models, id=name, marks=[pytest.mark.long] * long)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "arguments", "models"),
+    [
+        case(LocalSGDStrategy, 0.133, period=3, wire_dtype="int4"),
+        case(LocalSGDStrategy, 1, period=3),
+        case(LocalSGDStrategy, 0.133, long=True, period=3, wire_dtype="int4", min_replicas=1),
+        case(DiLoCoStrategy, 0.133, long=True, period=3),
+        case(ElasticGossipStrategy, 0.133, period=3, wire_dtype="int4"),
+        case(ElasticGossipStrategy, 0.133, long=True, period=3, wire_dtype="int4", asynchronous=True),
+        case(DownpourStrategy, 1, n_push=3, n_pull=3),
+    ],
+)
+def test_one_model_for_each_epoch(tmp_path, monkeypatch, strategy, arguments, models):
+    ranks, saved = run(tmp_path, monkeypatch, Square(), strategy(start_method="fork", **arguments))
+    for seen in ranks:
+        assert seen["sent"] == pytest.approx(3 * models, abs=0.02)
+        assert torch.equal(seen["validated"], saved)
+        assert torch.equal(seen["state"]["layer.weight"], saved)
+
+
+def test_replicas_of_several_ranks_send_differences_too(tmp_path, monkeypatch):
+    def finals(wire_dtype):
+        strategy = LocalSGDStrategy(period=100, wire_dtype=wire_dtype, replica_size=2, start_method="fork")
+        ranks, _ = run(tmp_path / str(wire_dtype), monkeypatch, Square(), strategy, devices=4, max_epochs=1)
+        return [seen["state"]["layer.weight"] for seen in ranks]
+
+    exact, (first, *others) = finals(None)[0], finals("int4")
+    assert all(torch.equal(first, other) for other in others)
+    assert 0 < (first - exact).norm() < 0.2 * (exact - Square().layer.weight).norm()
+
+
+class ChangedBeforeSaving(Square):
+    def on_train_epoch_end(self):
+        if self.global_rank == 1:
+            self.layer.weight.data[0, 0] += 2**-6
+
+
+def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatch):
+    strategy = LocalSGDStrategy(period=3, wire_dtype="int4", start_method="fork")
+    ranks, saved = run(tmp_path, monkeypatch, ChangedBeforeSaving(), strategy, max_epochs=1)
+    for seen in ranks:
+        assert float((saved - seen["validated"])[0, 0]) == pytest.approx(2**-7, rel=0.02)
+        assert torch.equal(seen["state"]["layer.weight"], saved)
+
+
+class SavedAtTheStart(Square):
+    def on_train_epoch_start(self):
+        self.trainer.save_checkpoint(f"{self.trainer.default_root_dir}/start.ckpt")
+
+
+def test_the_same_replicas_after_a_resume_give_no_new_anchor(tmp_path, monkeypatch):
+    def final(folder, **kwargs):
+        saver = pl.callbacks.ModelCheckpoint(folder / "checkpoints", "{epoch}", save_top_k=-1)
+        strategy = ElasticGossipStrategy(period=3, wire_dtype="int4", start_method="fork")
+        ranks, _ = run(folder, monkeypatch, SavedAtTheStart(), strategy, callbacks=[saver], max_epochs=2, **kwargs)
+        return ranks[0]["state"]["layer.weight"]
+
+    whole = final(tmp_path / "whole")
+    assert torch.equal(whole, final(tmp_path / "resumed", ckpt_path=tmp_path / "whole/checkpoints/epoch=0.ckpt"))
