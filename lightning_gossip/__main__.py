@@ -6,7 +6,6 @@ import argparse
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -39,9 +38,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     report.add_argument("--loss-tag", metavar="TAG", help="default: found by its name, such as val_loss")
     plan = commands.add_parser(
         "plan",
-        help="compare the schemes for a model, ranks and links before anything runs",
-        description="Compute for each scheme steps a second, waiting, traffic, consensus distance and memory, and "
-        "recommend one: of those that lose few steps, the one that keeps replicas nearest together.",
+        help="predict what further machines gain, and compare the schemes, before anything runs",
+        description="With --steps: how much sooner the machines finish than the fastest one alone, and which of them "
+        "to use. Without: steps a second, waiting, traffic, consensus distance and memory of each scheme.",
     )
     _add_plan_arguments(plan)
     store = commands.add_parser(
@@ -80,7 +79,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.command == "store":
         return _store(arguments.host, arguments.port, arguments.wait, arguments.timeout)
     if arguments.command == "plan":
-        return _plan(plan, arguments)
+        from lightning_gossip.tools.plan_command import run_plan
+
+        return run_plan(plan, arguments)
     return _report(arguments.runs, arguments.out, arguments.accuracy_tag, arguments.loss_tag)
 
 
@@ -118,65 +119,36 @@ def _check(arguments: argparse.Namespace) -> int:
 def _add_plan_arguments(parser: argparse.ArgumentParser) -> None:
     size = parser.add_mutually_exclusive_group(required=True)
     size.add_argument("--parameters", metavar="N", help="of the model that train, such as 25M")
-    size.add_argument("--checkpoint", metavar="FILE", type=Path, help="of the model: a .ckpt, or a state_dict")
-    parser.add_argument("--ranks", metavar="N", type=int, required=True)
+    size.add_argument("--checkpoint", metavar="FILE", type=Path, help="a .ckpt, a state_dict, or a model's folder")
+    parser.add_argument("--ranks", metavar="N", type=int, help="default: the number of values of --step-ms")
     parser.add_argument("--mbit", metavar="RATE", type=float, required=True, help="of a rank's link, each way")
     parser.add_argument(
         "--latency-ms", metavar="MS", type=float, default=0.1, help="one way between two ranks; default: %(default)g"
     )
     steps = parser.add_mutually_exclusive_group(required=True)
-    steps.add_argument("--step-ms", metavar="MS", type=float, help="of a training step without communication")
+    steps.add_argument(
+        "--step-ms",
+        metavar="MS",
+        type=float,
+        nargs="+",
+        help="of a training step without communication: one for all machines, or one for each",
+    )
     steps.add_argument(
         "--measure", action="store_true", help="time the step of a perceptron of that size, batch 32, on this host"
     )
     parser.add_argument(
         "--straggler", metavar="FACTOR", type=float, default=1.0, help="one rank is so many times slower"
     )
+    parser.add_argument("--steps", metavar="N", type=int, help="of the whole training, on one machine alone")
+    parser.add_argument("--validations", metavar="N", type=int, help="in that training; default: 1")
+    parser.add_argument(
+        "--validation-seconds", metavar="S", type=float, help="of one, on the fastest machine alone; default: 0"
+    )
     parser.add_argument("--wire-dtype", metavar="DTYPE", help="such as bfloat16 or int8; DDP and Downpour have none")
     parser.add_argument(
         "--cores-per-rank", metavar="N", type=float, default=1.0, help="0.5 where two ranks share a core, and so on"
     )
-    parser.add_argument("--out", metavar="DIR", type=Path, help="write plan.png and plan.csv there")
-
-
-def _plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
-    from lightning_gossip.arguments import NICKNAMES, make_folder
-    from lightning_gossip.tools import plan_inputs
-    from lightning_gossip.tools.extras import without_missing
-    from lightning_gossip.tools.plan import as_text, make_plan, write_csv
-    from lightning_gossip.tools.plan_schemes import Workload
-
-    names = ("ranks", "mbit", "latency_ms", "straggler", "wire_dtype", "cores_per_rank")
-    given = {name: getattr(arguments, name) for name in names}
-    if dtype := (arguments.wire_dtype or "").lower().removeprefix("torch."):
-        given["wire_dtype"] = NICKNAMES.get(dtype, dtype)
-    try:
-        if arguments.checkpoint is None:
-            parameters, nbytes = plan_inputs.parse_parameters(arguments.parameters), None
-        else:
-            parameters, nbytes = plan_inputs.read_checkpoint(arguments.checkpoint)
-        step = 1.0 if arguments.measure else arguments.step_ms
-        if arguments.out is not None:
-            make_folder("out", arguments.out)
-        workload = Workload(parameters, nbytes=nbytes, step_ms=step, **given)
-        if arguments.measure:
-            workload = replace(workload, step_ms=plan_inputs.measure_step(parameters))
-    except ValueError as error:
-        parser.error(str(error))
-    if arguments.measure:
-        print(f"measured: {workload.step_ms:.3g} ms a step\n")
-    plan = make_plan(workload)
-    print(as_text(plan))
-    if arguments.out is None:
-        return 0
-    write_csv(plan, arguments.out / "plan.csv")
-    print(f"\n{arguments.out / 'plan.csv'}")
-    with without_missing("plan", "plan.png is left out"):
-        from lightning_gossip.tools.plan_plots import draw
-
-        draw(plan, arguments.out / "plan.png")
-        print(arguments.out / "plan.png")
-    return 0
+    parser.add_argument("--out", metavar="DIR", type=Path, help="write plan.csv there, and without --steps plan.png")
 
 
 def _store(host: str | None, port: int, wait: float, timeout: float) -> int:

@@ -152,7 +152,7 @@ class Findings:
         if slowest := min((route.mbit for route in self.routes.values()), default=0):
             one_way = 500 * max(route.round_trip for route in self.routes.values())
             parts.append(
-                "for the slowest pair, with one rank a machine; add --parameters and --step-ms:\n"
+                "for the slowest pair, with one rank a machine; add --parameters, --step-ms and --steps:\n"
                 f"lightning-gossip plan --ranks {self.nodes} --mbit {slowest:.2f} --latency-ms {one_way:.2f}"
             )
         parts.append("\n".join(f"problem: {problem}" for problem in self.problems()) or "no problem found")

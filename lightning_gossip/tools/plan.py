@@ -16,6 +16,8 @@ ALIKE = 1.05
 """Largest ratio of two consensus distances that count as equal."""
 HARDLY = 256
 """Number of steps that a payload may take on a link before the link counts as too slow for the model."""
+WIDTH = 112
+"""Characters in a line of text."""
 _DAY = 86_400
 
 
@@ -34,6 +36,16 @@ class Plan:
     outlooks: Mapping[Scheme, Outlook]
     recommended: Scheme
     reason: str
+
+    @property
+    def advised(self) -> Scheme | None:
+        """The recommended scheme; None if the link is so slow that one machine alone is the better choice."""
+        return self.recommended if _lasting(self.workload) <= HARDLY else None
+
+
+def _lasting(workload: Workload) -> float:
+    """Return the number of steps that one payload takes on a link."""
+    return workload.machine.transfer / workload.machine.compute
 
 
 def make_plan(workload: Workload, schemes: Sequence[Scheme] = SCHEMES) -> Plan:
@@ -63,8 +75,7 @@ def make_plan(workload: Workload, schemes: Sequence[Scheme] = SCHEMES) -> Plan:
     )
     if len(near) > 1:
         reason += ", and sends and stores least"
-    lasting = workload.machine.transfer / workload.machine.compute
-    if lasting > HARDLY:
+    if (lasting := _lasting(workload)) > HARDLY:
         reason += f"; but one payload takes {lasting:,.0f} steps on this link, and replicas hardly hear of each other"
     return Plan(workload, outlooks, best, reason)
 
@@ -72,23 +83,38 @@ def make_plan(workload: Workload, schemes: Sequence[Scheme] = SCHEMES) -> Plan:
 HEAD = ("scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB")
 
 
+def as_table(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table in Markdown; the first row has the headings."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    padded = [[row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])] for row in rows]
+    rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (padded[0], rule, *padded[1:]))
+
+
+def with_wire_dtype(code: str, workload: Workload) -> str:
+    """Return the code of a strategy with the workload's ``wire_dtype``, if both have one."""
+    if workload.wire_dtype is None or not code.endswith(")"):
+        return code
+    return f'{code[:-1]}, wire_dtype="{str(workload.wire_dtype).removeprefix("torch.")}")'
+
+
 def as_text(plan: Plan) -> str:
     """Return the table in Markdown and the recommendation."""
-    rows = [HEAD, *(_cells(scheme, outlook) for scheme, outlook in plan.outlooks.items())]
-    widths = [max(len(row[place]) for row in rows) for place in range(len(HEAD))]
-    padded = [[cell.rjust(width) for cell, width in zip(row, widths, strict=True)] for row in rows]
-    for row, cells in zip(rows, padded, strict=True):
-        cells[0] = row[0].ljust(widths[0])
-    rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
-    lines = [f"| {' | '.join(cells)} |" for cells in (padded[0], rule, *padded[1:])]
+    workload = plan.workload
+    advice = f"{with_wire_dtype(plan.recommended.code, workload)}, because {plan.reason}."
+    if plan.advised is None:
+        advice = (
+            f"one machine, because one payload takes {_lasting(workload):,.0f} steps on this link, and replicas would"
+            " hardly hear of each other. Train fewer parameters, such as adapters, or send them in 4 bits."
+        )
     return "\n".join([
-        *lines,
+        as_table([HEAD, *(_cells(scheme, outlook) for scheme, outlook in plan.outlooks.items())]),
         "",
         "steps/s, waiting and GB sent: the mean over ranks. distance: of replicas from their mean, at most, in what a",
         "step moves a replica by (-: the model does not know). memory: beside model, gradients and optimizer.",
         "",
-        textwrap.fill(f"recommended: {plan.recommended.code}, because {plan.reason}.", 112),
-        "Settings for pretrained models and adapters: docs/howto/finetune.md",
+        textwrap.fill(f"recommended: {advice}", WIDTH),
+        f"This is for {workload.parameters:,} trained parameters. Add `--steps` to compare with one machine alone.",
     ])  # fmt: skip
 
 
@@ -119,4 +145,4 @@ def write_csv(plan: Plan, file: Path) -> None:
         for scheme, outlook in plan.outlooks.items():
             numbers = (outlook.step, outlook.rate, outlook.waited, outlook.sent, outlook.distance, outlook.memory)
             cells = ("" if number is None else f"{number:.6g}" for number in numbers)
-            writer.writerow((scheme.name, scheme.code, *cells, int(scheme is plan.recommended)))
+            writer.writerow((scheme.name, scheme.code, *cells, int(scheme is plan.advised)))

@@ -49,7 +49,7 @@ def draw(plan: Plan, file: Path) -> None:
 def _bars(axes: Axes, plan: Plan, values: list[float | None], form: Callable[[float], str]) -> None:
     known = [value for value in values if value is not None]
     for place, (scheme, value) in enumerate(zip(plan.outlooks, values, strict=True)):
-        colour = COLOURS[1] if scheme is plan.recommended else COLOURS[0]
+        colour = COLOURS[1] if scheme is plan.advised else COLOURS[0]
         axes.barh(place, value or 0.0, color=colour, height=0.7)
         text = "unknown" if value is None else form(value)
         axes.annotate(

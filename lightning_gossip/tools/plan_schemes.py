@@ -105,6 +105,16 @@ class Workload:
         return 2 * (self.ranks - 1) / self.ranks
 
     @property
+    def round_transfer(self) -> float:
+        """Duration in seconds of the transfer of a round among all ranks."""
+        return self.all_reduced * self.machine.transfer + 2 * self.machine.latency
+
+    @property
+    def round_work(self) -> float:
+        """Seconds for which such a round keeps a rank from training."""
+        return self.own(AVERAGED * self.all_reduced * self.payload)
+
+    @property
     def alone(self) -> float:
         """Duration in seconds of a step without waits, mean over ranks."""
         return self.mean(self.step_ms / 1e3, self.slowest)
@@ -295,17 +305,18 @@ class Outer(Scheme):
 
     def outlook(self, workload: Workload) -> Outlook:
         """See :meth:`Scheme.outlook`."""
-        machine, sent = workload.machine, workload.all_reduced * workload.payload
-        own = workload.own(AVERAGED * sent)
-        transfer = workload.all_reduced * machine.transfer + 2 * machine.latency
-        late = max(0.0, transfer - workload.slowest)
+        sent, own = workload.all_reduced * workload.payload, workload.round_work
+        late = max(0.0, workload.round_transfer - workload.slowest)
         step = workload.slowest + (own + late) / self.period
         waited = 1 - (workload.alone + own / self.period) / step
         drifting = (self.period - 1) / 2  # mean number of steps since all replicas were equal
         distance = math.sqrt(drifting * (1 - 1 / workload.ranks))
+        return Outlook(step, 1 / step, waited, sent / self.period / step, distance, self.memory(workload))
+
+    def memory(self, workload: Workload) -> float:
+        """Return the bytes that a rank needs in addition to model, gradients and optimizer."""
         narrower = workload.payload if workload.payload < workload.size else 0
-        memory = (self.copies + 1) * workload.size + workload.payload + narrower
-        return Outlook(step, 1 / step, waited, sent / self.period / step, distance, memory)
+        return (self.copies + 1) * workload.size + workload.payload + narrower
 
 
 @dataclass(frozen=True)
