@@ -161,10 +161,14 @@ def test_recorded_import_paths_work(path: str) -> None:
     assert find(path) is getattr(lightning_gossip, path.rpartition(".")[2], find(path))
 
 
+WIDENED = {"lightning-gossip plan": {"--ranks": "int = None", "--step-ms": "float + = None"}}
+"""Arguments that accept more than the recorded ones."""
+
+
 def test_commands_accept_the_recorded_arguments() -> None:
     now = commands()
     for command, recorded in RECORDED["commands"].items():
-        assert now[command].items() >= recorded.items()
+        assert now[command].items() >= (recorded | WIDENED.get(command, {})).items()
         added = now[command].keys() - recorded.keys()
         assert not [name for name in added if now[command][name].startswith("required")]
 
