@@ -3,28 +3,36 @@
 The events of a callback are not enough, so it also wraps methods of the Trainer that it is passed to. These change only
 what happens during a training:
 
-=========================  =========================================================================================
-method                     with the callback
-=========================  =========================================================================================
-``_inner_training_loop``   begins with equal replicas, and reports an exception to the other processes
-``evaluate``, ``predict``  use the consensus model
-``evaluation_loop``        returns the metrics of the first process, so that all processes decide alike
-``save_model``             saves the consensus model; for a checkpoint, each process saves its own state beside it
-=========================  =========================================================================================
+============================  ======================================================================================
+method                        with the callback
+============================  ======================================================================================
+``_inner_training_loop``      begins with equal replicas, leaves out DDP, and reports an exception to the others
+``get_train_dataloader``      returns this process's share (:mod:`.hugging_face_data`)
+``_maybe_log_save_evaluate``  does the same in all processes (:mod:`.hugging_face_decisions`)
+``evaluate``, ``predict``     use the consensus model
+``evaluation_loop``           returns the metrics of the first process, so that all processes decide alike
+``save_model``                saves the consensus model; for a checkpoint, each process saves its own state beside it
+============================  ======================================================================================
 """
 
 from __future__ import annotations
 
+import logging
 import sys
+import warnings
 from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
 import torch.distributed as dist
+from accelerate.data_loader import DataLoaderDispatcher
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from lightning_gossip.loops.hugging_face_training import ALONE, Training, tell
+from lightning_gossip.loops.hugging_face_settings import ALONE, refusal, tell, tell_of_group, warn_of_untested
+from lightning_gossip.loops.hugging_face_training import Training
 from lightning_gossip.loops.replicas import Replicas
+
+log = logging.getLogger(__name__)
 
 
 class ReplicaCallback(TrainerCallback):
@@ -39,6 +47,9 @@ class ReplicaCallback(TrainerCallback):
     Args:
         replicas: :class:`~lightning_gossip.Gossip`, :class:`~lightning_gossip.LocalSGD` or
             :class:`~lightning_gossip.DiLoCo`.
+        independent: whether each process is alone for accelerate, so that a step has no collective. Otherwise
+            ``accelerator.gather`` and its relatives work as under DDP, and each call waits for all processes. The
+            default is True with ``min_replicas``, and False without.
         options: arguments of that class, without ``module``, ``state`` and ``on_heal``.
 
     Raises:
@@ -51,12 +62,17 @@ class ReplicaCallback(TrainerCallback):
         trainer.train()
     """
 
-    def __init__(self, replicas: type[Replicas], **options: Any) -> None:
+    def __init__(self, replicas: type[Replicas], *, independent: bool | None = None, **options: Any) -> None:
         if not (isinstance(replicas, type) and issubclass(replicas, Replicas)):
             raise ValueError(f"`replicas` must be `Gossip`, `LocalSGD` or `DiLoCo`, got {replicas!r}")
         if own := {"module", "state", "on_heal"} & options.keys():
             raise ValueError(f"`ReplicaCallback` does not take `{min(own)}`. Leave it out.")
-        self._make, self._options = replicas, options
+        elastic = options.get("min_replicas") is not None  # a lost process would break accelerate's collectives
+        if independent is not None and independent is not True and (elastic or independent is not False):
+            allowed = "True with `min_replicas`" if elastic else "True or False"
+            raise ValueError(f"`independent` must be {allowed}, got {independent!r}")
+        warn_of_untested()
+        self._make, self._options, self._independent = replicas, options, bool(independent or elastic)
         self._training: Training | None = None
         self._has_trained = False
 
@@ -70,20 +86,25 @@ class ReplicaCallback(TrainerCallback):
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         """Prepare the Trainer that is being created."""
         trainer = _caller()
-        if refusal := _refusal(trainer):
-            raise ValueError(refusal)
+        if why := refusal(trainer, self._independent):
+            raise ValueError(f"`ReplicaCallback` {why}")
         loaders = trainer.accelerator.dataloader_config
-        loaders.dispatch_batches = False  # otherwise process 0 sends the others each batch of an iterable dataset
         if loaders.data_seed is None:
             loaders.data_seed = args.seed
-        if self._options.get("min_replicas") is not None:  # a lost process would break accelerate's collectives
-            tell(trainer, process_index=self._place()[0], **ALONE)
-            state.is_world_process_zero = trainer.is_world_process_zero()
+        if self._independent:
+            loaders.dispatch_batches = False
+            tell(trainer, process_index=self._rank(), **ALONE)
+            if getattr(args, "include_num_input_tokens_seen", "no") not in ("no", False):
+                log.warning("Each independent process counts only its own tokens in `num_input_tokens_seen`.")
+        elif dist.is_initialized():
+            tell_of_group(trainer)
+        state.is_world_process_zero = trainer.is_world_process_zero()
         handler = trainer.callback_handler
         # first, so that the others see the parameters after an exchange, and the consensus model at the end
         handler.callbacks = [self, *(callback for callback in handler.callbacks if callback is not self)]
         for name, around in {
             "_inner_training_loop": self._train,
+            "_maybe_log_save_evaluate": self._log_evaluate_save,
             "evaluate": self._evaluate,
             "predict": self._evaluate,
             "evaluation_loop": self._agree_on_metrics,
@@ -92,12 +113,12 @@ class ReplicaCallback(TrainerCallback):
             method = getattr(trainer, name)
             setattr(trainer, name, wraps(method)(partial(around, trainer, method)))
 
-    def _place(self) -> tuple[int, int]:
-        """Return the rank of this process and the number of ranks."""
+    def _rank(self) -> int:
+        """Return the rank of this process."""
         if "store" in self._options:
-            return self._options.get("rank", 0), self._options.get("world_size", 1)
+            return int(self._options.get("rank") or 0)
         if dist.is_initialized():
-            return dist.get_rank(), dist.get_world_size()
+            return dist.get_rank()
         raise RuntimeError(
             "`ReplicaCallback` found no other process. Start the program with `torchrun --nproc-per-node 2`, or pass"
             " `store`, `rank`, `world_size` and `min_replicas`."
@@ -109,12 +130,18 @@ class ReplicaCallback(TrainerCallback):
         if self._has_trained and "store" in self._options:
             raise RuntimeError("`store` has served one training already. Pass a new one to a new `ReplicaCallback`.")
         self._has_trained = True
-        rank, world_size = self._place()
-        self._training = Training(trainer, rank, world_size, partial(self._make, **self._options))
+        self._rank()  # raises if there are no others
+        self._training = Training(trainer, self._make, self._options, self._independent)
         try:
             return self._training.run(method, *args, **kwargs)
         finally:
             self._training = None
+
+    def _log_evaluate_save(self, trainer: Trainer, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        if self._training is None:
+            method(*args, **kwargs)
+        else:
+            self._training.log_evaluate_save(partial(method, *args, **kwargs))
 
     def _evaluate(self, trainer: Trainer, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._training is None:
@@ -122,8 +149,16 @@ class ReplicaCallback(TrainerCallback):
         with self._training.evaluation():
             return method(*args, **kwargs)
 
-    def _agree_on_metrics(self, trainer: Trainer, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        output = method(*args, **kwargs)
+    def _agree_on_metrics(
+        self, trainer: Trainer, method: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        if isinstance(dataloader, DataLoaderDispatcher) and trainer.args.accelerator_config.dispatch_batches is None:
+            warnings.warn(
+                "Process 0 sends the others every batch of an iterable evaluation set, as under DDP. On a slow link,"
+                " pass a dataset with an index, or `independent=True`.",
+                stacklevel=2,
+            )
+        output = method(dataloader, *args, **kwargs)
         if self._training is None:
             return output
         return output._replace(metrics=self._training.replicas.gather(output.metrics)[0])
@@ -137,13 +172,9 @@ class ReplicaCallback(TrainerCallback):
     ) -> None:
         if self._training is None:
             method(output_dir, _internal_call)
-            return
-        if _internal_call and output_dir is not None and not trainer.args.save_only_model:
-            self._training.save(output_dir)
-        with self._training.consensus():
-            method(output_dir, _internal_call)
-        if trainer.args.load_best_model_at_end:
-            self._training.replicas.wait_for_all()  # the others may read these files next
+        else:
+            save = partial(method, output_dir, _internal_call)
+            self._training.save_model(save, output_dir if _internal_call else None)
 
     # -- events -------------------------------------------------------------------------------------------------------
 
@@ -172,9 +203,9 @@ class ReplicaCallback(TrainerCallback):
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """End a step that was left before its update, because a callback has stopped the epoch."""
+        """End an epoch."""
         if self._training is not None:
-            self._training.end_step()
+            self._training.end_epoch()
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -192,19 +223,3 @@ def _caller() -> Trainer:
             raise RuntimeError("`ReplicaCallback` was not called by a Trainer. Pass it to one: `callbacks=[…]`.")
         frame = frame.f_back
     return trainer
-
-
-def _refusal(trainer: Trainer) -> str:
-    """Return why the callback cannot work with the Trainer's settings; empty if it can."""
-    config: Any = trainer.args.accelerator_config
-    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled or trainer.is_distributed_loading_by_transformers:
-        return (
-            "`ReplicaCallback` needs the whole model in each process. Turn off DeepSpeed, FSDP and tensor parallelism."
-        )
-    if trainer.args.auto_find_batch_size:
-        return "`ReplicaCallback` needs equal batch sizes. Turn off `auto_find_batch_size`."
-    if config.dispatch_batches:
-        return "`ReplicaCallback` lets each process read its own data. Leave out `dispatch_batches`."
-    if not config.use_seedable_sampler:
-        return "`ReplicaCallback` shares the data by a common seed. Leave out `use_seedable_sampler=False`."
-    return ""

@@ -6,75 +6,120 @@ import dataclasses
 import json
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from accelerate import PartialState
-from accelerate.utils import DistributedType
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
-from transformers import Trainer
+from transformers import DefaultFlowCallback, Trainer, TrainerControl
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
+from lightning_gossip.loops.hugging_face_data import Share, divided_loader
+from lightning_gossip.loops.hugging_face_decisions import Decisions
+from lightning_gossip.loops.hugging_face_settings import (
+    averages_gradients,
+    changed,
+    check_common,
+    common_settings,
+    knows,
+    tell,
+)
 from lightning_gossip.loops.replicas import Replicas
 from lightning_gossip.replica.models import take
 
 log = logging.getLogger(__name__)
 
-ALONE = {"num_processes": 1, "distributed_type": DistributedType.NO}
-"""What accelerate knows about the processes of the run if this one is alone."""
-
 
 class Training:
     """One training of a ``Trainer`` as a replica among others.
 
-    Accelerate knows the number of processes then, but not that they can communicate. So the Trainer divides the
-    training data, and lets only process 0 write files, but it does not wrap the model in DDP, nor gather values for its
-    logs.
-
     Args:
         trainer: trains the replica.
-        rank, world_size: of this process.
-        make: creates the replicas, from the module and a function ``state``.
+        kind, options: the class of the replicas, and its arguments.
+        independent: whether this process is alone for accelerate.
 
     Attributes:
         replicas: of the model.
     """
 
-    def __init__(self, trainer: Trainer, rank: int, world_size: int, make: Callable[..., Replicas]) -> None:
-        self._trainer, self._rank, self._world_size = trainer, rank, world_size
-        self._known = {name: getattr(trainer.accelerator.state, name) for name in ALONE}
+    def __init__(self, trainer: Trainer, kind: type[Replicas], options: Mapping[str, Any], independent: bool) -> None:
+        self._trainer, self._independent = trainer, independent
         self._step, self._start = ExitStack(), ExitStack()
+        self._saving: ExitStack | None = None  # holds the consensus model from a checkpoint until after `on_save`
+        self._scheduled: TrainerControl | None = None
         self._checkpoint: str | None = None
-        self._holds_consensus = False
+        self._holds_consensus = self._in_step = False
         self._module: Any = trainer.model
-        self.replicas = make(self._module, state=self._state_to_join, on_heal=self._reset_optimizer)
+        self.replicas = kind(self._module, state=self._state_to_join, on_heal=self._reset_optimizer, **options)
+        membership = self.replicas._membership
+        self._rank, self._world_size = membership.place.rank, membership.place.world_size
+        self._decisions = Decisions(trainer, membership, independent, options.get("min_replicas"))
 
     def run(self, train: Callable[..., Any], resume_from_checkpoint: str | None = None, **kwargs: Any) -> Any:
         """Call ``train``, the Trainer's loop. If this process joins others, it resumes where they are."""
+        trainer = self._trainer
         self._checkpoint = resume_from_checkpoint
-        with (
-            self.replicas,
-            changed(self._trainer.args, average_tokens_across_devices=False),
-            knows(self._trainer, num_processes=self._world_size, distributed_type=DistributedType.NO),
-            shares_gradients(self._trainer, self.replicas.replica_group),
-            self._step,
-            self._start,
-        ):
+        with self.replicas, self._step, self._start, self._decisions.handling_sigterm():
+            self._share = Share(self._rank, self._agree_on_settings())
+            loader = partial(divided_loader, trainer, trainer.get_train_dataloader, self._share, self._independent)
             if self.replicas.given is not None:
-                position = self.replicas.given["position"]
-                resume_from_checkpoint = self._start.enter_context(resumable(self._trainer, position))
-            return train(resume_from_checkpoint=resume_from_checkpoint, **kwargs)
+                self._decisions.agreed = self.replicas.given["decisions"]
+                resume_from_checkpoint = self._start.enter_context(resumable(trainer, self.replicas.given["position"]))
+            with (
+                averages_gradients(trainer, self.replicas.replica_group),
+                changed(trainer, get_train_dataloader=loader),
+                changed(
+                    trainer, _load_optimizer_and_scheduler=partial(self._alone, trainer._load_optimizer_and_scheduler)
+                ),
+                changed(trainer, _save_rng_state=partial(self._as_rank, trainer._save_rng_state)),
+                changed(trainer, _load_rng_state=partial(self._as_rank, trainer._load_rng_state)),
+            ):
+                try:
+                    return train(resume_from_checkpoint=resume_from_checkpoint, **kwargs)
+                except RuntimeError:  # perhaps of one of accelerate's collectives, because another process has stopped
+                    if not self._independent:
+                        self.replicas.check()
+                    raise
+
+    def _alone(self, method: Callable[[str], None], folder: str) -> None:
+        with knows(self._trainer, num_processes=1):  # loads to the host; older versions fail for the device "cpu:0"
+            method(folder)
+
+    def _as_rank(self, method: Callable[[str], None], folder: str) -> None:
+        with knows(self._trainer, num_processes=self._world_size, process_index=self._rank):
+            method(folder)
+
+    def _agree_on_settings(self) -> list[int]:
+        """Check that all processes will make the same steps, and return their batch sizes, by rank."""
+        args, given = self._trainer.args, self.replicas.given
+        settings, size = common_settings(self._trainer), args.per_device_train_batch_size
+        if given is not None:
+            check_common({self.replicas.members[0]: given["settings"], self._rank: settings})
+            if size != (before := given["sizes"][self._rank]):
+                raise ValueError(
+                    f"rank {self._rank} cannot join with `per_device_train_batch_size={size}`: the others have left it"
+                    f" {before} rows of each step. Set it to {before}."
+                )
+            return list(given["sizes"])
+        found = self.replicas.gather((settings, size, args.per_device_eval_batch_size))
+        all_settings, sizes, eval_sizes = (
+            dict(zip(self.replicas.members, column, strict=True)) for column in zip(*found, strict=True)
+        )
+        check_common(all_settings)
+        if not self._independent:  # accelerate gathers only results of equal size
+            args.per_device_eval_batch_size = min(eval_sizes.values())
+        return [sizes.get(rank, min(sizes.values())) for rank in range(self._world_size)]
 
     def restore(self) -> None:
         """Continue from this process's own state, once the Trainer has resumed with what all have in common."""
         self._start.close()
         self._follow_first()
+        loader: Any = self._trainer.callback_handler.train_dataloader
+        if hasattr(loader, "set_epoch"):  # the Trainer's call does not reach the sampler of a loader that skips batches
+            loader.set_epoch(int(self._trainer.state.epoch or 0))
         if self.replicas.given is not None:
             self._load_progress(self.replicas.given["progress"])
         elif self._checkpoint is not None:
@@ -85,10 +130,31 @@ class Training:
     def begin_step(self) -> None:
         """Begin a step of the replicas."""
         self._step.enter_context(self.replicas.step())
+        self._in_step = True
 
     def end_step(self) -> None:
-        """End the step, if one has begun."""
+        """End a step, after the optimizer's update."""
         self._step.close()
+        self._in_step = False
+        self._scheduled = DefaultFlowCallback().on_step_end(self._trainer.args, self._trainer.state, TrainerControl())
+
+    def end_epoch(self) -> None:
+        """End an epoch, and a step that was left before its update because a callback has stopped the epoch."""
+        self._step.close()
+        scheduled = DefaultFlowCallback().on_epoch_end(self._trainer.args, self._trainer.state, TrainerControl())
+        # from the middle of a step, this process cannot train on until a step that suits the others
+        self._scheduled, self._in_step = None if self._in_step else scheduled, False
+
+    def log_evaluate_save(self, method: Callable[[], None]) -> None:
+        """Call ``method``, which does these after a step or an epoch as the Trainer's ``control`` says."""
+        if self._scheduled is not None:
+            self._decisions.before(self._scheduled)
+        again = True
+        while again:
+            with ExitStack() as saving, changed(self, _saving=saving):
+                method()
+            again = self._scheduled is not None and self._decisions.after()
+        self._decisions.leave_if_terminated()
 
     # -- the consensus model ------------------------------------------------------------------------------------------
 
@@ -102,17 +168,22 @@ class Training:
             self._follow_first()
             yield
 
-    @contextmanager
-    def evaluation(self) -> Iterator[None]:
-        """Return a context for an evaluation, which all processes share if they have a process group."""
+    def evaluation(self) -> AbstractContextManager[None]:
+        """Return a context for an evaluation, which all processes share unless they are independent."""
         # a schedule-free optimizer computes the weights to evaluate from this replica's; the Trainer calls it too late
         getattr(self._trainer.optimizer, "eval", lambda: None)()
-        with self.consensus(), knows(self._trainer, **self._known):
-            try:
-                yield
-            except RuntimeError:
-                self.replicas.check()
-                raise
+        return self.consensus()
+
+    def save_model(self, save: Callable[[], None], checkpoint: str | None) -> None:
+        """Call ``save`` with the consensus model. For a ``checkpoint``, save the state of this process before."""
+        if checkpoint is not None and not self._trainer.args.save_only_model:
+            self.save(checkpoint)
+        if checkpoint is not None and self._saving is not None:
+            self._saving.enter_context(self.consensus())
+        with self.consensus():
+            save()
+        if checkpoint is not None and self._trainer.args.load_best_model_at_end:
+            self.replicas.wait_for_all()  # the others may read these files next
 
     def end(self) -> None:
         """Give all processes the consensus model, or the best model if the Trainer has loaded it."""
@@ -178,10 +249,13 @@ class Training:
         callbacks = [*trainer.callback_handler.callbacks, trainer.control]
         exported: Any = [callback for callback in callbacks if isinstance(callback, ExportableState)]
         position = dataclasses.asdict(dataclasses.replace(trainer.state, stateful_callbacks=exported))
-        return {"progress": self._progress(), "position": json.dumps(position)}
-
-
-# -- settings of the Trainer ------------------------------------------------------------------------------------------
+        return {
+            "progress": self._progress(),
+            "position": json.dumps(position),
+            "settings": common_settings(trainer),
+            "sizes": self._share.sizes,
+            "decisions": self._decisions.agreed,
+        }
 
 
 @contextmanager
@@ -190,55 +264,3 @@ def resumable(trainer: Trainer, position: str) -> Iterator[str]:
     with TemporaryDirectory() as folder, changed(trainer.args, restore_callback_states_from_checkpoint=True):
         Path(folder, TRAINER_STATE_NAME).write_text(position)
         yield folder
-
-
-@contextmanager
-def shares_gradients(trainer: Trainer, group: dist.ProcessGroup | None) -> Iterator[None]:
-    """Wrap the model in DDP within the context, to average gradients over ``group``; None for no group."""
-    if group is None:
-        yield
-        return
-    accelerator = trainer.accelerator
-    prepare_model, handler = accelerator.prepare_model, accelerator.ddp_handler
-    options = {} if handler is None else handler.to_kwargs()
-
-    def prepare(model: nn.Module, *args: Any, evaluation_mode: bool = False, **kwargs: Any) -> nn.Module:
-        prepared: nn.Module = prepare_model(model, *args, evaluation_mode=evaluation_mode, **kwargs)
-        return prepared if evaluation_mode else DistributedDataParallel(prepared, process_group=group, **options)
-
-    with (
-        changed(trainer, model_wrapped=trainer.model_wrapped),  # the group ends with this training
-        changed(accelerator, prepare_model=prepare, no_sync=lambda model: model.no_sync()),
-    ):
-        yield
-
-
-@contextmanager
-def knows(trainer: Trainer, **values: Any) -> Iterator[None]:
-    """Change what accelerate knows about the processes within the context."""
-    before = {name: getattr(trainer.accelerator.state, name) for name in values}
-    tell(trainer, **values)
-    try:
-        yield
-    finally:
-        tell(trainer, **before)
-
-
-def tell(trainer: Trainer, **values: Any) -> None:
-    """Change what accelerate knows about the processes. It keeps two records."""
-    for state in (PartialState(), trainer.accelerator.state):
-        for name, value in values.items():
-            setattr(state, name, value)
-
-
-@contextmanager
-def changed(target: Any, **values: Any) -> Iterator[None]:
-    """Change attributes of ``target`` within the context."""
-    before = {name: getattr(target, name) for name in values}
-    try:
-        for name, value in values.items():
-            setattr(target, name, value)
-        yield
-    finally:
-        for name, value in before.items():
-            setattr(target, name, value)

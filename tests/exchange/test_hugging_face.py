@@ -4,72 +4,23 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
-from processes import fork, run_processes
+from processes import fork
 from torch import Tensor, nn
 from torch.distributed import TCPStore
+from trainers import assert_equal, loss_of, made, run_ranks, state_of, texts, trainer_of, transformers
 
 import lightning_gossip
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
-transformers = pytest.importorskip("transformers")
-peft = pytest.importorskip("peft")  # it needs accelerate, as the Trainer does
+peft = pytest.importorskip("peft")
 
-pytestmark = pytest.mark.processes
-
-
-def texts(rows: int = 40) -> list[dict[str, Tensor]]:
-    """Return sequences that count upwards from a random number."""
-    starts = torch.randint(0, 20, (rows, 1), generator=torch.Generator().manual_seed(rows))
-    return [{"input_ids": text, "labels": text} for text in starts + torch.arange(8)]
-
-
-def made(dropout: float = 0.0) -> Any:
-    transformers.set_seed(1)
-    sizes = {"vocab_size": 32, "n_positions": 8, "n_embd": 8, "n_layer": 1, "n_head": 2}
-    drops = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, **drops, bos_token_id=0, eos_token_id=0))
-    model.loss_type = "ForCausalLM"  # otherwise the Trainer counts one label too many per row
-    return model
-
-
-def trainer_of(folder: Path, *callbacks: Any, model: Any = None, **settings: Any) -> Any:
-    defaults = {"per_device_train_batch_size": 2, "per_device_eval_batch_size": 2, "learning_rate": 0.01}
-    defaults |= {"report_to": [], "disable_tqdm": True}
-    arguments = transformers.TrainingArguments(str(folder), use_cpu=True, **(defaults | settings))
-    data = {"train_dataset": texts(), "eval_dataset": texts(12)}
-    return transformers.Trainer(model or made(), arguments, **data, callbacks=list(callbacks))
-
-
-def run_ranks(folder: Path, body: Callable[[int], Any], ranks: int = 2, **options: Any) -> list[Any]:
-    """Call ``body`` on each rank, with the variables that torchrun sets."""
-
-    def with_variables(rank: int) -> Any:
-        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(ranks), LOCAL_WORLD_SIZE=str(ranks))
-        return body(rank)
-
-    return run_processes(folder, ranks, with_variables, **options)
-
-
-def state_of(model: Any) -> dict[str, Tensor]:
-    return {name: value.clone() for name, value in model.state_dict().items()}
-
-
-def assert_equal(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
-    assert one.keys() == other.keys()
-    assert [name for name in one if not torch.equal(one[name], other[name])] == []
-
-
-def loss_of(model: Any) -> float:
-    rows = torch.stack([text["input_ids"] for text in texts(12)])
-    with torch.no_grad():
-        return float(model.eval()(input_ids=rows, labels=rows).loss)
+pytestmark = pytest.mark.forks
 
 
 def test_a_training_equals_a_plain_loop(tmp_path: Path) -> None:
@@ -77,7 +28,7 @@ def test_a_training_equals_a_plain_loop(tmp_path: Path) -> None:
 
     def body(rank: int) -> Any:
         settings = {"gradient_accumulation_steps": 2, "num_train_epochs": 2, "optim": "sgd", "max_grad_norm": 0}
-        order = {"train_sampling_strategy": "sequential", "lr_scheduler_type": "constant", "save_strategy": "no"}
+        order = {"in_order": True, "lr_scheduler_type": "constant", "save_strategy": "no"}
         trainer = trainer_of(tmp_path, lightning_gossip.ReplicaCallback(LocalSGD, period=3), **settings, **order)
         trainer.train()
 
@@ -103,13 +54,13 @@ def test_a_training_equals_a_plain_loop(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_has_the_evaluated_model_and_continues_exactly(tmp_path: Path) -> None:
-    """It is saved in the middle of an epoch, while a round is in flight."""
+    """It is saved in the middle of the second epoch, while a round is in flight."""
 
     def body(rank: int) -> Any:
-        callback = lightning_gossip.ReplicaCallback(LocalSGD, period=3, delay=2)
+        callback = lightning_gossip.ReplicaCallback(LocalSGD, period=4, delay=3)
         settings = {"num_train_epochs": 2, "save_steps": 7, "eval_strategy": "steps", "eval_steps": 7}
         trained = []
-        for folder in (None, str(tmp_path / "out" / "checkpoint-7")):
+        for folder in (None, str(tmp_path / "out" / "checkpoint-14")):
             trainer = trainer_of(tmp_path / "out", callback, model=made(dropout=0.1), **settings)
             trainer.train(resume_from_checkpoint=folder)
             trained.append(state_of(trainer.model))
@@ -170,7 +121,7 @@ def test_an_exception_ends_the_other_process_with_its_cause(tmp_path: Path, even
 @pytest.mark.long
 def test_a_replica_may_have_several_processes(tmp_path: Path) -> None:
     """Two processes with one row in each batch make the same updates as one with two rows."""
-    settings = {"train_sampling_strategy": "sequential", "gradient_accumulation_steps": 2, "optim": "sgd"}
+    settings = {"in_order": True, "gradient_accumulation_steps": 2, "optim": "sgd"}
     settings |= {"max_steps": 6, "save_strategy": "no", "ddp_find_unused_parameters": False}
 
     def trained(ranks: int, rows: int) -> list[dict[str, Tensor]]:
@@ -209,20 +160,32 @@ def test_misuse_is_refused(tmp_path: Path) -> None:
         for kind, options, error in (
             (nn.Linear, {}, "must be `Gossip`"),
             (Gossip, {"state": dict}, "not take `state`"),
+            (Gossip, {"independent": 1}, "`independent` must be True or False, got 1"),
+            (Gossip, {"independent": False, "min_replicas": 1}, "must be True with `min_replicas`"),
         ):
             with pytest.raises(ValueError, match=error):
                 callback(kind, **options)
         for settings in (
             {"auto_find_batch_size": True},
-            {"accelerator_config": {"dispatch_batches": True}},
             {"accelerator_config": {"use_seedable_sampler": False}},
         ):
             with pytest.raises(ValueError, match="`ReplicaCallback` "):
                 trainer_of(tmp_path, callback(Gossip), **settings)
+        model = made()
+        model.hf_device_map = {"transformer": "cpu", "lm_head": "disk"}
+        model.lm_head = nn.Linear(8, 32, device="meta")
+        with pytest.raises(ValueError, match=r"`device_map` put it on \['cpu', 'meta'\]"):
+            trainer_of(tmp_path, callback(Gossip), model=model)
+        arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True, report_to=[])
+        arguments._n_gpu = 2
+        with pytest.raises(ValueError, match=r"this one sees 2\. Set `CUDA_VISIBLE_DEVICES`"):
+            transformers.Trainer(made(), arguments, callbacks=[callback(Gossip)])
         trainer = trainer_of(tmp_path)
         trainer.add_callback(callback(Gossip))
         with pytest.raises(RuntimeError, match=r"Pass it to the constructor: `callbacks=\[…\]`"):
             trainer.train()
+        with pytest.raises(ValueError, match="cannot use `dispatch_batches` with `independent`"):
+            trainer_of(tmp_path, callback(Gossip, independent=True), accelerator_config={"dispatch_batches": True})
         trainer = trainer_of(tmp_path, callback(Gossip))
         dist.destroy_process_group()
         with pytest.raises(RuntimeError, match="Start the program with `torchrun"):
