@@ -3,6 +3,7 @@
 ::
 
     run = Run(scheme, membership)
+    run.compare(settings)                  # all ranks train in the same way
     run.copy_first(module)                 # all replicas are equal
     run.begin(replica, activate)
     run.start()
@@ -24,6 +25,7 @@ from torch import nn
 from torch.distributed import DistNetworkError
 from torch.optim import Optimizer
 
+from lightning_gossip.exchange.identity import Identity, check_settings, in_words, why_not_join
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
@@ -34,7 +36,7 @@ from lightning_gossip.replica.consensus.context import ConsensusContext
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.untrained import Untrained
 from lightning_gossip.replica.first_step import FROM_DATA, FirstStep
-from lightning_gossip.replica.models import rank_zeros, take
+from lightning_gossip.replica.models import manifest, rank_zeros, take
 from lightning_gossip.replica.refusals import refusal, sharding_refusal
 from lightning_gossip.replica.updates import around_moves, before_updates, moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
@@ -70,6 +72,7 @@ class Run:
         self.has_begun = self.serves = False
         self.closing = ExitStack()
         self.closing.callback(membership.close)  # closed last: others read there why this one ended
+        self._settings: Identity = {}
         self._first_step: FirstStep | None = None
         self._shared: SharedReplica | None = None
         self._averaging = Averaging()  # keeps a consensus model until the next step, for a checkpoint and the end
@@ -78,6 +81,29 @@ class Run:
         self.closing.push(self._watching)
 
     # -- the start ----------------------------------------------------------------------------------------------------
+
+    def compare(self, settings: Mapping[str, Any]) -> None:
+        """Compare ``settings`` and the scheme's arguments on all ranks; a collective. A joining process notes them.
+
+        Args:
+            settings: by name, such as ``strategy``, the front end's class, and the length of the training.
+
+        Raises:
+            Disagreement: on all ranks, with what differs.
+        """
+        self._settings, membership = in_words({**settings, **self.scheme.as_json()}), self.membership
+        if not membership.joining:
+            everybody = membership.gather(self._settings)
+            check_settings(everybody, membership.members, warns=membership.place.rank == membership.members[0])
+
+    def identity(self, module: nn.Module) -> Identity:
+        """Return the settings and the tensors that a joining process must have in common with this rank."""
+        return manifest(module) | self._settings
+
+    def check_joining(self, module: nn.Module, theirs: Identity, error: type[Exception] | None = None) -> None:
+        """Raise ``error`` if this process differs from the ranks that train, before it asks for their state."""
+        if why := why_not_join(self.membership.place.rank, self.identity(module), theirs):
+            raise (error or self._refused)(why)
 
     def copy_first(self, module: nn.Module) -> None:
         """Copy the parameters and buffers of the first member into ``module``; a collective."""

@@ -23,7 +23,7 @@ from torch import nn
 from typing_extensions import override
 
 from lightning_gossip.arguments import check_choice
-from lightning_gossip.integration.launch.connecting import connect_ranks
+from lightning_gossip.integration.launch.connecting import allow_unlike_machines, connect_ranks
 from lightning_gossip.integration.launch.launchers import ReplicaSubprocessLauncher
 from lightning_gossip.integration.names import FabricDDPStrategy
 from lightning_gossip.integration.options import TIMEOUT
@@ -68,8 +68,14 @@ class ReplicaFabricStrategy(FabricDDPStrategy):
         if replica_size == 1:
             self._backward_sync_control = _NothingToSync()  # type: ignore[assignment]
 
+    @property
+    @override
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        return {"num_replicas": self.world_size, "rank": self.global_rank}
+
     @override
     def _configure_launcher(self) -> None:
+        allow_unlike_machines(self)
         environment = self.cluster_environment
         if not self.survives or environment is None:
             super()._configure_launcher()

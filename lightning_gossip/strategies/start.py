@@ -13,7 +13,7 @@ from torch.distributed import PrefixStore, Store
 
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
-from lightning_gossip.integration.launch.connecting import connect_ranks
+from lightning_gossip.integration.launch.connecting import allow_unlike_machines, connect_ranks
 from lightning_gossip.integration.launch.launchers import (
     ReplicaMultiProcessingLauncher,
     ReplicaSubprocessLauncher,
@@ -49,6 +49,7 @@ def make_launcher(
 ) -> ReplicaSubprocessLauncher | ReplicaMultiProcessingLauncher:
     """Return the launcher for the start method; ``report`` is called with a rank and how its process ended."""
     seconds = options.timeout.total_seconds()
+    allow_unlike_machines(strategy)
     if options.start_method == "popen":
         if strategy.cluster_environment is None:
             raise MisconfigurationException(f"{type(strategy).__name__} has no cluster environment to launch in")
@@ -116,6 +117,11 @@ def join_elastic_run(
         place = _place(strategy, store, f"{environment.main_address}:{environment.main_port}")
     if not _groups:
         _groups.append(DefaultGroup(strategy.global_rank))
+    if options.replica_size == "node" and strategy.num_processes * strategy.num_nodes != strategy.world_size:
+        raise ValueError(
+            f"`replica_size='node'` needs the same number of ranks on every machine, got {strategy.world_size} ranks"
+            f" on {strategy.num_nodes} machines, and `devices={strategy.num_processes}` on this one"
+        )
     nodes = [rank // strategy.num_processes for rank in range(strategy.world_size)]
     size = ranks_per_replica(options.replica_size, nodes)
     membership = ElasticMembership(

@@ -10,6 +10,7 @@ from datetime import timedelta
 
 from torch.distributed import PrefixStore, Store, distributed_c10d
 from torch.distributed.constants import default_pg_timeout
+from typing_extensions import override
 
 from lightning_gossip.integration.names import (
     ClusterEnvironment,
@@ -25,6 +26,27 @@ from lightning_gossip.membership.store_watch import client
 
 _NAME = 120.0
 """Seconds for which the name of the main machine may be unknown."""
+
+
+class _AnyMachines(TorchElasticEnvironment):
+    """torchrun's environment, in which machines may have different numbers of ranks."""
+
+    @override
+    def validate_settings(self, num_devices: int, num_nodes: int) -> None:
+        machines, here = (int(os.environ.get(name, 0)) for name in ("GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE"))
+        if machines < 2 or num_devices * num_nodes == self.world_size() == here * machines:
+            super().validate_settings(num_devices, num_nodes)
+        elif num_nodes != machines or num_devices < here:
+            raise ValueError(
+                f"torchrun has started {machines} machines, with {here} of the ranks on this one, but Lightning has"
+                f" `devices={num_devices}` and `num_nodes={num_nodes}`. Set `devices={here}, num_nodes={machines}`."
+            )
+
+
+def allow_unlike_machines(strategy: DDPStrategy | FabricDDPStrategy) -> None:
+    """Let torchrun start another number of ranks on each machine, where Lightning asks for devices × nodes."""
+    if type(strategy.cluster_environment) is TorchElasticEnvironment:
+        strategy.cluster_environment = _AnyMachines()
 
 
 def connect_ranks(strategy: DDPStrategy | FabricDDPStrategy) -> None:
