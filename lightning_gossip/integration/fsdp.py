@@ -5,17 +5,29 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
-from lightning_gossip.integration.names import MisconfigurationException, _materialize_distributed_module
+import torch
+
+from lightning_gossip.integration import materialize
+from lightning_gossip.integration.names import MisconfigurationException
 from lightning_gossip.integration.run_strategy import RunStrategy
 from lightning_gossip.replica.refusals import sharding_refusal
 from lightning_gossip.replica.sharding import sharded_layers
 
 
 @contextmanager
+def creating_empty(strategy: RunStrategy) -> Iterator[None]:
+    """Return the context of ``init_module(empty_init=True)`` for a module that may be sharded later."""
+    with materialize.EmptyInit(), torch.device("cpu"), strategy.precision_plugin.tensor_init_context():
+        yield
+
+
+@contextmanager
 def configuring(strategy: RunStrategy) -> Iterator[None]:
-    """Return the context of ``configure_model``, after which shards on the meta device are initialized."""
+    """Return the context of ``configure_model``, after which shards without values are initialized."""
     module = strategy.module
+    empty = materialize.marked(module)
     try:
         yield
     except TypeError as error:
@@ -23,8 +35,8 @@ def configuring(strategy: RunStrategy) -> Iterator[None]:
         if reads_mesh and module.device_mesh is None and "NoneType" in str(error):
             raise MisconfigurationException(_without_mesh(strategy)) from error
         raise
-    if accept_shards(strategy):
-        _materialize_distributed_module(module, strategy.root_device)
+    if accept_shards(strategy) or empty:
+        materialize.initialize(module, empty, strategy.root_device)
 
 
 def accept_shards(strategy: RunStrategy) -> bool:
@@ -41,6 +53,10 @@ def _refusal(strategy: RunStrategy) -> str:
     options, ranks = strategy.options, strategy.running.ranks
     if ranks is None or ranks.mesh is None:
         return _without_mesh(strategy)
+    if strategy.root_device.type != "cpu" and any(map(_offloads, sharded_layers(strategy.module))):
+        return (
+            "`CPUOffloadPolicy` is not supported: shards are exchanged on their device. Raise `replica_size` instead."
+        )
     if ranks.mesh.device_type != strategy.root_device.type:
         return f"Shards on GPUs need NCCL. Remove `process_group_backend={options.process_group_backend!r}`."
     if options.nonfinite == "heal":
@@ -53,6 +69,12 @@ def _refusal(strategy: RunStrategy) -> str:
             ' `self.device_mesh.get_group("member")` before `fully_shard`.'
         )
     return ""
+
+
+def _offloads(layer: Any) -> bool:
+    state = layer._get_fsdp_state()
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return any(parameter.offload_to_cpu for group in filter(None, groups) for parameter in group.fsdp_params)
 
 
 def _without_mesh(strategy: RunStrategy) -> str:

@@ -26,7 +26,6 @@ if TYPE_CHECKING or lightning_family.bound() == "lightning.pytorch":
     from lightning.fabric.utilities.cloud_io import get_filesystem
     from lightning.fabric.utilities.data import _set_sampler_epoch
     from lightning.fabric.utilities.distributed import _init_dist_connection, _set_num_threads_if_needed
-    from lightning.fabric.utilities.init import _materialize_distributed_module
     from lightning.fabric.utilities.optimizer import _optimizers_to_device
     from lightning.fabric.utilities.seed import reset_seed
     from lightning.fabric.utilities.types import _PATH, ReduceOp, _Stateful
@@ -63,7 +62,6 @@ else:
     from lightning_fabric.utilities.cloud_io import get_filesystem
     from lightning_fabric.utilities.data import _set_sampler_epoch
     from lightning_fabric.utilities.distributed import _init_dist_connection, _set_num_threads_if_needed
-    from lightning_fabric.utilities.init import _materialize_distributed_module
     from lightning_fabric.utilities.optimizer import _optimizers_to_device
     from lightning_fabric.utilities.seed import reset_seed
     from lightning_fabric.utilities.types import _PATH, ReduceOp, _Stateful
