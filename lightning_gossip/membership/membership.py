@@ -59,6 +59,15 @@ class HasStep(Protocol):
     step: int
 
 
+class Holds(Protocol):
+    """Knows the tensors that a joining process has already (:class:`~lightning_gossip.replica.held.Held`)."""
+
+    def hashes(self) -> dict[str, str]: ...  # noqa: D102
+    def without(self, state: dict[str, Any], hashes: dict[str, str]) -> dict[str, Any]: ...  # noqa: D102
+    def completed(self, state: dict[str, Any]) -> dict[str, Any]: ...  # noqa: D102
+    def prepare(self, state: dict[str, Any]) -> None: ...  # noqa: D102
+
+
 class Membership:
     """Membership in a run that needs all its ranks: the first one that is lost ends the run.
 
@@ -72,6 +81,7 @@ class Membership:
     Attributes:
         members: the ranks that took part in the last barrier, by seniority. The first has rank 0's duties.
         exchange: is paused while this rank waits for the others; None for nothing.
+        held: keeps tensors that a joining process has already out of the state that is sent to it.
         actions: functions that a rank may request on all ranks at the end of a step (:meth:`after_batch`), by reason.
         wants_to_end: returns whether this rank wants all to end training.
         after_barrier: called after every barrier, while ``members`` are still those of the barrier before.
@@ -97,6 +107,7 @@ class Membership:
         self.members = tuple(range(place.world_size))
         self.incarnations: tuple[int, ...] = ()
         self.exchange: Pausable | None = None
+        self.held: Holds | None = None
         self.actions: dict[str, Callable[[], None]] = {}
         self.wants_to_end: Callable[[], bool] = lambda: False
         self.after_barrier: Callable[[Barrier], None] = lambda barrier: None

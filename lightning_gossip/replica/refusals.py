@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import gc
+import warnings
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import is_distributed, local_parameters, sharded_layers, whole
@@ -15,6 +20,11 @@ from lightning_gossip.replica.sharding import is_distributed, local_parameters, 
 def refusal(module: nn.Module, optimizers: Iterable[Optimizer], replica_size: int) -> str:
     """Return why a replica of ``replica_size`` ranks cannot train like this, and the remedy; empty if it can."""
     for name, layer in module.named_modules():
+        if "rankallocator" in vars(layer):
+            return (
+                "AdaLoRA prunes ranks by the gradients, which differ between replicas, so their mean misses the budget."
+                " Use `LoraConfig`, with `rank_pattern` for ranks that differ by layer."
+            )
         if isinstance(layer, nn.SyncBatchNorm) and layer.training and dist.is_initialized():
             group = layer.process_group
             if (dist.get_world_size() if group is None else group.size()) > replica_size:
@@ -32,6 +42,30 @@ def refusal(module: nn.Module, optimizers: Iterable[Optimizer], replica_size: in
                 " rank's data only. Use the optimizer that it wraps."
             )
     return ""
+
+
+@contextmanager
+def warning_of_ddp(module: nn.Module, replica_size: int) -> Iterator[None]:
+    """Warn once if a DDP wrapper, which ``module`` cannot see, averages its gradients over several replicas."""
+
+    def check(wrapper: Any, _: Any) -> None:
+        if wrapper.require_backward_grad_sync and torch.is_grad_enabled() and not warned:
+            warned.append(True)
+            warnings.warn(
+                "DDP still averages the gradients of this module at every step, so replicas save no time. Do not wrap"
+                " it; with accelerate, call `accelerator.prepare_model(model, evaluation_mode=True)`.",
+                stacklevel=1,
+            )
+
+    warned: list[bool] = []
+    own = {id(p) for p in module.parameters() if p.requires_grad}
+    kinds = DistributedDataParallel, *DistributedDataParallel.__subclasses__()
+    with ExitStack() as hooks:
+        for found in gc.get_referrers(*kinds) if dist.is_initialized() else ():  # an object refers to its class
+            spans = type(found) in kinds and hasattr(found, "reducer") and found.process_group.size() > replica_size
+            if spans and not own.isdisjoint(map(id, found.parameters())):
+                hooks.enter_context(found.register_forward_pre_hook(check))
+        yield
 
 
 def sharding_refusal(module: Any) -> str:

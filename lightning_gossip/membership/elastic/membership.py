@@ -12,6 +12,7 @@ step (:mod:`~lightning_gossip.membership.elastic.admission`).
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -33,6 +34,7 @@ from lightning_gossip.membership.elastic.start_record import StartRecord
 from lightning_gossip.membership.members import Change
 from lightning_gossip.membership.membership import HasStep, Membership, Place
 from lightning_gossip.membership.stop import RunStopped, Stop, raise_stop
+from lightning_gossip.membership.store import value_of
 from lightning_gossip.membership.store_watch import StoreWatch
 
 T = TypeVar("T")
@@ -277,6 +279,8 @@ class ElasticMembership(Membership):
             self.transfer.close()
             self.coordinator.close()
             self.coordinator = self._join()
+        if self.held is not None:
+            self.held.prepare(state)
         self._donor = state["donor"]
         self.members = tuple(state["members"])
         self.coordinator.restore(state["position"])
@@ -293,11 +297,13 @@ class ElasticMembership(Membership):
             raise self._too_late(over) from None
 
     def _fetch_from_donor(self) -> dict[str, Any] | None:
+        if self.held is not None:
+            self._store.set(f"held/{self.place.rank}.{self.coordinator.incarnation}", json.dumps(self.held.hashes()))
         self.coordinator.ask()
         donor = self.coordinator.await_donor()
         if donor is None or (state := self.transfer.fetch(donor)) is None:
             return None
-        return state | {"donor": donor.rank}
+        return (state if self.held is None else self.held.completed(state)) | {"donor": donor.rank}
 
     def _fetch_for_replica(self, replica: ReplicaRanks) -> dict[str, Any] | None:
         """Return the state that the first rank of this replica has got from a donor; None if all must ask again."""
@@ -367,6 +373,10 @@ class ElasticMembership(Membership):
         if entry is not None:
             place = {"agreed": self.record.agreed, "members": list(self.members)}
             state = self._state() | place | {"position": self.coordinator.position()}
+            key = f"held/{entry.rank}.{entry.incarnation}"
+            if (hashes := value_of(self._store, key)) is not None:
+                self._store.delete_key(key)
+                state = state if self.held is None else self.held.without(state, json.loads(hashes))
             self.transfer.serve((entry.rank, entry.incarnation), self._clock(), state)
 
     def _too_late(self, over: RunOver) -> SystemExit:
