@@ -76,7 +76,7 @@ def fit(
 ) -> list[dict[str, Any]]:
     """Fit on ``devices`` forked ranks and return what each rank's recorder saw."""
     trainer = pl.Trainer(
-        accelerator="cpu",
+        accelerator=kwargs.pop("accelerator", "cpu"),
         devices=devices,
         strategy=strategy,
         logger=kwargs.pop("logger", False),

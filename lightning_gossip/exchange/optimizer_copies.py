@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 from lightning_gossip.exchange.interface import Replica
 from lightning_gossip.replica.overwrites import OverwriteCheck
 from lightning_gossip.replica.sharding import local, local_parameters, whole
+from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, ranges
 from lightning_gossip.replica.tensors import digest, has_mean, is_plain, sample, wide
 from lightning_gossip.rules.mixing import is_finite
 
@@ -83,17 +84,16 @@ class OptimizerCopies:
     def following(self, step: int) -> Iterator[None]:
         """Add the changes of parameters in this context to their copies."""
         pairs, checked = self._find(step)
-        before = [p.detach().clone() for p, _ in pairs]
         for check, parameters in checked:
             check.before_exchange(parameters)
-        yield
+        before = [_set_aside(p.detach(), copy.data) for p, copy in pairs]
+        try:
+            yield
+        finally:
+            for (p, copy), old in zip(pairs, before, strict=True):
+                _follow(p.detach(), copy.data, old)
         for check, _ in checked:
             check.after_exchange()
-        for (p, copy), old in zip(pairs, before, strict=True):
-            now = p.detach().to(wide(p.dtype))
-            copy.data.add_((now - old).to(copy.device).reshape(copy.shape))
-            if not is_finite(old):  # the replica was healed
-                copy.data.copy_(now.reshape(copy.shape))
 
     def _find(self, step: int) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[OverwriteCheck, list[Tensor]]]]:
         """Return parameters with their copies, and the checks of other optimizers with the parameters to look at."""
@@ -135,6 +135,29 @@ class OptimizerCopies:
                     yield from pairs
 
 
+def _set_aside(p: Tensor, copy: Tensor) -> Tensor | None:
+    """Return the values of a parameter in host memory; or None, and subtract them from a wider copy on its device.
+
+    That copy holds the difference without an error, so nothing has to leave the device.
+    """
+    if copy.dtype.itemsize <= p.dtype.itemsize or copy.device != p.device:
+        return host_copy(p)
+    for where in ranges(p.numel(), p.device):
+        with Pieces(p.device) as pieces:
+            pieces.changed(copy, where).sub_(pieces.read(p, where))
+    return None
+
+
+def _follow(p: Tensor, copy: Tensor, old: Tensor | None) -> None:
+    """Add the change of a parameter since :func:`_set_aside` to its copy; copy the values of a healed replica."""
+    for where in ranges(p.numel(), p.device):
+        with Pieces(p.device) as pieces:
+            now, values = pieces.read(p, where).to(wide(p.dtype)), pieces.changed(copy, where)
+            values.add_(now if old is None else now - pieces.read(old, where))
+            if not is_finite(values):
+                values.copy_(now)
+
+
 def _tensors(optimizer: Optimizer) -> dict[int, Tensor]:
     return {id(tensor): local(tensor) for group in optimizer.param_groups for tensor in group["params"]}
 
@@ -153,9 +176,11 @@ def _are_near(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool | None:
     """Whether entries are near their parameters; None if values that are zero or not finite do not show it."""
     distance = norm = 0.0
     for p, entry in pairs:
-        value = p.to(wide(p.dtype))
-        distance = math.hypot(distance, torch.dist(value, entry.to(value).reshape(p.shape)))
-        norm = math.hypot(norm, torch.linalg.vector_norm(value))
+        pieces = Pieces(p.device)
+        for where in ranges(p.numel(), p.device):
+            value = pieces.read(p, where).to(wide(p.dtype))
+            distance = math.hypot(distance, torch.dist(value, pieces.read(entry, where).to(value)))
+            norm = math.hypot(norm, torch.linalg.vector_norm(value))
     return distance < NEAR * norm if 0 < norm < math.inf else None
 
 

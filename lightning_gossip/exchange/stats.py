@@ -5,14 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
-from itertools import repeat
 from typing import Any, Literal, Self, get_args
 
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, ranges
 from lightning_gossip.replica.tensors import wide
-from lightning_gossip.rules.mixing import CHUNK
 
 NonFinite = Literal["heal", "error"]
 NONFINITE: tuple[NonFinite, ...] = get_args(NonFinite)
@@ -65,26 +64,22 @@ class ExchangeStats:
         return cls(**{name: value for name, value in saved.items() if name in names})
 
 
-def mean_distance(own: Sequence[Tensor], received: Sequence[Sequence[Tensor]]) -> float:
+def mean_distance(own: Sequence[Tensor], received: Sequence[Sequence[Tensor]], device: torch.device = HOST) -> float:
     """Return the mean over ``received`` of ‖own − received_k‖ / ‖own‖; each snapshot is given as segments."""
-    norm = _distance(own)
-    distances = [_distance(own, segments) for segments in received]
+    norm = _distance(device, own)
+    distances = [_distance(device, own, segments) for segments in received]
     return sum(distances) / len(distances) / norm if norm > 0 else 0.0
 
 
-def _distance(ours: Sequence[Tensor], theirs: Sequence[Tensor] | None = None) -> float:
+def _distance(device: torch.device, ours: Sequence[Tensor], theirs: Sequence[Tensor] | None = None) -> float:
     """Return ‖ours − theirs‖, or ‖ours‖ without ``theirs``, over all segments.
 
-    Computed in float32 or wider, because a difference rounded to bfloat16 would be too inaccurate. On a CPU the chunks
-    fit into the cache.
+    ``device`` computes in float32 or wider, because a difference rounded to bfloat16 would be too inaccurate.
     """
-    norms = []
+    norms, pieces = [], Pieces(device)
     for index, segment in enumerate(ours):
-        width = wide(segment.dtype)
-        chunk = CHUNK if segment.device.type == "cpu" else segment.numel()
-        out = torch.empty(min(chunk, segment.numel()), dtype=width, device=segment.device)
-        others = repeat(None) if theirs is None else theirs[index].split(chunk)
-        for x, y in zip(segment.split(chunk), others, strict=False):
-            difference = x.to(width) if y is None else torch.sub(x.to(width), y, out=out[: x.numel()])
+        for where in ranges(segment.numel(), device):
+            values = pieces.read(segment, where).to(wide(segment.dtype))
+            difference = values if theirs is None else values - pieces.read(theirs[index], where)
             norms.append(torch.linalg.vector_norm(difference))
     return math.hypot(*torch.stack(norms).tolist())

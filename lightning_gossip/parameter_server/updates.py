@@ -21,6 +21,7 @@ from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.parameter_server.protocol import DTYPES, Setup
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.flat_mixing import is_finite
+from lightning_gossip.replica.snapshots.pieces import Pieces
 from lightning_gossip.replica.updates import moving
 
 
@@ -96,6 +97,7 @@ class WorkerUpdate:
     def __init__(self, partition: Partition, device: torch.device) -> None:
         self.partition = partition
         self._layout = layout = partition.layout
+        self._device = device
         self.base, self.spare = (
             FlatBuffer(layout, torch.empty(layout.nbytes, dtype=torch.uint8, pin_memory=device.type != "cpu"))
             for _ in range(2)
@@ -124,10 +126,11 @@ class WorkerUpdate:
     @moving()
     def end_pull(self, parameters: Mapping[str, Tensor]) -> None:
         """Apply an answered pull: change ``parameters`` by θ̃ − R."""
-        for (name, pulled), base in zip(self.spare.views.items(), self.base.views.values(), strict=True):
-            own = parameters[name]
-            move = base.to(own.device)  # the old base is not needed afterwards
-            own.add_(torch.sub(pulled.to(own.device), move, out=move))
+        base = self.base.views
+        for name, where, pulled in self.spare.pieces(self._device):
+            with Pieces(self._device) as pieces:
+                move = pieces.read(base[name], where)  # the old base is not needed afterwards
+                pieces.changed(parameters[name], where).add_(torch.sub(pulled, move, out=move))
         self._swap(pulled=True)
 
     @moving()

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import cmath
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from operator import itemgetter, methodcaller
 
 import numpy as np
 import torch
@@ -108,26 +109,30 @@ def mix(
             sum is exact. At least one.
         weight: weight of the sum.
         scratch: buffer, 1-D, with the dtype of the differences. Its size is the number of elements processed at a time,
-            small enough that a difference stays in the cache. None processes all elements at once.
+            small enough that a difference stays in the cache. None processes all elements at once. Snapshots in
+            host memory are copied to the device of the targets, that many elements at a time.
 
     Returns:
         Whether all differences were finite, and therefore subtracted.
     """
+    if not own.numel():
+        return True
     chunk = own.numel() if scratch is None else scratch.numel()
+    device, dtype = targets[0].device, torch.promote_types(targets[0].dtype, own.dtype)
 
-    def difference(stretch: slice, dtype: torch.dtype) -> Tensor:
+    def difference(stretch: slice) -> Tensor:
         size = stretch.stop - stretch.start
         fits = scratch is not None and size <= chunk  # False for a tensor that cannot be split
-        out = scratch[:size] if scratch is not None and fits else torch.empty_like(own[stretch], dtype=dtype)
-        return sum_of_differences(own[stretch], [snapshot[stretch] for snapshot in received], out)
+        out = scratch[:size] if scratch is not None and fits else torch.empty(size, dtype=dtype, device=device)
+        mine, *theirs = map(itemgetter(stretch), (own, *received))
+        return sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
 
     done: list[tuple[slice, list[Tensor]]] = []
-    for stretch, pieces in reversed(list(_cut(targets, max(1, chunk)))):
-        dtype = torch.promote_types(pieces[0].dtype, own.dtype)
-        moves = difference(stretch, dtype)
+    for stretch, pieces in reversed(_cut(targets, chunk)):
+        moves = difference(stretch)
         if not is_finite(moves):
             for earlier, mixed in done:
-                _add(mixed, difference(earlier, dtype), weight)
+                _add(mixed, difference(earlier), weight)
             return False
         _add(pieces, moves, -weight)
         done.append((stretch, pieces))
@@ -155,33 +160,34 @@ def is_finite(tensor: Tensor) -> bool:
     return cmath.isfinite(tensor.sum().item()) or bool(torch.isfinite(tensor).all())
 
 
-def sum_of_differences(own: Tensor, received: Sequence[Tensor], out: Tensor) -> Tensor:
+def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> Tensor:
     """Write Σ_k (own − received_k) to ``out``, computed and summed in its dtype and in the given order."""
-    wide = own.to(out.dtype)
-    torch.sub(wide, received[0], out=out)
-    for snapshot in received[1:]:
+    wide, snapshots = own.to(out.dtype), iter(received)
+    torch.sub(wide, next(snapshots), out=out)
+    for snapshot in snapshots:
         out += wide - snapshot  # rounded before it is added, so that the partner computes exactly the negative
     return out
 
 
-def _cut(tensors: Sequence[Tensor], chunk: int) -> Iterator[tuple[slice, list[Tensor]]]:
+def _cut(tensors: Sequence[Tensor], chunk: int) -> list[tuple[slice, list[Tensor]]]:
     """Split consecutive tensors into sections of about ``chunk`` elements; small tensors stay together.
 
-    Yields the section's position in the whole, and views of the tensors in it. Tensors that are not contiguous are not
-    split.
+    Returns each section's position in the whole, and views of the tensors in it. Tensors that are not contiguous are
+    not split.
     """
-    end, pieces, size = 0, list[Tensor](), 0
+    sections, end, pieces, size = [], 0, list[Tensor](), 0
     for tensor in tensors:
         cuttable = tensor.numel() > chunk and tensor.is_contiguous()
         for piece in tensor.view(-1).split(chunk) if cuttable else (tensor,):
             if pieces and size + piece.numel() > chunk:
-                yield slice(end - size, end), pieces
+                sections.append((slice(end - size, end), pieces))
                 pieces, size = [], 0
             pieces.append(piece)
             size += piece.numel()
             end += piece.numel()
     if size:
-        yield slice(end - size, end), pieces
+        sections.append((slice(end - size, end), pieces))
+    return sections
 
 
 def _chosen(choices: Choices, rank: int) -> tuple[int, ...]:

@@ -47,11 +47,11 @@ class Staged(ABC):
 
     @abstractmethod
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
-        """Copy a payload that arrived on the host to its destination, such as the device, and return it.
+        """Work on a payload that arrived on the host, and return it or a copy of it.
 
         Args:
-            number: of the payload in its exchange, from 1: each has its own buffer on the device.
-            payload: 1-D, uint8; it may change after this call.
+            number: of the payload in its exchange, from 1, ascending with the rank of its sender.
+            payload: 1-D, uint8; valid until :meth:`Posted.release`.
         """
 
 

@@ -86,13 +86,13 @@ class ReplicaGroup:
             size: number of ranks that train one replica; divides the number of ranks.
             timeout: of waits in the groups.
         """
-        backend = dist.get_backend()
+        backends = dist.get_backend_config()  # such as "cuda:nccl", also if the user has named none
         shape = (dist.get_world_size() // size, size)
-        device = "cuda" if backend == "nccl" else "cpu"
+        device = "cuda" if "nccl" in backends else "cpu"
         mesh = init_device_mesh(device, shape, mesh_dim_names=("replica", "member"))
         group: dist.ProcessGroup = mesh.get_group("member")
         host_group = group
-        if backend != "gloo":
+        if "cpu:gloo" not in backends:
             host_group, _ = dist.new_subgroups(size, timeout=timeout, backend="gloo")
         return cls(size, dist.get_rank() % size, group, host_group, mesh)
 

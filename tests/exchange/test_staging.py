@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_gossip.exchange.gossip import pairwise
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.replica.snapshots.staging import Staging
+from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import shared_memory
@@ -23,21 +23,36 @@ from lightning_gossip.transport.link_transport import LinkTransport
 HOST = torch.device("cpu")
 
 
-def test_snapshots_are_staged_and_received_payloads_get_their_own_device_buffers() -> None:
-    staging, snapshot, buffer = Staging(HOST), torch.arange(64, dtype=torch.uint8), torch.zeros(64, dtype=torch.uint8)
+def staged(summed: int) -> tuple[Staging, StagedSnapshot, pairwise.FlatBuffer, Tensor]:
+    staging, snapshot = Staging(HOST), pairwise.FlatBuffer.packed({"weight": torch.full((16,), 1e8)})
+    buffer = torch.zeros_like(snapshot.storage)
+    return staging, staging.stage(snapshot, buffer, summed), snapshot, buffer
+
+
+def payload(value: float) -> Tensor:
+    return torch.full((16,), value).view(torch.uint8)
+
+
+@pytest.mark.parametrize("last", [1e8 - 8, float("nan")])
+def test_differences_replace_the_snapshot_in_the_order_of_the_partners(last: float) -> None:
+    _, copy, _, buffer = staged(summed=3)
+    for number, value in ((3, last), (1, -1e10), (2, 1e10 + 2e8)):
+        assert copy.differences(number) is None
+        copy.copy_to_device(number, payload(value))
+    assert torch.equal(buffer, payload(1e8))
+    assert copy.differences(2) is None, "a partner was skipped after its payload had arrived"
+    if last == last:
+        own = torch.tensor(1e8)
+        assert copy.differences(3).views["weight"].eq((own + 1e10) + (own - (1e10 + 2e8)) + 8).all()
+    else:
+        assert copy.differences(3) is None
+
+
+def test_a_late_payload_does_not_overwrite_the_next_snapshot() -> None:
+    staging, copy, snapshot, _ = staged(summed=1)
     staging.before_packing()
-    staged = staging.stage(snapshot, buffer)
-    staged.ready()
-    assert torch.equal(buffer, snapshot)
-    first = staged.copy_to_device(1, buffer)
-    assert torch.equal(first, snapshot)
-    assert first.data_ptr() not in (buffer.data_ptr(), snapshot.data_ptr())
-    buffer.fill_(7)
-    assert staged.copy_to_device(1, buffer).data_ptr() == first.data_ptr(), (
-        "a payload's number selects its buffer on the device"
-    )
-    assert staged.copy_to_device(2, buffer).data_ptr() != first.data_ptr()
-    assert first.eq(7).all()
+    copy.copy_to_device(1, payload(1))
+    assert torch.equal(snapshot.storage, payload(1e8))
 
 
 class SlowCopy(Staged):
@@ -64,6 +79,9 @@ class SlowCopy(Staged):
         self.copy_threads.append(threading.current_thread().name)
         return payload.clone()
 
+    def differences(self, count: int) -> None:
+        return None
+
 
 @pytest.mark.parametrize("same_host", [False, True])
 @pytest.mark.parametrize("delay", [0, 1])
@@ -73,7 +91,9 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
     copies: list[SlowCopy] = []
     monkeypatch.setattr(shared_memory._Mapped, "pin", lambda self, device: None)
 
-    def snapshot(self: PairwiseExchange, layout: Any, tensors: Any, buffer: Tensor) -> tuple[Tensor, None, Staged]:
+    def snapshot(
+        self: PairwiseExchange, layout: Any, tensors: Any, buffer: Tensor, _: int
+    ) -> tuple[Tensor, None, Staged]:
         own = pairwise.FlatBuffer.empty(layout, HOST)
         own.pack(tensors)
         buffer.zero_()

@@ -18,6 +18,7 @@ import pytest
 import torch
 from forked import Linear, fit, recorded
 from lightning.pytorch.callbacks import Callback
+from on_device import Accelerator, on_device
 from test_joining import OnceOnly, Pace
 from test_surviving import History, run
 from torch import Tensor, nn
@@ -30,6 +31,8 @@ from lightning_gossip import (
     GossipStrategy,
     LocalSGDStrategy,
 )
+
+pytestmark = pytest.mark.forks
 
 RANKS, STEPS, LR = 2, 7, 0.125
 
@@ -63,7 +66,7 @@ class Slopes(pl.LightningModule):
         self.updates = torch.zeros(3, dtype=torch.float64)
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        self.updates -= LR * batch[0].mean(0)
+        self.updates -= LR * batch[0].mean(0).cpu()
         recorded(self)["updates"] = self.updates
         return (self.weight * batch[0].mean(0) + self.frozen).sum()
 
@@ -136,6 +139,20 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str) -> None:
+    error = 0 if SCHEMES[scheme].strategy().scheme.synchronous else 1e-12
+    there = partial(train, tmp_path, scheme, accelerator=Accelerator())
+    if scheme == "asynchronous":
+        with pytest.raises(RuntimeError, match="`asynchronous=True` runs on the CPU"):
+            on_device(there)
+        return
+    trainings = on_device(lambda: [there(Copies()), there(ckpt_path=tmp_path / "0.ckpt")])
+    for expected, *ranks in zip(train(tmp_path, scheme), *trainings, strict=True):
+        torch.testing.assert_close([rank["state"] for rank in ranks], [expected["state"]] * 2, rtol=0, atol=error)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_min_replicas_changes_nothing_if_no_rank_is_lost(tmp_path: Path, scheme: str) -> None:
@@ -173,9 +190,9 @@ class Diverging(Linear):
         return loss * float("nan") if self.global_rank == 1 and self.global_step == 6 else loss
 
 
-def diverge(folder: Path, scheme: str, **options: Any) -> list[Any]:
+def diverge(folder: Path, scheme: str, accelerator: Any = "cpu", **options: Any) -> list[Any]:
     strategy = SCHEMES[scheme].strategy(start_method="fork", **options)
-    return run(folder, Pace(0.02), lost=(), module=Diverging(), strategy=strategy)
+    return run(folder, Pace(0.02), lost=(), module=Diverging(), strategy=strategy, accelerator=accelerator)
 
 
 @pytest.mark.long
@@ -186,6 +203,15 @@ def test_a_non_finite_replica_recovers(tmp_path: Path, scheme: str) -> None:
         assert all(torch.isfinite(value).all() for value in rank["state"].values())
         assert rank["losses"][-1] < rank["losses"][0]
         assert rank["steps"] == [6, 12, 18, 24]
+
+
+@pytest.mark.long
+@pytest.mark.faults
+@pytest.mark.parametrize("scheme", [name for name in SCHEMES if name != "asynchronous"])
+def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme: str) -> None:
+    for rank in on_device(lambda: diverge(tmp_path, scheme, Accelerator(), min_replicas=1)):
+        assert all(torch.isfinite(value).all() for value in rank["state"].values())
+        assert rank["losses"][-1] < rank["losses"][0]
 
 
 @pytest.mark.faults

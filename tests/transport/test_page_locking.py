@@ -136,14 +136,12 @@ def test_copies_in_helper_threads_use_the_ranks_own_gpu_only(monkeypatch: pytest
 
     module = SimpleNamespace(Stream=lambda device: None, Event=Event, stream=stream, current_stream=lambda device: None)
     monkeypatch.setattr(torch, "get_device_module", lambda device: module)
-    monkeypatch.setattr(staging, "BufferPool", lambda device: BufferPool(torch.device("cpu")))
     with runtime.device(OWN):  # Lightning selects it in the thread that trains
-        snapshot, buffer = torch.arange(8, dtype=torch.uint8), torch.zeros(8, dtype=torch.uint8)
-        staged = staging.Staging(OWN).stage(snapshot, buffer)
-    received = []
-    for work in (staged.ready, lambda: received.append(staged.copy_to_device(1, buffer))):
+        snapshot, buffer = staging.FlatBuffer.packed({"a": torch.ones(16)}), torch.zeros(64, dtype=torch.uint8)
+        staged = staging.Staging(OWN).stage(snapshot, buffer, summed=1)
+    for work in (staged.ready, lambda: staged.copy_to_device(1, buffer)):
         thread = threading.Thread(target=work)
         thread.start()
         thread.join()
-    assert torch.equal(received[0], snapshot)
+    assert not staged.differences(1).storage.any()
     assert runtime.contexts == {OWN.index}

@@ -100,7 +100,9 @@ class GossipExchange(Exchange):
         received, self.stats.partner = exchange.received or [], exchange.partner
         if received and self.measure:
             own, *others = exchange.open((exchange.own, *received))
-            self.stats.partner_distance = mean_distance(own.segments, [other.segments for other in others])
+            self.stats.partner_distance = mean_distance(
+                own.segments, [other.segments for other in others], exchange.device
+            )
         start = time.perf_counter()  # the time of the measurement does not count as mixing
         if (received or exchange.proposal is not None) and not self._mix(exchange, received):
             received = self._mixer.mix_finite(exchange, received, self._note_healing)

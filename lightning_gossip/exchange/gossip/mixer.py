@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 
+import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.gossip.in_flight import InFlight
@@ -42,6 +43,10 @@ class Mixer:
         """
         layout, parameters = exchange.layout, exchange.parameters
         weight = self._rule.weight(len(received)) if received else 0.0
+        if exchange.staged is not None and (differences := exchange.staged.differences(len(received))) is not None:
+            moves = differences.views
+            torch._foreach_add_([parameters[name] for name in moves], list(moves.values()), alpha=-weight)
+            return True
         if self._outer is None:
             return mix_segments(layout, parameters, exchange.own, received, weight, self._scratch)
         own, *others = exchange.open((exchange.own, *received))

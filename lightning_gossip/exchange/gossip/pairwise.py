@@ -25,12 +25,13 @@ from lightning_gossip.exchange.stats import ExchangeStats, NonFinite
 from lightning_gossip.membership.barrier import Barrier
 from lightning_gossip.replica.snapshots.anchor import WITHOUT_ANCHOR, Anchor
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
-from lightning_gossip.replica.snapshots.staging import Staging
+from lightning_gossip.replica.snapshots.pieces import host_copy
+from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.rules.mixing import MixingRule, Transfers
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.header import Header, Kind
-from lightning_gossip.transport.interface import PartnerLost, Staged, Transport
+from lightning_gossip.transport.interface import PartnerLost, Transport
 
 
 class PairwiseExchange(GossipExchange):
@@ -154,7 +155,7 @@ class PairwiseExchange(GossipExchange):
         """
         self._receive()
         if (exchange := self._in_flight) is not None and exchange.posted is not None:
-            exchange.received = [payload.clone() for payload in exchange.received or ()]
+            exchange.received = [host_copy(payload) for payload in exchange.received or ()]
             exchange.posted.release()
             exchange.posted = None
 
@@ -186,7 +187,7 @@ class PairwiseExchange(GossipExchange):
         if self._outer is not None and self._in_flight is not None:
             # only this rank takes part in that round; the joining rank's first round begins now
             here = self.trained.among(self._parameters())
-            state["outer"]["starts"] = {name: p.detach().clone() for name, p in here.items()}
+            state["outer"]["starts"] = {name: host_copy(p) for name, p in here.items()}
         return state | {"transport": self._transport.position()}
 
     def state_dict(self) -> dict[str, Any]:
@@ -205,11 +206,11 @@ class PairwiseExchange(GossipExchange):
                 "partner": exchange.partner,
                 "names": list(exchange.parameters),
                 "layout": exchange.layout.fingerprint,
-                "own": exchange.own.clone(),
+                "own": host_copy(exchange.own),
                 "received": exchange.received,
                 "anchor": dict(exchange.anchor.tensors),
                 # if nothing is rounded, the snapshot is the proposal
-                "proposal": exchange.proposal.storage.clone()
+                "proposal": host_copy(exchange.proposal.storage)
                 if exchange.proposal and exchange.layout.narrows
                 else None,
             }
@@ -243,7 +244,6 @@ class PairwiseExchange(GossipExchange):
                 f" have: {missing}. Resume with the same model."
             )
         tensors = {name: parameters[name] for name in saved["names"]}
-        device = next(iter(tensors.values())).device
         anchor = Anchor({name: value.cpu() for name, value in saved.get("anchor", {}).items()})
         had_none = self._anchor.used and not anchor.tensors
         layout = FlatLayout(tensors, WITHOUT_ANCHOR) if had_none else self._layout_of(tensors)
@@ -254,11 +254,11 @@ class PairwiseExchange(GossipExchange):
                 f" ({saved['own'].numel()} bytes) does not fit this model ({layout.nbytes} bytes). Resume with the same"
                 " `wire_dtype`, `precision` and parameter shapes."
             )
-        own, *received = (payload.to(device) for payload in (saved["own"], *saved["received"]))
+        own, *received = (payload.cpu() for payload in (saved["own"], *saved["received"]))
         partner = int(saved.get("partner", -1))
         proposal = None
         if self._outer is not None:
-            proposal = FlatBuffer(layout.unrounded, saved["proposal"].to(device) if layout.narrows else own)
+            proposal = FlatBuffer(layout.unrounded, saved["proposal"].cpu() if layout.narrows else own)
         self._in_flight = InFlight(
             int(saved["step"]), tensors, layout, own, None, received, partner, proposal, anchor=anchor
         )
@@ -306,9 +306,9 @@ class PairwiseExchange(GossipExchange):
             self._most_bytes = FlatLayout(parameters, self._anchor.wire_dtype).nbytes
         buffer = self._transport.send_buffer(layout.nbytes, self._most_bytes)
         ready = time.perf_counter()
-        own, proposal, staged = self._snapshot(layout, tensors, buffer)
+        own, proposal, staged = self._snapshot(layout, tensors, buffer, len(transfers.receive_from))
         self._in_flight = exchange = InFlight(
-            self.step, tensors, layout, own, None, [], proposal=proposal, anchor=self._anchor.value
+            self.step, tensors, layout, own, None, [], proposal=proposal, anchor=self._anchor.value, staged=staged
         )
         if transfers:
             header = Header(Kind.SNAPSHOT, self.step, layout.nbytes, layout.fingerprint ^ exchange.anchor.fingerprint)
@@ -336,13 +336,13 @@ class PairwiseExchange(GossipExchange):
         return self._layout
 
     def _snapshot(
-        self, layout: FlatLayout, tensors: Mapping[str, Tensor], buffer: Tensor
-    ) -> tuple[Tensor, FlatBuffer | None, Staged | None]:
-        """Copy ``tensors``, or the result of the outer step on them, to ``buffer``.
+        self, layout: FlatLayout, tensors: Mapping[str, Tensor], buffer: Tensor, partners: int
+    ) -> tuple[Tensor, FlatBuffer | None, StagedSnapshot | None]:
+        """Copy ``tensors``, or the result of the outer step on them, to ``buffer``; ``partners`` will send theirs.
 
         Returns:
-            The snapshot on the tensors' device (1-D, uint8); the unrounded result of the outer step, or None without
-            one; and, if ``buffer`` is on the host and the tensors are not, the copy to it that runs during training.
+            The snapshot (1-D, uint8); the unrounded result of the outer step, or None without one; and, if ``buffer``
+            is on the host and the tensors are not, the copy to it that runs during training.
         """
         device = next(iter(tensors.values())).device
         staging = None if buffer.device == device else self._staging_of(device)
@@ -357,7 +357,10 @@ class PairwiseExchange(GossipExchange):
             snapshot.pack(tensors, self._anchor.value.tensors)
         else:
             proposal = self._outer.propose(self.step, tensors, snapshot, self._anchor.value.tensors)
-        return snapshot.storage, proposal, None if staging is None else staging.stage(snapshot.storage, buffer)
+        if staging is None:
+            return snapshot.storage, proposal, None
+        summed = partners if proposal is None and not layout.narrows else 0
+        return buffer if summed else snapshot.storage, proposal, staging.stage(snapshot, buffer, summed)
 
     def _staging_of(self, device: torch.device) -> Staging:
         if self._staging is None:
@@ -371,6 +374,8 @@ class PairwiseExchange(GossipExchange):
         start = time.perf_counter()
         with self._explaining():
             done = exchange.posted.wait()
+        if exchange.staged is not None:
+            exchange.staged.ready()  # no link has waited for the copy if this rank only receives
         exchange.received = [done.received[partner] for partner in sorted(done.received)]
         exchange.received_from = tuple(sorted(done.received))
         exchange.partner = min({*done.received, *done.sent_to}, default=-1)

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.flat import FlatLayout
-from lightning_gossip.replica.snapshots.pieces import piece_size
+from lightning_gossip.replica.snapshots.pieces import HOST, piece_size
 from lightning_gossip.rules import mixing
 
 
 class Scratch:
-    """Buffers for differences, each of the size of a piece."""
+    """Buffers for differences, each of a fixed size."""
 
     def __init__(self) -> None:
         self._buffers: dict[tuple[torch.dtype, torch.device], Tensor] = {}
@@ -21,7 +21,9 @@ class Scratch:
     def __call__(self, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Return the buffer for a dtype on a device."""
         if (dtype, device) not in self._buffers:
-            self._buffers[dtype, device] = torch.empty(piece_size(device), dtype=dtype, device=device)
+            # a GPU is waited for once for each buffer full, and mixing holds few others
+            size = piece_size(device) * (1 if device == HOST else 3)
+            self._buffers[dtype, device] = torch.empty(size, dtype=dtype, device=device)
         return self._buffers[dtype, device]
 
 
@@ -49,7 +51,7 @@ def mix_segments(
     def mix(index: int, weight: float) -> bool:
         segment = layout.segments[index]
         targets = [parameters[name] for name in segment.names]
-        mine, *others = (segment.of(payload) for payload in (own, *received))
+        mine, *others = map(segment.of, (own, *received))
         if not segment.blocks:
             return mixing.mix(targets, mine, others, weight, scratch(segment.dtype, targets[0].device))
         if not all(mixing.is_finite(segment.marks(snapshot)) for snapshot in (mine, *others)):

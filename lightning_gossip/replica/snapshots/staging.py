@@ -1,31 +1,35 @@
-"""Copies between a GPU and host memory during training, for transports whose buffers are on the host.
+"""Gossip on a GPU over a transport whose buffers are on the host, with one snapshot's memory on the GPU.
 
 Work of each thread and stream:
 
 =================  ===========================================================================================
-training stream    packs the snapshot after the previous one was copied; later mixes the received payloads
-copy stream        copies the packed snapshot to the host buffer; copies payloads to the GPU as they arrive
-link thread        sends the host buffer once it holds the snapshot; hands on a payload once it is on the GPU
+training stream    packs the snapshot after the previous one was copied; later mixes
+copy stream        copies the snapshot to the host buffer; then replaces it by Σ_k (own − received_k)
+link thread        sends the host buffer once it holds the snapshot; the last one to receive computes that sum
 training thread    waits only for links, in ``end_step()``, never for a stream
 =================  ===========================================================================================
 
-The GPU buffer of a payload is overwritten only by a later exchange. The copies of that exchange wait for its snapshot,
-which the training stream packs after it has mixed the previous payloads.
+Received payloads stay on the host. The sum needs no more memory than the snapshot only if nothing is rounded. Without
+it, the training thread brings the payloads to the GPU in pieces while it mixes.
 """
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.snapshots.pieces import Pieces, ranges
+from lightning_gossip.rules.mixing import is_finite, sum_of_differences
 from lightning_gossip.transport.gpu import selected
-from lightning_gossip.transport.interface import BufferPool, Staged
+from lightning_gossip.transport.interface import Staged
 
 
 class Staging:
-    """Copies between one device and host memory, on a separate stream.
+    """Copies snapshots from one device to host memory, on a separate stream.
 
     Args:
         device: device of the snapshots. Calls from the training thread refer to the current stream of this device.
@@ -35,46 +39,44 @@ class Staging:
         self._device = device
         self._streams: Any = torch.get_device_module(device)  # torch.cpu has streams and events that do nothing
         self._stream = self._streams.Stream(device) if device.type == "cuda" else self._streams.Stream()
-        self._copied: Any = None  # the event after the last copy to the host
-        self._received = BufferPool(device)
+        self._last: StagedSnapshot | None = None
 
     def before_packing(self) -> None:
-        """Make the training stream wait until the previous snapshot was copied; the calling thread does not wait."""
-        if self._copied is not None:
-            self._copied.wait(self._streams.current_stream(self._device))
+        """Take back the memory of the previous snapshot; the training stream waits until that was copied."""
+        if self._last is not None:
+            self._last.abandon()
+            self._last.copied.wait(self._streams.current_stream(self._device))
 
-    def stage(self, snapshot: Tensor, buffer: Tensor) -> Staged:
+    def stage(self, snapshot: FlatBuffer, buffer: Tensor, summed: int = 0) -> StagedSnapshot:
         """Start to copy ``snapshot``, which the training stream has packed, to ``buffer`` in host memory.
 
         Args:
-            snapshot: 1-D, uint8, on the device.
+            snapshot: on the device.
             buffer: 1-D, uint8, page-locked.
-
-        Returns:
-            An object for other threads. It waits until the copy is complete, and copies received payloads to the
-            device.
+            summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """
         packed, copied = self._event(), self._event()
         packed.record(self._streams.current_stream(self._device))
         packed.wait(self._stream)
         with self._streams.stream(self._stream):
-            buffer.copy_(snapshot, non_blocking=True)
+            buffer.copy_(snapshot.storage, non_blocking=True)
         copied.record(self._stream)
-        self._copied = copied
-        self._received.resize(snapshot.numel())
-        return _StagedOnStream(self, copied)
+        self._last = StagedSnapshot(self, snapshot, copied, summed)
+        return self._last
 
-    def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
-        """Copy a payload to the device and wait for the copy; see :meth:`Staged.copy_to_device`."""
-        done = self._event()
-        with selected(self._device):
-            # allocate on the copy stream too: the training stream may still write to memory that it has just freed
-            with self._streams.stream(self._stream):
-                received = self._received[number]
-                received.copy_(payload, non_blocking=True)
-            done.record(self._stream)
+    def sum_differences(self, snapshot: FlatBuffer, received: list[Tensor]) -> bool:
+        """Replace ``snapshot`` by Σ_k (snapshot − received_k), in any thread; return whether that is finite."""
+        device, finite = snapshot.storage.device, True
+        # allocate on the copy stream too: the training stream may still write to memory that it has just freed
+        with selected(self._device), self._streams.stream(self._stream):
+            for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
+                for where in ranges(own.numel(), device):
+                    theirs = (Pieces(device).read(other, where) for other in others)
+                    own[where] = sum_of_differences(own[where], theirs, torch.empty_like(own[where]))
+                    finite = finite and is_finite(own[where])
+            (done := self._event()).record(self._stream)
             done.synchronize()
-        return received
+        return finite
 
     def wait_for(self, copied: Any) -> None:
         """Wait until the copy before the event ``copied`` is complete, in any thread."""
@@ -86,13 +88,35 @@ class Staging:
         return self._streams.Event(blocking=True) if self._device.type == "cuda" else self._streams.Event()
 
 
-class _StagedOnStream(Staged):
-    def __init__(self, staging: Staging, copied: Any) -> None:
-        self._staging = staging
-        self._copied = copied
+class StagedSnapshot(Staged):
+    """A snapshot that is being copied to the host, for the threads of a transport; see :meth:`Staging.stage`."""
+
+    def __init__(self, staging: Staging, snapshot: FlatBuffer, copied: Any, summed: int) -> None:
+        self.copied = copied
+        self._staging, self._snapshot, self._summed = staging, snapshot, summed
+        self._received: dict[int, Tensor] = {}
+        self._is_summed = False
+        self._lock = threading.Lock()
 
     def ready(self) -> None:
-        self._staging.wait_for(self._copied)
+        """See :meth:`Staged.ready`."""
+        self._staging.wait_for(self.copied)
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
-        return self._staging.copy_to_device(number, payload)
+        """Note a payload, which stays on the host; after the last one, sum the differences in the partners' order."""
+        with self._lock:
+            self._received[number] = payload
+            if len(self._received) == self._summed:
+                received, self._summed = [self._received[k] for k in sorted(self._received)], 0
+                self._is_summed = self._staging.sum_differences(self._snapshot, received)
+        return payload
+
+    def differences(self, count: int) -> FlatBuffer | None:
+        """Return the sum of the differences, if it is finite and is that of ``count`` payloads."""
+        with self._lock:
+            return self._snapshot if self._is_summed and count == len(self._received) else None
+
+    def abandon(self) -> None:
+        """Keep a payload that arrives after its partner was skipped from overwriting the next snapshot."""
+        with self._lock:
+            self._summed = 0

@@ -1,0 +1,154 @@
+"""A device that is not the CPU, for machines without a GPU. It counts its bytes, and refuses to mix devices.
+
+It shows where tensors are and how much memory they take, not streams or speed. It needs a C++ compiler. A process
+cannot unload it, so :func:`run` loads it in a fork.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import hashlib
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import traceback
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch.accelerators import CPUAccelerator
+from torch.utils._pytree import tree_map_only
+
+from lightning_gossip.transport import shared_memory
+
+T = TypeVar("T")
+
+NAME = "standin"
+COMPILER = shutil.which(os.environ.get("CXX", "g++"))
+_SOURCE = Path(__file__).with_suffix(".cpp")
+
+
+class Accelerator(CPUAccelerator):
+    """For ``Trainer(accelerator=Accelerator())``, within :func:`run`."""
+
+    def setup_device(self, device: torch.device) -> None:
+        pass
+
+    @staticmethod
+    def get_parallel_devices(devices: Any) -> list[torch.device]:
+        return [device()] * devices
+
+
+def device() -> torch.device:
+    """Return the device; within :func:`run`."""
+    return torch.device(NAME, 0)
+
+
+def take_peak() -> int:
+    """Return the most bytes that this process had on the device since the last call; within :func:`run`."""
+    now, peak = (ctypes.c_int64.in_dll(ctypes.CDLL(library()), name) for name in ("allocated_bytes", "peak_bytes"))
+    most, peak.value = peak.value, now.value
+    return most
+
+
+def run(function: Callable[[], T], timeout: float = 120) -> T:
+    """Call ``function`` in a fork that has the device, and return its result with all tensors on the CPU.
+
+    Raises:
+        RuntimeError: with the traceback of an error in the function.
+        TimeoutError: after ``timeout`` seconds.
+    """
+
+    def child(file: Path) -> None:
+        os.setpgid(0, 0)
+        try:
+            _load(built)
+            torch.save((function(), None), file)
+        except BaseException:  # noqa: BLE001 - given to the caller
+            torch.save((None, traceback.format_exc()), file)
+
+    built = library()
+    gc.collect()  # otherwise the fork would destroy objects whose threads it does not have
+    with tempfile.TemporaryDirectory() as folder:
+        process = multiprocessing.get_context("fork").Process(target=child, args=(file := Path(folder, "result.pt"),))
+        process.start()
+        try:
+            process.join(timeout)
+            if process.exitcode is None:
+                raise TimeoutError(f"no result from the stand-in device after {timeout:g} s")
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.join()
+        if process.exitcode:
+            raise RuntimeError(f"the process with the stand-in device ended with code {process.exitcode}")
+        result, error = torch.load(file, map_location="cpu", weights_only=False)
+    if error is not None:
+        raise RuntimeError(error)
+    return result
+
+
+@cache
+def library() -> Path:
+    """Return the compiled device, which is kept in ``build/`` for each version of its source and of torch."""
+    key = hashlib.sha256(_SOURCE.read_bytes() + f"{torch.__version__}{torch.__file__}".encode()).hexdigest()[:16]
+    target = _SOURCE.parents[2] / "build" / f"stand_in_{key}.so"
+    if not target.exists():
+        if COMPILER is None:
+            raise RuntimeError("The stand-in device needs a C++ compiler. Install g++, or name another in CXX.")
+        target.parent.mkdir(exist_ok=True)
+        home = Path(torch.__file__).parent
+        with tempfile.TemporaryDirectory(dir=target.parent) as folder:
+            flags = "-std=c++20", "-shared", "-fPIC", f"-I{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"
+            part = Path(folder, target.name)
+            command = COMPILER, *flags, _SOURCE, "-o", part, "-lc10", "-ltorch_cpu"
+            subprocess.run(command, check=True, timeout=600)
+            part.replace(target)
+    return target
+
+
+def _load(built: Path) -> None:
+    torch.utils.rename_privateuse1_backend(NAME)
+    torch.ops.load_library(str(built))
+    module = ModuleType(f"torch.{NAME}")
+    of_cpu = "Stream", "Event", "stream", "current_stream", "synchronize", "set_device", "is_available", "device_count"
+    vars(module).update(
+        {name: getattr(torch.cpu, name) for name in of_cpu},
+        current_device=lambda: 0,
+        is_initialized=lambda: True,
+        _is_in_bad_fork=lambda: False,
+        manual_seed_all=lambda seed: None,
+        device=lambda device: nullcontext(),
+        get_amp_supported_dtype=lambda: [torch.bfloat16],
+        get_rng_state=lambda *_: torch.get_rng_state(),
+        set_rng_state=lambda *_: None,
+    )
+    torch._register_device_module(NAME, module)
+    torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+    torch.set_num_threads(1)
+    torch.autograd.set_multithreading_enabled(False)  # autograd may have counted the devices before this one came
+    torch.optim.Optimizer._accelerator_graph_capture_health_check = lambda self: None
+    torch.accelerator.empty_cache = lambda: None
+    torch.cuda._is_in_bad_fork = lambda: False  # Lightning would refuse to fork ranks, which use no CUDA
+    shared_memory.page_lock, shared_memory.unlock = lambda *_: 0, lambda *_: None
+    # gloo takes tensors of a GPU, too
+    dist.Backend.backend_capability["gloo"].append(NAME)
+    for name in ("broadcast", "all_reduce", "all_gather"):
+        setattr(dist, name, _through_host(getattr(dist, name)))
+    dist.barrier = lambda group=None, **_: dist.all_reduce(torch.zeros(1), group=group)
+
+
+def _through_host(collective: Callable[..., Any]) -> Callable[..., Any]:
+    def on_host(tensor: torch.Tensor) -> torch.Tensor:
+        return torch.ops.stand_in.on_host(tensor.detach())
+
+    return lambda *args, **kwargs: collective(*tree_map_only(torch.Tensor, on_host, args), **kwargs)
