@@ -75,7 +75,11 @@ Tensor on_host(const Tensor& tensor) {
   if (!tensor.defined() || tensor.device().type() != TYPE) return tensor;
   if (!tensor.numel()) return at::detail::empty_cpu(tensor.sizes(), tensor.scalar_type());
   auto keep_alive = [storage = tensor.storage()](void*) {};
-  return at::from_blob(tensor.data_ptr(), tensor.sizes(), tensor.strides(), keep_alive, at::TensorOptions(tensor.dtype()));
+  auto view = at::from_blob(tensor.data_ptr(), tensor.sizes(), tensor.strides(), keep_alive, tensor.dtype());
+  auto* storage = view.storage().unsafeGetStorageImpl();  // some kernels enlarge their output for a while
+  storage->set_allocator(c10::GetCPUAllocator());
+  storage->set_resizable(true);
+  return view;
 }
 
 Tensor empty(IntArrayRef sizes, optional<at::ScalarType> dtype, optional<at::Layout>, optional<at::Device>,
@@ -134,7 +138,8 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   }
   run_on_cpu(op, stack);
   for (auto& [tensor, view] : views) {
-    if (tensor.sizes() != view.sizes()) on_host(resize(tensor, view.sizes(), {})).copy_(view);
+    bool has_moved = view.numel() && view.data_ptr() != tensor.data_ptr();
+    if (has_moved || tensor.sizes() != view.sizes()) on_host(resize(tensor, view.sizes(), {})).copy_(view);
   }
   auto to_device = [&](const Tensor& result) {
     if (!result.defined()) return result;

@@ -20,7 +20,7 @@ from lightning_gossip.exchange.stats import ExchangeStats
 from lightning_gossip.membership.collectives import broadcast_, first_ranks, over
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.replica.consensus.averaging import Reference
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.pieces import Pieces, batches
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.transport.replica_group import ReplicaGroup
 
@@ -76,7 +76,6 @@ class SharedReplica:
     def __init__(self, exchange: Exchange, replica: Replica, ranks: ReplicaGroup, membership: Membership) -> None:
         self._exchange, self._replica, self._ranks, self._membership = exchange, replica, ranks, membership
         self._step = exchange.step  # the last one that began here
-        self._buffer: FlatBuffer | None = None
         self._reference: Reference = {}, None
         # the same on all ranks of the replica, of which only the first has the scheme's exchange
         exchange.joins_together = bool(*self._tell([exchange.joins_together]))
@@ -152,12 +151,14 @@ class SharedReplica:
 
     @torch.no_grad()
     def _copy(self, tensors: Mapping[str, Tensor]) -> None:
-        layout = FlatLayout(tensors)
-        if self._buffer is None or self._buffer.layout.fingerprint != layout.fingerprint:
-            self._buffer = FlatBuffer.empty(layout, self._replica.device)
-        if self._ranks.is_first:
-            self._buffer.pack(tensors)
-        dist.broadcast(self._buffer.storage, group=self._ranks.group, group_src=0)
-        if not self._ranks.is_first:
-            with moving():
-                self._buffer.copy_to(tensors)
+        device, is_first = self._replica.device, self._ranks.is_first
+        with nullcontext() if is_first else moving():
+            for batch in batches(tensors.values()):
+                with Pieces(device) as pieces:
+                    bring = pieces.read if is_first else pieces.overwritten
+                    parts = [bring(tensor, where).view(torch.uint8) for tensor, where in batch]
+                    sizes = [len(part) for part in parts]
+                    message = torch.cat(parts) if is_first else parts[0].new_empty(sum(sizes))
+                    dist.broadcast(message, group=self._ranks.group, group_src=0)
+                    if not is_first:
+                        torch._foreach_copy_(parts, message.split(sizes))

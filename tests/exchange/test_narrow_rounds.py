@@ -42,14 +42,14 @@ def removed(kind, optimizer, dtype, rank):
     """Return the share of a quadratic loss that the training removes; the ranks' gradients have their own noise."""
     generator = torch.Generator().manual_seed(0)
     start = (0.02 * torch.randn(SIZE, generator=generator)).bfloat16().float()
-    target = start + 8e-4 * torch.randn(SIZE, generator=generator)
+    target = start + 6e-4 * torch.randn(SIZE, generator=generator)
     model = nn.ParameterList([start.to(dtype, copy=True)])
     inner = optimizer(list(model))
     generator.manual_seed(1 + rank)
     with kind(model) as replicas:
         for _ in range(STEPS):
             with replicas.step():
-                model[0].grad = (model[0].detach() - target + 2e-4 * torch.randn(SIZE, generator=generator)).to(dtype)
+                model[0].grad = (model[0].detach() - target + 6e-4 * torch.randn(SIZE, generator=generator)).to(dtype)
                 inner.step()
     return 1 - float((model[0].detach() - target).square().sum() / (start - target).square().sum())
 

@@ -12,7 +12,7 @@ The CPU takes the same path. There a piece is a view, and small enough to stay i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import prod
 from typing import Any
@@ -41,6 +41,21 @@ def ranges(numel: int, device: torch.device) -> list[slice]:
     """Divide ``numel`` elements into the pieces that ``device`` processes at a time."""
     size = piece_size(device)
     return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
+
+
+def batches(tensors: Iterable[Tensor]) -> Iterator[list[tuple[Tensor, slice]]]:
+    """Yield the pieces of ``tensors`` in batches of one size on every device, each with a tensor at most once."""
+    batch, size = list[tuple[Tensor, slice]](), 0
+    for tensor in tensors:
+        for start in range(0, tensor.numel(), DEVICE_PIECE):
+            stop = min(start + DEVICE_PIECE, tensor.numel())
+            if size + stop - start > DEVICE_PIECE:
+                yield batch
+                batch, size = [], 0
+            batch.append((tensor, slice(start, stop)))
+            size += stop - start
+    if batch:
+        yield batch
 
 
 class Pieces:
