@@ -23,6 +23,7 @@ import torch
 from environments import ENVIRONMENT, LEAN
 from ports import free_port
 from running import kill, members
+from saved import replica_of
 
 from lightning_gossip.checkpoints import files
 
@@ -185,7 +186,7 @@ def assert_nothing_is_left(session: int, out: Path, linger: float, printed: str)
     for path in out.rglob("*.ckpt"):
         entry = torch.load(path, weights_only=True)[files.KEY]
         for rank in entry["ranks"]:
-            files.load_replica(files.AtomicCheckpointIO(), path, entry["save_id"], rank, True)
+            replica_of(path, rank)
 
 
 def wait_for(process: Process | subprocess.Popen[str], path: Path, other_than: str = "") -> str:

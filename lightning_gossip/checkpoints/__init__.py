@@ -1,1 +1,1 @@
-"""What is saved, and how a training resumes. Read ``files`` for the format, then ``saving``."""
+"""What Lightning's strategies save, and how they resume. Read :mod:`lightning_gossip.saves` for the files first."""

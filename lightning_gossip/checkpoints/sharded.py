@@ -13,11 +13,57 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map, tree_map_only
+from typing_extensions import override
 
-from lightning_gossip.replica.sharding import is_distributed, sharded_layers, with_shard
+from lightning_gossip.checkpoints.saved_state import CURRENT_STATE, STATE
+from lightning_gossip.replica.sharding import assembled, is_distributed, sharded_layers, with_shard
+from lightning_gossip.saves.references import CHECKPOINT, Reference
+from lightning_gossip.saves.trees import Keys, leaves, place
 
 _SHARD = "lightning_gossip_shard"
 """Key of the values in the dict that stands for a ``DTensor`` in a replica file."""
+
+
+class Whole:
+    """How the files of a replica that is not sharded are made from checkpoints, and read: as they are."""
+
+    is_sharded = False
+
+    def for_files(
+        self, replica: dict[str, Any], consensus: dict[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, Any], dict[Keys, Reference]]:
+        """Return the contents of the replica file and of the ``.ckpt``, and which of the first are in the second."""
+        return replica, consensus, {}
+
+    def from_file(self, replica: dict[str, Any]) -> dict[str, Any]:
+        """Return the checkpoint of a replica file."""
+        return replica
+
+
+class Sharded(Whole):
+    """The same for a sharded ``module``; :meth:`for_files` is a collective of the replica's ranks."""
+
+    is_sharded = True
+
+    def __init__(self, module: Any) -> None:
+        self._module = module
+
+    @override
+    def for_files(
+        self, replica: dict[str, Any], consensus: dict[str, Any]
+    ) -> tuple[dict[str, Any], dict[str, Any], dict[Keys, Reference]]:
+        if self._module.device_mesh.get_local_rank("replica") != 0:
+            return packed(replica), {}, {}
+        return packed(replica), assembled(consensus, self._module), slices(replica, consensus)
+
+    @override
+    def from_file(self, replica: dict[str, Any]) -> dict[str, Any]:
+        return unpacked(replica, self._module.device_mesh["member"])
+
+
+def layout_of(module: nn.Module | None) -> Whole:
+    """Return how the checkpoints of ``module`` become files."""
+    return Sharded(module) if module is not None and sharded_layers(module) else Whole()
 
 
 def packed(checkpoint: dict[str, Any]) -> dict[str, Any]:
@@ -48,13 +94,29 @@ def unpacked(checkpoint: dict[str, Any], mesh: DeviceMesh) -> dict[str, Any]:
     return dict(tree_map(unpack, checkpoint, is_leaf=is_packed))
 
 
+def slices(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[Keys, Reference]:
+    """Return which shards of the :func:`packed` ``replica`` are parts of the whole tensors of ``consensus``."""
+    theirs = dict(leaves(consensus))
+    return {
+        (*keys, _SHARD): Reference(CHECKPOINT, keys, _part(tensor))
+        for keys, tensor in leaves(replica)
+        if is_distributed(tensor) and is_distributed(other := theirs.get(keys)) and tensor.placements[0].is_shard()
+        if place(tensor.to_local()) == place(other.to_local())
+    }
+
+
 def for_module(checkpoint: Mapping[str, Any], module: nn.Module) -> Mapping[str, Any]:
-    """Return ``checkpoint`` with this rank's shards in the place of the whole tensors that ``module`` has sharded."""
+    """Put this rank's shards in the place of the whole tensors that ``module`` has sharded, and return ``checkpoint``.
+
+    Callbacks get the same checkpoint next, and ``WeightAveraging`` loads both of its states into sharded modules.
+    """
     if not sharded_layers(module):
         return checkpoint
     present = module.state_dict()
-    state = {name: _cut(value, present.get(name)) for name, value in checkpoint["state_dict"].items()}
-    return {**checkpoint, "state_dict": state}
+    changed = checkpoint if isinstance(checkpoint, dict) else dict(checkpoint)
+    for key in changed.keys() & {STATE, CURRENT_STATE}:
+        changed[key] = {name: _cut(value, present.get(name)) for name, value in changed[key].items()}
+    return changed
 
 
 def for_optimizers(checkpoint: Mapping[str, Any], module: nn.Module, optimizers: list[Optimizer]) -> Mapping[str, Any]:
@@ -79,7 +141,11 @@ def _for_optimizer(state: dict[str, Any], optimizer: Optimizer) -> dict[str, Any
 def _cut(value: Any, like: Any) -> Any:
     if not (is_distributed(like) and type(value) is Tensor and value.shape == like.shape):
         return value
-    placement: Any = like.placements[0]
-    dim, mesh = placement.dim, like.device_mesh
-    start = min(value.size(dim), -(-value.size(dim) // mesh.size()) * mesh.get_local_rank())
-    return with_shard(like, value.narrow(dim, start, like.to_local().size(dim)).clone())
+    return with_shard(like, value.narrow(*_part(like)).clone())
+
+
+def _part(tensor: Any) -> tuple[int, int, int]:
+    """Return dimension, start and length of this rank's shard."""
+    dim, mesh = tensor.placements[0].dim, tensor.device_mesh
+    start = min(tensor.size(dim), -(-tensor.size(dim) // mesh.size()) * mesh.get_local_rank())
+    return dim, start, tensor.to_local().size(dim)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,10 +21,12 @@ from lightning_gossip.arguments import check_choice, check_integer, check_timeou
 from lightning_gossip.exchange.interface import Replica, Scheme
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
+from lightning_gossip.loops.saving import LoopCheckpoints
 from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.models import check_models_agree, manifest, why_not_join
 from lightning_gossip.replica.refusals import sharding_refusal
+from lightning_gossip.saves.saves import Saves
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaSize, check_replica_size
@@ -36,8 +39,7 @@ class Replicas:
     """One replica of a module on each rank, which exchange parameters by a scheme, in a custom training loop.
 
     The constructor copies the parameters and buffers of rank 0 to all ranks (with ``min_replicas``: those of the first
-    rank that is present). To resume a training, load each rank's own module state after that, then call
-    :meth:`load_state_dict`.
+    rank that is present). To resume a training, call :meth:`load` after that.
 
     Args:
         module: this rank's replica, not wrapped in DDP.
@@ -83,12 +85,13 @@ class Replicas:
         self.replica_group: dist.ProcessGroup | None = None
         """Process group of the ranks that train this rank's replica, with ``replica_size``."""
         self._module, self._scheme, self._state = module, scheme, state
-        self._closed = False
+        self._closed = self._holds_consensus = False
         self.given: dict[str, Any] | None = None
         """Result of ``state`` on the donor, on the CPU; None in a process that did not join later."""
         fault_tolerance = None if min_replicas is None else FaultTolerance(min_replicas, lost_after, replica_size=size)
         self._membership = make_membership(place, fault_tolerance, size, timeout, lambda: self.steps, process_group)
         self._run = run = Run(scheme, self._membership)
+        self._checkpoints = LoopCheckpoints(run, module, type(self).__name__)
         with self._reporting_errors():
             joining = self._membership.joining
             given = self._membership.come(timeout.total_seconds())
@@ -188,9 +191,11 @@ class Replicas:
         """
         consensus, distance = self._build("an evaluation")
         consensus.enter()
+        held, self._holds_consensus = self._holds_consensus, True
         try:
             yield distance
         finally:
+            self._holds_consensus = held
             undone = consensus.undo_forward_passes(unless_replaced=True)
             consensus.leave()
             consensus.forget()
@@ -227,6 +232,47 @@ class Replicas:
         return self._membership.gather(value)
 
     # -- saving and resuming ------------------------------------------------------------------------------------------
+
+    def save(self, folder: str | os.PathLike[str], /, **state: Any) -> None:
+        """Save a checkpoint from which :meth:`load` continues bit for bit. Call it on all ranks, between two steps.
+
+        ``folder/checkpoint.pt`` has the consensus model under ``"module"``. Each rank writes its replica beside it, on
+        its own disk. An earlier checkpoint in ``folder`` stays until this one is complete.
+
+        Args:
+            folder: the same on all ranks; the machines need not share it.
+            state: objects with ``state_dict``, such as ``optimizer=optimizer``, and values, such as ``epoch=3``.
+
+        Raises:
+            ValueError: if a value could not be loaded without running code.
+            OSError: if a file cannot be written.
+        """
+        self._checkpoints_for("save").save(folder, state, partial(self._holding, "a checkpoint"))
+
+    def load(self, folder: str | os.PathLike[str], /, **state: Any) -> dict[str, Any]:
+        """Continue from what :meth:`save` wrote: module, exchanges and random numbers. Call it on all ranks.
+
+        If a replica is missing or the number of ranks differs, all continue from the consensus model and rank 0's
+        ``state``, with a warning.
+
+        Args:
+            folder: as in :meth:`save`. A rank gets what its disk lacks from the others.
+            state: objects with ``load_state_dict``, by their names in :meth:`save`.
+
+        Returns:
+            The other saved values, by name.
+
+        Raises:
+            FileNotFoundError: on all ranks, if none has a checkpoint in ``folder``.
+        """
+        if self.given is not None and not self._running.has_begun:
+            raise RuntimeError("This process has joined a running training. Continue from `given`, without `load`.")
+        return self._checkpoints_for("load").load(folder, state)
+
+    @property
+    def saves(self) -> Saves:
+        """The mechanism below :meth:`save` and :meth:`load`, for a trainer that has checkpoints of its own."""
+        return self._checkpoints.saves
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's step counter, counts and exchange in flight, as tensors and numbers.
@@ -298,6 +344,22 @@ class Replicas:
         if self._closed:
             raise RuntimeError(f"This `{type(self).__name__}` is closed. Create a new one.")
         return self._run
+
+    def _checkpoints_for(self, method: str) -> LoopCheckpoints:
+        if self._running and self._holds_consensus:
+            raise RuntimeError(f"`{method}` needs the replica, and was called within `consensus()`. Call it after it.")
+        return self._checkpoints
+
+    @contextmanager
+    def _holding(self, reason: str) -> Iterator[Consensus]:
+        """Put the consensus model into the module within the context."""
+        consensus, _ = self._build(reason)
+        consensus.enter()
+        try:
+            yield consensus
+        finally:
+            consensus.leave()
+            consensus.forget()
 
     def _activate(self) -> None:
         if self._membership.elastic:

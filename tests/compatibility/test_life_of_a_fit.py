@@ -31,6 +31,8 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
 
+pytestmark = pytest.mark.forks
+
 LAUNCH: Any = {"start_method": "fork", "timeout": timedelta(seconds=60)}
 SURVIVING: Any = {"min_replicas": 1, "lost_after": timedelta(seconds=20)} | LAUNCH
 

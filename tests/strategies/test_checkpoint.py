@@ -23,12 +23,13 @@ from environments import LEAN
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from saved import replica_file, replica_of
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy
 from lightning_gossip.checkpoints import files
-from lightning_gossip.checkpoints.saved_state import completed
+from lightning_gossip.saves.disk import followed
 
 pytestmark = pytest.mark.forks
 
@@ -149,7 +150,7 @@ def test_resuming_a_finished_run_gives_the_saved_consensus(tmp_path: Path, ema: 
 def test_a_resume_without_the_random_state_gives_other_weights(tmp_path: Path, monkeypatch: Any) -> None:
     unbroken = train(tmp_path / "unbroken", "elastic", 4)
     train(tmp_path / "broken", "elastic", 2)
-    monkeypatch.setattr(files, "restore_rng_state", lambda state: None)
+    monkeypatch.setattr("lightning_gossip.checkpoints.saving.restore_rng_state", lambda state: None)
     resumed = train(tmp_path / "broken", "elastic", 4, tmp_path / "broken" / "saved" / "last.ckpt")
     assert not torch.equal(resumed[0]["state"]["layer.weight"], unbroken[0]["state"]["layer.weight"])
 
@@ -201,13 +202,6 @@ def test_the_checkpoint_holds_the_mean_and_the_replica_files_the_replicas(saved:
         else:
             assert torch.equal(value, stacked[0])
     assert not torch.equal(replicas[0]["state_dict"]["layer.weight"], replicas[1]["state_dict"]["layer.weight"])
-
-
-def replica_of(path: Path, rank: int) -> dict[str, Any]:
-    checkpoint = torch.load(path, weights_only=True)
-    save_id = checkpoint[files.KEY]["save_id"]
-    replica = torch.load(files.replica_path(path.resolve(), save_id, rank), weights_only=True)
-    return completed(replica, replica[files.KEY]["shared"], checkpoint)
 
 
 @pytest.mark.long
@@ -264,8 +258,7 @@ def damaged(tmp_path: Path, saved: Path, damage: Any, monkeypatch: Any) -> str:
     All ranks must start from the consensus.
     """
     path = shutil.copytree(saved, tmp_path / "saved") / "last.ckpt"
-    save_id = torch.load(path, weights_only=True)[files.KEY]["save_id"]
-    damage(Path(files.replica_path(path, save_id, 1)))
+    damage(replica_file(path, 1))
     warned = tmp_path / "warned"
     monkeypatch.setattr("lightning_gossip.checkpoints.saving.rank_zero_warn", warned.write_text)
     ranks = fit(tmp_path, Start(), make("elastic"), devices=4, ckpt_path=path, max_epochs=3)
@@ -468,7 +461,7 @@ def test_checkpoint_paths_are_resolved_as_in_lightning(tmp_path: Path, monkeypat
     assert io.load_checkpoint(path) == {"epoch": 3}
     assert saves(tmp_path) == {"saved"}
     assert saves(tmp_path / "saved") == {"it.ckpt"}
-    assert files.followed(path) == str(tmp_path / "saved" / "it.ckpt")
+    assert followed(path) == str(tmp_path / "saved" / "it.ckpt")
 
 
 class SavesOnOwnDisk(Recorder):
@@ -490,5 +483,5 @@ class SavesOnOwnDisk(Recorder):
 
 def test_nodes_with_separate_disks_remove_the_files_of_old_saves(tmp_path: Path) -> None:
     ranks = fit(tmp_path, Linear(), make("elastic"), max_epochs=4, recorder=SavesOnOwnDisk(tmp_path))
-    assert [rank["kept saves"] for rank in ranks] == [[1, 1, 1, 1], [1, 2, 2, 2]]
+    assert [rank["kept saves"] for rank in ranks] == [[1, 1, 1, 1], [1, 1, 1, 1]]
     assert saves(tmp_path / "disk_1" / "saved") == {"last.ckpt.replicas", "3.ckpt.replicas"}

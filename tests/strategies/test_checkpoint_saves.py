@@ -15,7 +15,8 @@ import pytest
 import torch
 from forked import fit
 from lightning.pytorch.callbacks import ModelCheckpoint
-from test_checkpoint import Noisy, make, replica_of
+from saved import replica_of
+from test_checkpoint import Noisy, make
 
 from lightning_gossip.checkpoints import files
 from lightning_gossip.integration import ranks
@@ -117,7 +118,7 @@ def assert_all_load(folder: Path) -> int:
         checkpoint = torch.load(path, weights_only=True)
         entry = checkpoint[files.KEY]
         for rank in range(entry["world_size"]):
-            replica = files.load_replica(files.AtomicCheckpointIO(), path, entry["save_id"], rank, True)
+            replica = replica_of(path, rank)
             assert replica["global_step"] == checkpoint["global_step"]
             loaded += 1
     return loaded

@@ -21,6 +21,7 @@ from lightning.pytorch.callbacks import (
     ModelCheckpoint,
 )
 from lightning.pytorch.loggers import CSVLogger
+from saved import replica_of
 from test_strategies import Gan
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -334,11 +335,6 @@ def train(
         enable_checkpointing=True,
     )
     return ranks, folder / "saved" / "last.ckpt"
-
-
-def replica_of(path: Path, rank: int) -> dict[str, Any]:
-    save_id = torch.load(path, weights_only=True)[files.KEY]["save_id"]
-    return files.load_replica(files.AtomicCheckpointIO(), path, save_id, rank, True)
 
 
 @pytest.mark.long

@@ -10,11 +10,11 @@ import pytest
 import torch
 from forked import Linear, fit, recorded, regression
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
+from saved import stored
 from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.checkpoints import files
 
 pytestmark = pytest.mark.forks
 
@@ -67,9 +67,12 @@ def load_files(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Load the checkpoint and each rank's file."""
     path = folder / "last.ckpt"
     checkpoint = torch.load(path, weights_only=True)
-    save_id = checkpoint[files.KEY]["save_id"]
-    io = files.AtomicCheckpointIO()
-    return checkpoint, [files.load_replica(io, path, save_id, rank, True) for rank in range(2)]
+    return checkpoint, [stored(path, rank) for rank in range(2)]
+
+
+@pytest.fixture(autouse=True)
+def small_tensors_count(monkeypatch: Any) -> None:
+    monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 16)
 
 
 STRATEGIES: dict[str, Any] = {"elastic": ElasticGossipStrategy, "diloco": DiLoCoStrategy, "downpour": DownpourStrategy}

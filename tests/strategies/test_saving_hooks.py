@@ -11,6 +11,7 @@ import pytest
 import torch
 from forked import Linear, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from saved import replica_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
@@ -30,10 +31,7 @@ def train(folder: Path, module: Any, strategy: Any = None, callbacks: Any = (), 
         callbacks=[*callbacks, checkpoint], **kwargs,
     )  # fmt: skip
     saved = torch.load(folder / "saved" / "last.ckpt", weights_only=True)
-    path = str(folder / "saved" / "last.ckpt")
-    replicas = [
-        torch.load(files.replica_path(path, saved[files.KEY]["save_id"], rank), weights_only=True) for rank in range(2)
-    ]
+    replicas = [replica_of(folder / "saved" / "last.ckpt", rank) for rank in range(2)]
     return ranks, saved, replicas
 
 

@@ -1,6 +1,7 @@
 """Replicas that FSDP2 shards, compared with replicas whose ranks train with DDP."""
 
 import os
+import shutil
 import signal
 from datetime import timedelta
 
@@ -8,7 +9,10 @@ import pytest
 import torch
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
+from lightning.pytorch.strategies import ModelParallelStrategy
+from processes import run_processes
+from saved import stored
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
@@ -41,6 +45,7 @@ SCHEMES = {
     "pull": (GossipStrategy, {"period": 2}),
 }
 ROWS = 96
+SHARD = "lightning_gossip_shard"
 
 
 def whole_state(module):
@@ -219,7 +224,9 @@ class Normalized(Network):
 
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay", "elastic, outer step"])
-def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate):
+def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate, monkeypatch):
+    monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 8)
+
     def run(**trainer):
         saved = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
         return train(tmp_path, Normalized(), scheme, {"evaluate": evaluate}, callbacks=[saved], **trainer)
@@ -227,8 +234,53 @@ def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate):
     unbroken, resumed = run(), run(ckpt_path=tmp_path / "epoch=0.ckpt")
     assert_alike(resumed, unbroken, 0, ["state"])
     assert len(resumed[0]["steps"]) == 7
-    [file] = tmp_path.glob("epoch=0.ckpt.replicas/*/rank_3.pt")
-    assert torch.load(file, weights_only=True)["state_dict"]["layer.0.base.weight"] is None, "the base is saved once"
+    first, last = (stored(tmp_path / "epoch=0.ckpt", rank) for rank in (0, 3))
+    assert last["state_dict"]["layer.0.base.weight"][SHARD] is None, "the base is saved once"
+    averages = [state["exp_avg"][SHARD] for state in first["optimizer_states"][0]["state"].values()]
+    assert averages == [None] * len(averages), "the first replica's optimizer is in the `.ckpt` only"
+
+
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize("averaged", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_weight_averaging_resumes_from_the_checkpoint_alone(tmp_path, averaged):
+    """Also from one that was saved without it."""
+    saving = [ModelCheckpoint(tmp_path, "last"), *[WeightAveraging()] * averaged]
+    train(tmp_path, Network(), callbacks=saving, max_epochs=1)
+    shutil.rmtree(tmp_path / "last.ckpt.replicas")
+    saved = torch.load(path := tmp_path / "last.ckpt")
+    for rank in train(tmp_path, Network(), callbacks=[WeightAveraging()], ckpt_path=path):
+        expected = saved["current_model_state" if averaged else "state_dict"]
+        torch.testing.assert_close(rank["steps"][0], expected, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_folder_of_model_parallel_strategy_is_refused_with_a_conversion_that_works(tmp_path):
+    from lightning.fabric.utilities.load import _load_distributed_checkpoint
+    from lightning.pytorch.utilities.consolidate_checkpoint import _format_checkpoint
+
+    class Parallel(Network):
+        def configure_model(self):
+            for part in (self.layer[0], self.layer):
+                fully_shard(part, mesh=self.device_mesh["data_parallel"])
+
+    def body(rank):
+        os.environ.update(LOCAL_RANK=str(rank), MASTER_ADDR="127.0.0.1")
+        strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+        trainer = Trainer(
+            accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, logger=False, enable_checkpointing=False
+        )
+        trainer.fit(module := Parallel(), DataLoader(regression(ROWS), 8))
+        trainer.save_checkpoint(tmp_path / "folder")
+        return whole_state(module)
+
+    [saved, _] = run_processes(tmp_path, 2, body)
+    with pytest.raises(Exception, match=r"is a folder.*lightning\.pytorch\.utilities\.consolidate_checkpoint"):
+        train(tmp_path, Network(), ckpt_path=tmp_path / "folder")
+    path = tmp_path / "folder.consolidated"
+    torch.save(_format_checkpoint(_load_distributed_checkpoint(tmp_path / "folder")), path)  # as that command does
+    for rank in train(tmp_path, Network(), ckpt_path=path):
+        torch.testing.assert_close(rank["steps"][0], saved, rtol=0, atol=0)
+        assert len(rank["steps"]) > 1
 
 
 @pytest.mark.parametrize("kind", [Normalized, Tied])

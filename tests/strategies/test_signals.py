@@ -16,6 +16,7 @@ import torch
 from forked import Linear, fit, regression
 from lightning.fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from saved import replica_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
@@ -104,8 +105,7 @@ def train(folder: Path, name: str, after: dict[int, float], **kwargs: Any) -> li
 def saved(folder: Path) -> tuple[Path, list[dict[str, Any]]]:
     """Return the checkpoint for the requeued job, and each rank's own file."""
     [path] = folder.glob("hpc_ckpt_*.ckpt")
-    save_id = torch.load(path, weights_only=True)[files.KEY]["save_id"]
-    return path, [files.load_replica(files.AtomicCheckpointIO(), path, save_id, rank, True) for rank in range(2)]
+    return path, [replica_of(path, rank) for rank in range(2)]
 
 
 @pytest.mark.one_in(6)

@@ -17,6 +17,7 @@ import torch
 from forked import Linear, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from running import is_running
+from saved import replica_of as replica
 from test_surviving import STEPS, Fault, KilledWhileItWrites, run, stop_for
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -165,11 +166,6 @@ class DiesBeforeTheStart(Callback):
 def test_shards_wait_for_workers_if_the_rank_that_started_them_is_killed(tmp_path: Path) -> None:
     survivors = train(tmp_path, DiesBeforeTheStart(), lost=(0,))
     check(tmp_path, survivors, (1, 2, 3), steps=False)
-
-
-def replica(path: Path, rank: int) -> dict[str, Any]:
-    entry = torch.load(path, weights_only=True)[files.KEY]
-    return torch.load(files.replica_path(str(path), entry["save_id"], rank), weights_only=True)
 
 
 @pytest.mark.long

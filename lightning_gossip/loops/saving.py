@@ -1,0 +1,112 @@
+"""Checkpoints of custom training loops: a folder with ``checkpoint.pt``, and the replica files beside it."""
+
+from __future__ import annotations
+
+import io
+import os
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+from torch import nn
+
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.membership.plain_data import REFUSED, UNREADABLE, pack
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.saves.disk import KEY
+from lightning_gossip.saves.loading import Ranks
+from lightning_gossip.saves.random_state import restore_rng_state, rng_state
+from lightning_gossip.saves.saves import Saves
+from lightning_gossip.saves.trees import arrays, copied, replaced
+
+CHECKPOINT = "checkpoint.pt"
+
+
+class LoopCheckpoints:
+    """Saves and loads a module, its exchanges and the other state of a loop.
+
+    Args:
+        run: of this rank.
+        module: its replica.
+        kind: the name of the class of the replicas.
+    """
+
+    def __init__(self, run: Run, module: nn.Module, kind: str) -> None:
+        self._run, self._module, self._kind = run, module, kind
+        membership = run.membership
+        ranks = Ranks(
+            lambda: membership.place.rank, lambda: membership.members, membership.collective, membership.barrier
+        )
+        self.saves = Saves(ranks)
+
+    def save(
+        self,
+        folder: str | os.PathLike[str],
+        state: Mapping[str, Any],
+        holding: Callable[[], AbstractContextManager[Consensus]],
+    ) -> None:
+        """Save ``state``; the module is the consensus model within ``holding()``. A collective."""
+        values = {name: value.state_dict() if _is_stateful(value) else value for name, value in state.items()}
+        for name, value in values.items():
+            _check_loads(name, value)
+        with holding() as consensus:
+            mean = copied(self._module.state_dict(), consensus.changed_storages())
+        run = self._run
+        entry = {"class": self._kind, "replica_size": run.membership.replica_size, "step": run.exchange.step}
+
+        def replica() -> dict[str, Any]:
+            own = {"state": run.state_dict(), "rng": rng_state()}
+            return {"module": self._module.state_dict(), "state": values, KEY: own}
+
+        self.saves.save(os.path.join(folder, CHECKPOINT), {"module": mean, "state": values, KEY: entry}, replica)
+
+    def load(self, folder: str | os.PathLike[str], targets: Mapping[str, Any]) -> dict[str, Any]:
+        """Load the module, the exchanges and ``targets``; return the other saved values. A collective."""
+        for name, target in targets.items():
+            if not _is_stateful(target):
+                raise ValueError(f"`{name}` must have `load_state_dict`, got {target!r}. `load` returns other values.")
+        loaded = self.saves.load(os.path.join(folder, CHECKPOINT), refusal=self._refusal)
+        saved, run = loaded.replica or loaded.checkpoint, self._run
+        if missing := targets.keys() - saved["state"].keys():
+            raise ValueError(f"{folder} has no `{min(missing)}`. It was saved with {sorted(saved['state'])}.")
+        self._module.load_state_dict(saved["module"])
+        for name, target in targets.items():
+            target.load_state_dict(saved["state"][name])
+        if loaded.replica is None:
+            warnings.warn(
+                f"Resuming all ranks from the consensus model and rank 0's optimizer state in {folder}, not from their"
+                f" replicas: {loaded.problem}.",
+                stacklevel=3,
+            )
+            run.restart_from_first("resuming from the consensus model")
+            run.exchange.continue_from(saved[KEY]["step"])
+        else:
+            run.load_state_dict(saved[KEY]["state"])
+            restore_rng_state(saved[KEY]["rng"])
+        run.membership.barrier("all have resumed")  # under asynchronous gossip, a partner would read old parameters
+        return {name: value for name, value in saved["state"].items() if name not in targets}
+
+    def _refusal(self, entry: Mapping[str, Any]) -> str:
+        if entry["class"] != self._kind:
+            return f"it was saved by {entry['class']}, and this is {self._kind}"
+        if (size := entry["replica_size"]) != (present := self._run.membership.replica_size):
+            return f"it was saved with {size} ranks in each replica, and there are {present} now"
+        return ""
+
+
+def _check_loads(name: str, value: Any) -> None:
+    """Raise now, and not at a resume, if ``value`` cannot be read without running code."""
+    try:
+        torch.load(io.BytesIO(pack(replaced(value, dict.fromkeys(arrays(value))))), weights_only=True)
+    except UNREADABLE as error:
+        found = REFUSED.search(str(error))
+        raise ValueError(
+            f"`{name}` contains {found[1] if found else type(value).__name__}, which `load` cannot read. Save tensors,"
+            " numbers, strings and containers of them, or call `torch.serialization.add_safe_globals`."
+        ) from error
+
+
+def _is_stateful(value: Any) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")

@@ -1,0 +1,188 @@
+"""The files of saves on one machine: their names, and how they are written, read and removed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import re
+import shutil
+import zipfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import IO, Any
+
+import torch
+from fsspec.core import url_to_fs
+from fsspec.implementations.local import LocalFileSystem
+
+from lightning_gossip.membership.plain_data import REFUSED
+from lightning_gossip.saves.trees import arrays
+
+KEY = "lightning_gossip"
+"""Key of this package's entry in a checkpoint and in a replica file."""
+
+SAVE_ID = "[0-9a-f]{16}"
+
+_PICKLED_ID = re.compile(rb"(?:X\x10\x00\x00\x00|\x8c\x10)(%b)" % SAVE_ID.encode())
+"""A string of 16 such characters, in any protocol of pickle."""
+
+
+class ReplicaFileError(RuntimeError):
+    """Error for a replica file that is missing, incomplete, or from another save; the message names the file."""
+
+
+class Disk:
+    """Local files in torch's format, which are read without running code. Lightning's plugins replace the methods."""
+
+    writes_later = False
+    """Whether :meth:`write_checkpoint` returns before the file is written."""
+
+    def maps(self, path: str) -> bool:
+        """Whether :meth:`read` can map this file."""
+        return True
+
+    def write(self, contents: dict[str, Any], path: str) -> None:
+        """Write a replica file, which is complete when this returns."""
+        write_atomically(contents, Path(path))
+
+    def write_checkpoint(self, contents: dict[str, Any], path: str, then: Callable[[], None]) -> None:
+        """Write a checkpoint, and call ``then`` once it is complete, which may be later and in another thread."""
+        self.write(contents, path)
+        then()
+
+    def read(self, path: str, mapped: bool = False) -> dict[str, Any]:
+        """Return the contents of a file, on the CPU. If it is ``mapped``, only the tensors that are used are read."""
+        contents: dict[str, Any] = torch.load(path, "cpu", weights_only=True, mmap=mapped)
+        return contents
+
+    def remove(self, path: str) -> None:
+        """Remove a folder."""
+        shutil.rmtree(path)
+
+
+def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool = False) -> dict[str, Any]:
+    """Return the contents of a rank's file in the ``folder`` of a save, with None where it has references.
+
+    Raises:
+        ReplicaFileError: if the file is missing, incomplete, rejected, or from another save or rank.
+    """
+    file = replica_path(folder, rank)
+    try:
+        loaded = disk.read(file, mapped)
+    except FileNotFoundError as error:
+        raise ReplicaFileError(f"replica file {file} is missing") from error
+    except Exception as error:
+        if isinstance(error, pickle.UnpicklingError) and (refused := REFUSED.search(str(error))):
+            raise ReplicaFileError(
+                f"replica file {file} contains {refused[1]}, which torch does not load by default. If you trust it,"
+                f" call `torch.serialization.add_safe_globals([{refused[1].rpartition('.')[2]}])`. If you trust the"
+                " whole file, use `fit(…, weights_only=False)`"
+            ) from error
+        raise ReplicaFileError(
+            f"replica file {file} is incomplete or unreadable ({type(error).__name__}: {error})"
+        ) from error
+    entry = loaded.get(KEY, {}) if isinstance(loaded, Mapping) else {}
+    if (entry.get("save_id"), entry.get("rank")) != (save_id, rank):
+        raise ReplicaFileError(
+            f"replica file {file} belongs to save {entry.get('save_id')!r} and rank {entry.get('rank')!r},"
+            f" not to save {save_id!r} and rank {rank}"
+        )
+    return dict(loaded)
+
+
+def write_atomically(contents: dict[str, Any], target: Path) -> None:
+    """Write to a temporary file beside ``target``, and rename it.
+
+    Raises:
+        OSError: with the cause, such as a full disk, the path and the size of the file.
+    """
+    temporary = temporary_of(target)
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with temporary.open("wb") as file:
+            _save(contents, file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(temporary, target)
+    except OSError as error:
+        storages = (tensor.untyped_storage() for tensor in arrays(contents).values())
+        size = sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
+        cause = f"{error.strerror or error}: cannot write {target}, which needs at least {size:,} bytes"
+        raise OSError(error.errno, cause) from error
+    finally:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+
+
+def _save(contents: dict[str, Any], file: IO[bytes]) -> None:
+    try:
+        torch.save(contents, file)
+    except RuntimeError as error:  # torch's writer replaces the file's error by one about its position
+        if isinstance(error.__context__, OSError):
+            raise error.__context__ from None
+        raise
+
+
+def temporary_of(target: Path) -> Path:
+    """Return the name of a file while it is written: always the same, so that the next save overwrites it."""
+    return target.with_name(f".{target.name}.tmp")
+
+
+def local_path(path: str | os.PathLike[str]) -> Path | None:
+    """Return a local ``path`` with ``~`` and ``file://`` resolved, as Lightning does; None for a remote one."""
+    filesystem, name = url_to_fs(str(path))
+    return Path(name) if isinstance(filesystem, LocalFileSystem) else None
+
+
+def followed(path: str | os.PathLike[str]) -> str:
+    """Return a local ``path`` with symbolic links resolved, because replica files are beside the target."""
+    local = local_path(path)
+    return str(path) if local is None else os.path.realpath(local)
+
+
+def replica_folder(path: str | os.PathLike[str]) -> str:
+    """Return the folder of the saves to ``path``."""
+    return f"{path}.replicas"
+
+
+def replica_path(folder: str, rank: int) -> str:
+    """Return the path of a rank's file in the folder of a save."""
+    return f"{folder}/rank_{rank}.pt"
+
+
+def names_in(folder: str) -> list[str]:
+    """Return the names in a local or remote folder; none if it does not exist."""
+    filesystem, name = url_to_fs(folder)
+    try:
+        if isinstance(filesystem, LocalFileSystem):
+            return os.listdir(name)
+        return [os.path.basename(entry.rstrip("/")) for entry in filesystem.ls(name, detail=False)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
+def find_save(save_id: str, *paths: str) -> str:
+    """Return the folder of a save whose checkpoint has or had one of these paths, or another name beside them.
+
+    If there is none, return where it should be.
+    """
+    for path in map(followed, paths):
+        own = f"{replica_folder(path)}/{save_id}"
+        beside = () if (local := local_path(path)) is None else local.parent.glob(f"*.replicas/{save_id}")
+        if found := own if names_in(own) else next(iter(beside), None):
+            return str(found)
+    return f"{replica_folder(followed(paths[0]))}/{save_id}"
+
+
+def save_ids_in(file: Path) -> frozenset[str] | None:
+    """Return all strings in a file that may be save ids, without unpickling it; None unless it has torch's format."""
+    try:
+        with file.open("rb") as opened:
+            if opened.read(2) != b"PK":
+                return None
+            with zipfile.ZipFile(opened) as archive:
+                name = next((name for name in archive.namelist() if name.endswith("/data.pkl")), None)
+                return None if name is None else frozenset(map(bytes.decode, _PICKLED_ID.findall(archive.read(name))))
+    except (OSError, zipfile.BadZipFile):
+        return None

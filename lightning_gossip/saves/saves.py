@@ -1,0 +1,157 @@
+"""How all ranks together write a save, and remove earlier ones."""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from lightning_gossip.membership.collectives import first_ranks
+from lightning_gossip.saves.disk import KEY, Disk, followed, names_in, replica_folder, replica_path
+from lightning_gossip.saves.loading import Loaded, Loading, Ranks
+from lightning_gossip.saves.references import Duplicates, Reference
+from lightning_gossip.saves.removal import Removal, Users
+from lightning_gossip.saves.trees import Keys, replaced
+
+_TORCH_FILES = Disk()
+
+
+class Saves:
+    """Saves and loads checkpoints with a replica file for each rank.
+
+    Args:
+        ranks: who takes part.
+    """
+
+    def __init__(self, ranks: Ranks) -> None:
+        self._ranks = ranks
+        self._removal = Removal()
+        self._tidies_for_first = False  # whether this rank removes files on a disk that the first rank does not see
+
+    def save(
+        self,
+        path: str | os.PathLike[str],
+        checkpoint: dict[str, Any],
+        replica: Callable[[], dict[str, Any]] | None,
+        disk: Disk = _TORCH_FILES,
+        known: Mapping[Keys, Reference] | None = None,
+    ) -> tuple[str, str]:
+        """Write every rank's replica file, then the checkpoint; a collective. If a rank is lost, the rest begin again.
+
+        Args:
+            path: of the checkpoint; the first rank's counts.
+            checkpoint: its contents, on the first rank. Its entry under :data:`KEY` gets the save id and the ranks.
+            replica: returns the contents of this rank's file; None, on all ranks, to write ``checkpoint`` as it is.
+            disk: writes the files.
+            known: tensors of the replica that are parts of the checkpoint's.
+
+        Returns:
+            The path and the save id.
+
+        Raises:
+            OSError: if a file cannot be written. Earlier saves stay.
+        """
+        while (saved := self._attempt(str(path), checkpoint, replica, disk, known or {})) is None:
+            pass
+        return saved
+
+    def _attempt(
+        self,
+        path: str,
+        checkpoint: dict[str, Any],
+        replica: Callable[[], dict[str, Any]] | None,
+        disk: Disk,
+        known: Mapping[Keys, Reference],
+    ) -> tuple[str, str] | None:
+        ranks, members = self._ranks, self._ranks.members()
+        is_first = ranks.is_first()
+        own = {} if replica is None else replica()
+        duplicates = Duplicates(ranks.rank(), own, checkpoint if is_first and own else {}, known)
+        agree = lambda: (*first_ranks((path, uuid.uuid4().hex[:16])), duplicates.references())  # noqa: E731
+        path, save_id, references = ranks.collective("the id of a save", agree)
+        if ranks.members() != members:
+            return None
+        folder = f"{replica_folder(path)}/{save_id}"
+        self._removal.begin(path, save_id)
+        handed_over = False
+        try:
+            if replica is not None:
+                plain = {keys: tuple(where) for keys, where in references.items()}
+                stored = replaced(own, dict.fromkeys(references))
+                entry = stored.get(KEY, {}) | {"save_id": save_id, "rank": ranks.rank(), "references": plain}
+                disk.write(stored | {KEY: entry}, replica_path(folder, ranks.rank()))
+                ranks.wait("replica files are complete")
+                if ranks.members() != members:  # other files may refer to that of the lost rank
+                    return None
+                self._find_duty(folder)
+                saved = {"save_id": save_id, "world_size": len(members), "ranks": list(members), "path": followed(path)}
+                checkpoint = checkpoint | {KEY: checkpoint.get(KEY, {}) | saved}
+            if is_first:
+                disk.write_checkpoint(checkpoint, path, partial(self._written, disk, path, save_id))
+                handed_over = True
+        finally:
+            if not handed_over:
+                self._removal.end(path, save_id, written=False)
+                if is_first:
+                    with suppress(OSError):  # other ranks may still be writing there
+                        self._removal.tidy(disk, [path])
+        self._tidy([path], disk)
+        return (path, save_id) if members[0] in ranks.members() else None  # else it may not have finished
+
+    def _find_duty(self, folder: str) -> None:
+        """Let the first of the ranks whose files are in ``folder`` remove the old files of this disk."""
+        names = names_in(folder)
+        here = [rank for rank in self._ranks.members() if os.path.basename(replica_path(folder, rank)) in names]
+        self._tidies_for_first = here[:1] == [self._ranks.rank()] and not self._ranks.is_first()
+
+    def _written(self, disk: Disk, path: str, save_id: str) -> None:
+        self._removal.end(path, save_id, written=True)
+        if disk.writes_later:  # no other save may follow
+            self._removal.tidy(disk, [path])
+
+    def tidy(self, paths: Collection[str | os.PathLike[str]], disk: Disk = _TORCH_FILES) -> None:
+        """Remove on each machine the saves to ``paths``, and beside them, whose checkpoints are gone; a collective."""
+        self._tidy(set().union(*self._ranks.gather("old checkpoints", set(map(str, paths))).values()), disk)
+
+    def _tidy(self, paths: Collection[str], disk: Disk) -> None:
+        ranks, first = self._ranks, self._ranks.members()[0]
+        users: Users | None = self._removal.tidy(disk, paths) if ranks.is_first() else None
+        told = ranks.gather("the checkpoint is written", users).get(first)
+        if told is not None and self._tidies_for_first:
+            self._removal.learn(first, paths, told)
+            self._removal.tidy(disk, paths)
+
+    def forget(self, path: str | os.PathLike[str], disk: Disk = _TORCH_FILES) -> None:
+        """Remove this machine's replica files of a checkpoint that the first rank has removed, unless it has a copy."""
+        if self._ranks.is_first() or self._tidies_for_first:
+            self._removal.note_removed(str(path))
+            self._removal.tidy(disk, [str(path)])
+
+    def load(
+        self,
+        path: str | os.PathLike[str],
+        disk: Disk = _TORCH_FILES,
+        refusal: Callable[[Mapping[str, Any]], str] = lambda entry: "",
+        replicas: bool = True,
+        mapped: bool = False,
+    ) -> Loaded:
+        """Return each rank's replica from the checkpoint of the first rank that has one, or else that checkpoint.
+
+        A collective.
+
+        Args:
+            path: of the checkpoint on this rank's disk.
+            disk: reads the files.
+            refusal: returns why the ranks cannot continue from a save, by the entry under :data:`KEY` of its
+                checkpoint, and then of a replica file; empty if they can.
+            replicas: whether to look for replica files.
+            mapped: whether the checkpoint's tensors may stay on the disk until they are used.
+
+        Raises:
+            FileNotFoundError: on all ranks, if none has the checkpoint.
+        """
+        self._removal.note_loaded(str(path))
+        return Loading(self._ranks, disk, str(path)).load(refusal if replicas else None, mapped)
