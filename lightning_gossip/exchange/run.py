@@ -36,6 +36,7 @@ from lightning_gossip.replica.consensus.context import ConsensusContext
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.untrained import Untrained
 from lightning_gossip.replica.first_step import FROM_DATA, FirstStep
+from lightning_gossip.replica.held import Held
 from lightning_gossip.replica.models import manifest, rank_zeros, take
 from lightning_gossip.replica.refusals import refusal, sharding_refusal
 from lightning_gossip.replica.updates import around_moves, before_updates, moving
@@ -104,6 +105,7 @@ class Run:
         """Raise ``error`` if this process differs from the ranks that train, before it asks for their state."""
         if why := why_not_join(self.membership.place.rank, self.identity(module), theirs):
             raise (error or self._refused)(why)
+        self.membership.held = Held(module)
 
     def copy_first(self, module: nn.Module) -> None:
         """Copy the parameters and buffers of the first member into ``module``; a collective."""
@@ -114,6 +116,7 @@ class Run:
     def begin(self, replica: Replica, activate: Callable[[], None]) -> None:
         """Create the exchange of a training; ``activate`` is called before its first step."""
         self._replica, self._activate = replica, activate
+        self.membership.held = Held(replica.module)
         self._copies, self._untrained = OptimizerCopies(replica), Untrained(replica.module)
         exchanges = self.membership.place.rank in self.membership.exchanging
         exchange = self.scheme.make_exchange(replica, self.membership) if exchanges else NoExchange()

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from lightning_gossip.membership.collectives import gathered, gathered_bytes, group_size
 from lightning_gossip.membership.elastic.retry import Disagreement
 from lightning_gossip.replica.consensus.mean import take_first_
+from lightning_gossip.replica.held import quantized_layers
 from lightning_gossip.replica.memory import distinct, outside
 from lightning_gossip.replica.sharding import LocalShard, along, local_parameters, sharded_layers, whole
 from lightning_gossip.replica.snapshots.pieces import host_copy
@@ -90,8 +91,10 @@ def manifest(module: nn.Module, frozen: bool = False) -> Manifest:
         frozen: whether to add if a parameter is frozen or trainable, which may change at any step.
     """
     own, parameters = shared_parameters(module), {}
+    cast = () if frozen else {f"{prefix}bias" for prefix in quantized_layers(module)}  # by the first forward pass
     for name, p in _all_parameters(module).items():
-        words = describe(whole(p)) + ("" if name in own else ", in the memory of another one")
+        words = f"shape {tuple(p.shape)}" if name in cast else describe(whole(p))
+        words += "" if name in own else ", in the memory of another one"
         if frozen:
             words += ", trainable" if p.requires_grad else ", frozen"
         parameters[f"parameter '{name}'"] = words
