@@ -24,8 +24,9 @@ from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
 from lightning_gossip.loops.saving import LoopCheckpoints
 from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.held import Held
 from lightning_gossip.replica.models import check_models_agree, manifest, why_not_join
-from lightning_gossip.replica.refusals import sharding_refusal
+from lightning_gossip.replica.refusals import sharding_refusal, warning_of_ddp
 from lightning_gossip.saves.saves import Saves
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
 from lightning_gossip.transport.link import reason_of
@@ -66,7 +67,10 @@ class Replicas:
         replica_size: ReplicaSize = 1,
     ) -> None:
         if isinstance(module, DistributedDataParallel):
-            raise ValueError("`module` must not be wrapped in DDP, which averages gradients. Pass `module.module`.")
+            raise ValueError(
+                "`module` must not be wrapped in DDP, which averages gradients. Leave out the wrapper; with accelerate,"
+                " call `accelerator.prepare_model(model, evaluation_mode=True)`."
+            )
         if replica_size == 1 and any(isinstance(part, DistributedDataParallel) for part in module.modules()):
             raise ValueError("`module` contains a module that is wrapped in DDP. Set `replica_size` to its ranks.")
         device = next((p.device for p in module.parameters()), torch.device("cpu"))
@@ -93,7 +97,7 @@ class Replicas:
         self._run = run = Run(scheme, self._membership)
         self._checkpoints = LoopCheckpoints(run, module, type(self).__name__)
         with self._reporting_errors():
-            joining = self._membership.joining
+            joining, self._membership.held = self._membership.joining, Held(module)
             given = self._membership.come(timeout.total_seconds())
             if size > 1:
                 run.ranks = join_replica(self._membership, size, timeout)
@@ -362,6 +366,7 @@ class Replicas:
             consensus.forget()
 
     def _activate(self) -> None:
+        self._run.closing.enter_context(warning_of_ddp(self._module, self._membership.replica_size))
         if self._membership.elastic:
             check_travels("state", self._state())
         # the other ranks may have ended their current step already, and may be about to wait at a barrier after it
