@@ -53,10 +53,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-FORKING = {"tests/compatibility/test_life_of_a_fit.py", "tests/strategies/test_contract.py"}
-"""Further modules with the mark `forks`."""
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="run what is marked `long`, too: trainings of minutes")
 
@@ -76,8 +72,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     end they would leave other workers idle.
     """
     for item in items:
-        if item.nodeid.partition("::")[0] in FORKING:
-            item.add_marker(pytest.mark.forks)
         if item.get_closest_marker("forks") or item.get_closest_marker("launches"):
             item.add_marker(pytest.mark.processes)
         if (n := one_in(item)) > 1 and sum(places(item)) % n:

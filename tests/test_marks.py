@@ -12,7 +12,6 @@ class Item:
     """A collected test with the given marks, in a module that imports the names of all helpers."""
 
     module = SimpleNamespace(fit=None, Program=None, subprocess=None)
-    nodeid = "tests/test_any.py::test_any"
 
     def __init__(self, *marks):
         self.marks = {name: getattr(pytest.mark, name).mark for name in marks}

@@ -305,7 +305,7 @@ class Beginning(Callback):
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", strategies())
 def test_rare_exchanges_continue_from_a_ddp_checkpoint(tmp_path: Path, name: str) -> None:
-    """docs/howto/rare_exchanges.md recommends this for a model that is not trained yet."""
+    """docs/howto/slow_links.md recommends this for a model that is not trained yet."""
     pl.seed_everything(3, verbose=False)
     saves = ModelCheckpoint(tmp_path / "saved", filename="first")
     loader = DataLoader(regression(), batch_size=4)
