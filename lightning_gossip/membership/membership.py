@@ -143,6 +143,10 @@ class Membership:
             identity: returns values that must be the same in any process that joins.
         """
 
+    def identity_of_members(self) -> dict[str, Any]:
+        """Wait until the members have begun their first step, and return the ``identity`` that they gave then."""
+        return {}
+
     def offer_state(
         self, state: Callable[[], dict[str, Any]], is_ready: Callable[[], bool] = lambda: True, together: bool = False
     ) -> None:

@@ -257,13 +257,20 @@ class ElasticMembership(Membership):
             RunStopped: if the run ends.
             SystemExit: if training is over.
         """
-        try:
-            self.record = self.coordinator.await_members(lambda: StartRecord.read(self._store))
-        except RunOver as over:
-            raise self._too_late(over) from None
+        self.record = self._published()
         name = f"of {self.place.rank}.{self.coordinator.incarnation}"
         self._group.be_alone(name, self._store, self.timeout)
         return self.record
+
+    @override
+    def identity_of_members(self) -> dict[str, Any]:
+        return self._published().identity
+
+    def _published(self) -> StartRecord:
+        try:
+            return self.coordinator.await_members(lambda: StartRecord.read(self._store))
+        except RunOver as over:
+            raise self._too_late(over) from None
 
     def fetch_state(self) -> dict[str, Any]:
         """Return the state of a donor, with which this process joins. If the donor is lost, another one replaces it.
@@ -328,9 +335,10 @@ class ElasticMembership(Membership):
             if step is not None:
                 join(step)
             self._donor = -1
-        elif self._records_start:
-            self.record.identity = identity()
-            self.record.publish(self._store)
+        else:
+            record = self.record if self._records_start else StartRecord()
+            record.identity = identity()
+            record.publish(self._store)
 
     def _activate(self) -> int | None:
         """Append that this replica trains; return its step, or None if it keeps the donor's."""
