@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from lightning_gossip.batches.queue_client import QueueClient
 from lightning_gossip.epochs.decisions import LAST_BATCHES, Barriers, EpochDecisions
 from lightning_gossip.epochs.on_demand import EpochsOnDemand, cannot_distribute
-from lightning_gossip.epochs.queue_client import QueueClient
 from lightning_gossip.epochs.remaining_batches import EpochPosition, TrainingData
 from lightning_gossip.integration import counters as counters
 from lightning_gossip.integration import hooks as hooks

@@ -1,6 +1,6 @@
 """Epochs with batches on demand, on one rank in a ``fit``.
 
-:mod:`~lightning_gossip.epochs.batch_queue` contains the protocol.
+:mod:`~lightning_gossip.batches.batch_queue` contains the protocol.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from lightning_gossip.epochs.batch_queue import BatchQueue
-from lightning_gossip.epochs.batches_on_demand import (
+from lightning_gossip.batches.batch_queue import BatchQueue
+from lightning_gossip.batches.queue_client import QueueClient
+from lightning_gossip.batches.sampler import (
     BatchesOnDemand,
+    check_mark,
     deal_in,
     mark_of,
     number_of_batches,
     place_in,
     take_out,
 )
-from lightning_gossip.epochs.queue_client import QueueClient
 from lightning_gossip.integration import loaders as reaches
 from lightning_gossip.integration.names import MisconfigurationException, pl
 
@@ -211,12 +212,11 @@ class EpochsOnDemand:
         )
         if queue.seed != seed:
             batches = dealt.all(epoch, queue.seed)
-        if queue.mark != (mark := mark_of(batches)):
-            raise RuntimeError(
-                f"Rank {self._rank} and the first rank of epoch {epoch} have different batches ({mark:08x},"
-                f" {queue.mark:08x}). Use the same dataset and batch sampler on all ranks, or set `dealt=False` to give"
-                " each rank a share of its own data."
-            )
+        remedy = (
+            "Use the same dataset and batch sampler on all ranks, or set `dealt=False` to give each rank a share of its"
+            " own data."
+        )
+        check_mark(batches, queue.mark, self._rank, epoch, remedy)
         if self.evens_out:
             self._queue_client.even_out()
         return batches

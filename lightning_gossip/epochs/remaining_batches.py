@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_gossip.epochs.batches_on_demand import put_source, source_of
+from lightning_gossip.batches.sampler import put_source, source_of
 
 
 @dataclass(frozen=True)

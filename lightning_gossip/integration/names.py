@@ -49,8 +49,7 @@ if TYPE_CHECKING or lightning_family.bound() == "lightning.pytorch":
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities.exceptions import MisconfigurationException, SIGTERMException
     from lightning.pytorch.utilities.model_helpers import is_overridden
-    from lightning.pytorch.utilities.rank_zero import rank_zero_only, rank_zero_warn
-    from lightning.pytorch.utilities.seed import isolate_rng
+    from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_only, rank_zero_warn
     from lightning.pytorch.utilities.types import STEP_OUTPUT
 else:
     import pytorch_lightning as pl
@@ -85,6 +84,5 @@ else:
     from pytorch_lightning.trainer.states import RunningStage
     from pytorch_lightning.utilities.exceptions import MisconfigurationException, SIGTERMException
     from pytorch_lightning.utilities.model_helpers import is_overridden
-    from pytorch_lightning.utilities.rank_zero import rank_zero_only, rank_zero_warn
-    from pytorch_lightning.utilities.seed import isolate_rng
+    from pytorch_lightning.utilities.rank_zero import rank_zero_info, rank_zero_only, rank_zero_warn
     from pytorch_lightning.utilities.types import STEP_OUTPUT

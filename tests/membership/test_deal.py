@@ -14,8 +14,8 @@ import pytest
 from ranks import Rank, run_ranks
 from torch.distributed import HashStore
 
-from lightning_gossip.epochs.batch_queue import AHEAD, BatchQueue, ClaimedBatches
-from lightning_gossip.epochs.queue_client import QueueClient
+from lightning_gossip.batches.batch_queue import AHEAD, BatchQueue, ClaimedBatches
+from lightning_gossip.batches.queue_client import QueueClient
 from lightning_gossip.membership.stop import RunStopped
 
 

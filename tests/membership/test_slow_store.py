@@ -15,7 +15,7 @@ from ranks import Rank, run_ranks
 from torch import nn
 from torch.distributed import HashStore
 
-from lightning_gossip.epochs import queue_client
+from lightning_gossip.batches import queue_client
 from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.membership import actions, coordinator
 from lightning_gossip.membership.elastic import member_log

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
-from lightning_gossip.epochs.batch_queue import BatchQueue, ClaimedBatches
+from lightning_gossip.batches.batch_queue import BatchQueue, ClaimedBatches
 from lightning_gossip.membership.coordinator import Coordinator
 from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.store import set_once, value_of

@@ -13,8 +13,6 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler
 from typing_extensions import override
 
-from lightning_gossip.integration.names import isolate_rng
-
 _MARKED = 100
 """Number of batches that are compared between two ranks."""
 
@@ -53,7 +51,7 @@ class BatchesOnDemand(Sampler[Any]):
         """
         self.placed.seed = seed
         self.placed.set_epoch(epoch)
-        with _seeded(seed + epoch):
+        with seeded(seed + epoch):
             return list(self.batches)
 
     @override
@@ -119,10 +117,24 @@ def mark_of(batches: list[Any]) -> int:
     return zlib.crc32(repr((len(batches), batches[:_MARKED])).encode())
 
 
+def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str) -> None:
+    """Raise ``RuntimeError`` if a rank's ``batches`` are not those with the ``mark`` of the epoch's queue."""
+    if mark != (own := mark_of(batches)):
+        raise RuntimeError(
+            f"Rank {rank} and the first rank of epoch {epoch} have different batches ({own:08x}, {mark:08x}). {remedy}"
+        )
+
+
 @contextmanager
-def _seeded(seed: int) -> Iterator[None]:
-    with isolate_rng(include_cuda=False):
-        torch.default_generator.manual_seed(seed)
-        random.seed(seed)
-        np.random.seed(seed % 2**32)
-        yield
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the random numbers of torch on the CPU, of Python and of NumPy within a block."""
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=()):
+            torch.default_generator.manual_seed(seed % 2**64)
+            random.seed(seed)
+            np.random.seed(seed % 2**32)
+            yield
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
