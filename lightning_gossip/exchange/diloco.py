@@ -12,7 +12,7 @@ import torch
 
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.schemes import PeriodicAveraging
+from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
 from lightning_gossip.rules.outer import OuterStep
 
 log = logging.getLogger(__name__)
@@ -22,13 +22,14 @@ _EARLIER_PERIOD = 100
 
 
 def diloco(
-    period: int | None,
+    period: Period | None,
     outer_lr: float,
     outer_momentum: float,
     delay: int,
     fragments: int,
     wire_dtype: torch.dtype | str | None,
     outer_warmup: int | None,
+    own_pace: bool = False,
 ) -> PeriodicAveraging:
     """Return the scheme of DiLoCo; a period or warm-up of None and a wire dtype of "auto" stand for the default."""
     outer = OuterStep(outer_lr, outer_momentum)
@@ -36,7 +37,7 @@ def diloco(
     def with_defaults(steps: int, dtype: str | None, warmup: int) -> PeriodicAveraging:
         step = replace(outer, warmup=warmup if outer_warmup is None else outer_warmup)
         wire = dtype if wire_dtype == "auto" else wire_dtype
-        return PeriodicAveraging(steps if period is None else period, delay, fragments, wire, step)
+        return PeriodicAveraging(steps if period is None else period, delay, fragments, wire, step, own_pace)
 
     # programs for version 0.3 could count on room for a delay of 99
     fits = period is not None or (
@@ -65,7 +66,7 @@ class _ResumableRounds(Rounds):
         earlier = self._earlier.period, self._earlier.wire_dtype, self._earlier.outer
         if state.get("earlier_defaults", True) and earlier != (self.period, self._wire_dtype, self._state.step):
             self.pause()
-            self.period, self._wire_dtype, self._state.step = earlier
+            self.period, self._wire_dtype, self._state.step = int(earlier[0]), *earlier[1:]
             self._has_earlier_defaults = True
             log.warning("This training began with DiLoCo's earlier defaults. It keeps %s.", self._earlier.as_json())
         super().load_state_dict(state)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -19,10 +19,13 @@ from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.gossip.mismatch import explain_loss
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.interface import Replica
+from lightning_gossip.exchange.rounds.clock import ClockRounds
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.elastic.coordinator import ElasticCoordinator
 from lightning_gossip.membership.elastic.votes import Votes
 from lightning_gossip.membership.membership import Membership
+from lightning_gossip.membership.rendezvous import Rendezvous
+from lightning_gossip.rules.clock import LEAST_STEPS
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Chooser, Peers, Schedule, stability_limit
@@ -31,6 +34,8 @@ from lightning_gossip.transport.interface import Transport
 from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.link_transport import LinkTransport, end_of_rank
 from lightning_gossip.transport.nccl import NcclTransport
+
+Period = int | Literal["auto"]
 
 
 class PairwiseGossip:
@@ -50,6 +55,8 @@ class PairwiseGossip:
     Raises:
         ValueError: if an argument is invalid.
     """
+
+    by_the_clock = False
 
     def __init__(
         self,
@@ -174,25 +181,39 @@ class PeriodicAveraging:
     """Replicas train separately for a round, and start the next round from common parameters.
 
     Args:
-        period: steps from one round to the next, at least 1.
+        period: steps from one round to the next, at least 1; or ``"auto"`` for rounds by the clock.
         delay: steps from posting a round to applying it, from 0 to ``period - 1``.
         fragments: number of parts of the model, each with its own rounds, from 1 to ``period``.
         wire_dtype: dtype to which pseudo-gradients are rounded if it is narrower than the parameter's.
         outer: outer step with the mean pseudo-gradient; None starts the next round from the mean of the replicas.
+        own_pace: whether ranks may make different numbers of steps, if rounds follow the clock.
 
     Raises:
         ValueError: if an argument is invalid.
     """
 
-    synchronous = True
     make_rounds: Callable[..., Rounds] = Rounds
 
     def __init__(
-        self, period: int, delay: int, fragments: int, wire_dtype: torch.dtype | str | None, outer: OuterStep | None
+        self,
+        period: Period,
+        delay: int,
+        fragments: int,
+        wire_dtype: torch.dtype | str | None,
+        outer: OuterStep | None,
+        own_pace: bool = False,
     ) -> None:
-        self.period = check_integer("period", period, low=1)
-        self.delay = check_integer("delay", delay, low=0, high=period - 1, why="at most period - 1")
-        self.fragments = check_integer("fragments", fragments, low=1, high=period, why="at most period")
+        self.period, self.by_the_clock = period, period == "auto"
+        self.synchronous = not (self.by_the_clock and own_pace)
+        if self.by_the_clock:
+            self._steps, self.delay, self.fragments = LEAST_STEPS, 0, 1
+            for name, given, only in (("delay", delay, 0), ("fragments", fragments, 1)):
+                if given != only:
+                    raise ValueError(f"`{name}` must be {only} with `period='auto'`, which times rounds; got {given!r}")
+        else:
+            self._steps = steps = check_integer("period", period, low=1, why="or 'auto'" * isinstance(period, str))
+            self.delay = check_integer("delay", delay, low=0, high=steps - 1, why="at most period - 1")
+            self.fragments = check_integer("fragments", fragments, low=1, high=steps, why="at most period")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         self.outer = outer or OuterStep()
         self._arguments = {} if outer is None else _arguments_of(outer)
@@ -209,25 +230,23 @@ class PeriodicAveraging:
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
         """Return why replicas cannot train over ``backend``; empty if they can."""
         if backend == "nccl" and world_size > 1:
-            return (
-                "LocalSGD and DiLoCo do not use NCCL yet; set `process_group_backend='gloo'`, which transfers through"
-                " pinned host memory."
-            )
+            return "LocalSGD and DiLoCo do not use NCCL. Remove `process_group_backend='nccl'`."
         return ""
 
     def warning(self, step: int, steps: float, world_size: int) -> str:
         """Return a warning if a training of ``steps`` steps would exchange nothing; empty if not."""
-        return too_rare(max(1, self.period // self.fragments), step, steps)
+        return too_rare(max(1, self._steps // self.fragments), step, steps)
 
     def make_exchange(self, replica: Replica, membership: Membership) -> Rounds:
         """Create the rounds of one replica for one training."""
         coordinator, place = membership.coordinator, membership.place
         store = place.connect()
         votes = Votes(store, coordinator) if isinstance(coordinator, ElasticCoordinator) else None
-        rounds = self.make_rounds(
+        make = partial(ClockRounds, _rendezvous(membership)) if self.by_the_clock else self.make_rounds
+        rounds = make(
             place.rank,
             place.world_size,
-            self.period,
+            self._steps,
             self.outer,
             AllReduce(links_of(membership, store), coordinator, votes),
             replica.parameters,
@@ -240,6 +259,13 @@ class PeriodicAveraging:
         )
         rounds.on_heal = replica.on_heal
         return rounds
+
+
+def _rendezvous(membership: Membership) -> Rendezvous:
+    """Return this rank's rendezvous with those that exchange the same parameters for other replicas."""
+    coordinator, name = membership.coordinator, str(membership.exchanging[0])
+    expected = partial(membership.of_replicas(lambda _: tuple(sorted(coordinator.members))), 0)
+    return Rendezvous(membership.place.connect(), coordinator, name, expected, membership.elastic)
 
 
 def links_of(membership: Membership, store: Any) -> Links:

@@ -322,7 +322,6 @@ def save_by(trainer: pl.Trainer, save: Callable[..., None]) -> Callable[..., Non
 def run_batches_by(trainer: pl.Trainer, run: Callable[[Callable[[], None]], None]) -> None:
     """Let ``run`` run every training batch: it receives a function that fetches a batch, trains it and calls hooks."""
     loop = trainer.fit_loop.epoch_loop
-    unpatch(loop, "advance")  # the learning-rate finder starts a training twice in one set-up
     advance = loop.advance
 
     def advance_by(data_fetcher: Any) -> None:

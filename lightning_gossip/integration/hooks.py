@@ -14,6 +14,7 @@ import os
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any
 
 from torch.distributed import Store, distributed_c10d
@@ -305,6 +306,22 @@ def save_within(trainer: pl.Trainer, saving: Callable[[], AbstractContextManager
 
     if "save_checkpoint" not in vars(trainer):
         patch(trainer, "save_checkpoint", save_checkpoint)
+
+
+def spend(
+    trainer: pl.Trainer,
+    validating: Callable[[], AbstractContextManager[None]],
+    saving: Callable[[], AbstractContextManager[None]],
+) -> None:
+    """Run every validation of a ``fit`` in the context ``validating()``, and every save in ``saving()``."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+
+    def within(context: Callable[[], AbstractContextManager[None]], own: Any, *args: Any, **kwargs: Any) -> Any:
+        with context():
+            return own(*args, **kwargs)
+
+    patch(loop, "run", partial(within, validating, loop.run))
+    patch(trainer, "save_checkpoint", partial(within, saving, trainer.save_checkpoint))
 
 
 def after_saving(checkpoint_io: CheckpointIO, function: Callable[[], None]) -> None:

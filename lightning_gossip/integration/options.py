@@ -111,6 +111,11 @@ class CommonOptions:
         """Whether the run continues without lost ranks."""
         return self.min_replicas is not None
 
+    @property
+    def own_pace(self) -> bool:
+        """Whether these options let ranks make different numbers of steps."""
+        return self.replica_size == 1 and self.dealt is not False
+
     def for_ddp(self) -> dict[str, Any]:
         """Return the arguments of Lightning's ``DDPStrategy``."""
         passed = (*_OF_LIGHTNING, "process_group_backend", "timeout", "start_method")

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from lightning_gossip.exchange.diloco import diloco
-from lightning_gossip.exchange.schemes import PeriodicAveraging
+from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
 from lightning_gossip.loops.replicas import Replicas
 
 
@@ -16,7 +16,8 @@ class LocalSGD(Replicas):
     """LocalSGD in a custom training loop: replicas train separately, and average every ``period`` steps.
 
     It has the methods of :class:`~lightning_gossip.Gossip`. Every rank has to make the same number of steps between two
-    calls of ``wait_for_all()``, ``consensus()`` or ``close()``; rounds that only some ranks reach are discarded.
+    calls of ``wait_for_all()``, ``consensus()`` or ``close()``; rounds that only some ranks reach are discarded. With
+    ``period="auto"`` each rank has its own pace: take its batches from ``batches(loader, epoch)``.
 
     Args:
         module: this rank's replica, not wrapped in DDP.
@@ -42,7 +43,7 @@ class LocalSGD(Replicas):
     def __init__(
         self,
         module: nn.Module,
-        period: int = 32,
+        period: Period = 32,
         *,
         delay: int = 0,
         fragments: int = 1,
@@ -70,7 +71,7 @@ class DiLoCo(Replicas):
     def __init__(
         self,
         module: nn.Module,
-        period: int | None = None,
+        period: Period | None = None,
         *,
         outer_lr: float = 0.7,
         outer_momentum: float = 0.9,

@@ -16,11 +16,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import Store
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
 
 from lightning_gossip.arguments import check_choice, check_integer, check_timeout
 from lightning_gossip.exchange.interface import Replica, Scheme
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NONFINITE, ExchangeStats, NonFinite
+from lightning_gossip.loops.on_demand import LoopBatches
 from lightning_gossip.loops.saving import LoopCheckpoints
 from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.replica.consensus.model import Consensus
@@ -90,6 +92,8 @@ class Replicas:
         """Process group of the ranks that train this rank's replica, with ``replica_size``."""
         self._module, self._scheme, self._state = module, scheme, state
         self._closed = self._holds_consensus = False
+        self._by_the_clock: bool = getattr(scheme, "by_the_clock", False)
+        self._batches: LoopBatches | None = None
         self.given: dict[str, Any] | None = None
         """Result of ``state`` on the donor, on the CPU; None in a process that did not join later."""
         fault_tolerance = None if min_replicas is None else FaultTolerance(min_replicas, lost_after, replica_size=size)
@@ -107,7 +111,7 @@ class Replicas:
                 run.copy_first(module)
             replica = Replica(module, device, nonfinite or ("heal" if elastic else "error"), on_heal=on_heal)
             run.begin(replica, self._activate)
-            self._membership.offer_state(self._state_to_join, together=run.exchange.joins_together)
+            self._membership.offer_state(self._state_to_join, self._can_serve, run.exchange.joins_together)
             if joining:
                 self.given = self._take_over(given)
             run.start()
@@ -134,7 +138,7 @@ class Replicas:
         return self._running.exchange.stats
 
     @contextmanager
-    def step(self) -> Iterator[None]:
+    def step(self, samples: int = 1) -> Iterator[None]:
         """Run one training step: start an exchange before the block and apply it after the block.
 
         Put one optimizer update into the block: forward, backward and ``optimizer.step()`` of a batch. If gradients are
@@ -142,6 +146,9 @@ class Replicas:
 
         With ``asynchronous=True`` partners may copy the parameters until an optimizer updates them in the block. Call
         :meth:`shut` before you change parameters in another way.
+
+        Args:
+            samples: size of the step's batches, for the weights of ``period="auto"`` if it differs between ranks.
 
         Raises:
             PartnerLost: if a partner died, or did not answer within the timeout.
@@ -155,12 +162,45 @@ class Replicas:
         if run.has_begun:
             self._membership.after_batch(run.exchange)
         run.begin_step()
+        if samples != 1:
+            run.exchange.count(check_integer("samples", samples, low=1))
         try:
             yield
         except Exception as error:
             self._membership.check_replica(reason_of(error))
             raise
         self._running.end_step()
+
+    def batches(self, loader: DataLoader[T], epoch: int) -> Iterator[Any]:
+        """Yield this rank's batches of an epoch on demand, so that faster ranks train more; then wait for all ranks.
+
+        Args:
+            loader: over the whole dataset, the same on all ranks, without a ``DistributedSampler``.
+            epoch: number of the epoch, from 0. It sets the order of a shuffled loader.
+
+        Raises:
+            ValueError: for another kind of loader, and with ``replica_size``.
+        """
+        if self.replica_group is not None:
+            raise ValueError("`batches` needs `replica_size=1`: the ranks of a replica make equal numbers of steps")
+        if self._batches is None:
+            self._batches = LoopBatches(self._membership)
+            self._running.closing.callback(self._batches.close)
+            self._membership.coordinator.actions.synchronous = self._scheme.synchronous and not self._by_the_clock
+        yield from self._batches.of(loader, check_integer("epoch", epoch, low=0))
+        if not self._run.has_begun:  # a joining rank may find no batch left
+            self._run.begin_first_step()
+        self._batches.wait_for_all()
+
+    @property
+    def progress(self) -> float:
+        """Epochs that all ranks together have trained through :meth:`batches`, such as 1.25; for schedules."""
+        return 0.0 if self._batches is None else self._batches.progress
+
+    @property
+    def record(self) -> list[dict[str, Any]]:
+        """With ``period="auto"``: the rounds that this replica has applied, with their steps and samples."""
+        return list(getattr(self._run.exchange, "record", ()))
 
     def shut(self) -> None:
         """Block copies of the parameters by partners until the step ends; call it before you change parameters."""
@@ -284,6 +324,8 @@ class Replicas:
         Save it on all ranks after the same step, together with the state dicts of the module and the optimizer. A
         training that loads all three continues bit for bit.
         """
+        if self._by_the_clock:  # else a rank that has trained on could complete a round that this state lacks
+            self._running.membership.barrier("state_dict")
         return self._running.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -381,6 +423,9 @@ class Replicas:
         arguments = {"class": type(self).__name__, "variant": getattr(self._scheme, "variant", None)}
         arguments |= self._scheme.as_json()
         return manifest(self._module) | {f"`{name}`": repr(value) for name, value in arguments.items()}
+
+    def _can_serve(self) -> bool:
+        return self._batches is None or not self._batches.waits
 
     def _state_to_join(self) -> dict[str, Any]:
         return {

@@ -85,6 +85,7 @@ class Membership:
         actions: functions that a rank may request on all ranks at the end of a step (:meth:`after_batch`), by reason.
         wants_to_end: returns whether this rank wants all to end training.
         after_barrier: called after every barrier, while ``members`` are still those of the barrier before.
+        waiting: returns a context for every wait at a barrier.
         failed: whether this rank ends on an exception; it must not wait for others then.
         backend: of the process group of these ranks.
         replica_size: number of ranks that train one replica: neighbours, of which the first exchanges for all.
@@ -111,6 +112,7 @@ class Membership:
         self.actions: dict[str, Callable[[], None]] = {}
         self.wants_to_end: Callable[[], bool] = lambda: False
         self.after_barrier: Callable[[Barrier], None] = lambda barrier: None
+        self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext
         self.failed = False
         self.backend = "gloo"
         self.replica_size = 1
@@ -215,8 +217,9 @@ class Membership:
             reason: in words.
             follow: called with the reason of a barrier that others have reached; must reach it too.
         """
-        self._pause()
-        self._resume(self.coordinator.wait_for_all(reason, follow, self.wants_to_end()))
+        with self.waiting():
+            self._pause()
+            self._resume(self.coordinator.wait_for_all(reason, follow, self.wants_to_end()))
 
     def collective(self, reason: str, function: Callable[[], T]) -> T:
         """Call ``function``, a collective, on all members at once. It must change nothing before it returns."""
@@ -232,8 +235,9 @@ class Membership:
         return collective() if reason == GATHER and not self.joining else self.agree(reason, collective, [value])
 
     def _wait(self, reason: str) -> Barrier:
-        self._pause()
-        return self._resume(self.coordinator.barrier(reason, self.wants_to_end(), self._follow))
+        with self.waiting():
+            self._pause()
+            return self._resume(self.coordinator.barrier(reason, self.wants_to_end(), self._follow))
 
     def _pause(self) -> None:
         if self.exchange is not None:

@@ -34,6 +34,7 @@ from lightning_gossip.checkpoints.saving import Checkpoints
 from lightning_gossip.epochs.batches import BatchDistribution
 from lightning_gossip.exchange.interface import Replica, Scheme
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.schemes import PeriodicAveraging
 from lightning_gossip.integration import counters as counters
 from lightning_gossip.integration import fsdp
 from lightning_gossip.integration import hooks as hooks
@@ -72,6 +73,7 @@ from lightning_gossip.membership.stop import DeclaredLost, RunStopped
 from lightning_gossip.replica.models import check_models_agree
 from lightning_gossip.strategies import joining
 from lightning_gossip.strategies.evaluation import ConsensusEvaluation
+from lightning_gossip.strategies.gain import CHECKPOINTS, VALIDATIONS, WAITING, Gain, samples_in
 from lightning_gossip.strategies.start import START_TIMEOUT, join_elastic_run, join_run, make_launcher
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaGroup, ranks_per_replica
@@ -96,6 +98,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
     """Distribution of the batches, for this rank; None outside ``fit``."""
 
     _requeue: Requeue | None = None
+    _gain: Gain | None = None  # in a `fit` on several machines
     _lost_place: Place | None = None  # set if the run has declared this process lost, until it rejoins
 
     def __init__(self, scheme: Scheme, options: CommonOptions) -> None:
@@ -106,10 +109,11 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             )
         super().__init__(scheme, options)
         self.checkpoints = Checkpoints(self)
+        self._by_the_clock: bool = getattr(scheme, "by_the_clock", False)
 
     @override
     def __getstate__(self) -> dict[str, Any]:
-        of_a_call = dict.fromkeys(("current_run", "evaluation", "batches", "_requeue", "_lost_place"))
+        of_a_call = dict.fromkeys(("current_run", "evaluation", "batches", "_requeue", "_gain", "_lost_place"))
         # the module is not wrapped in DDP, which cannot be copied
         kept = {"_last": replace(self._last, consensus=None), "_model": self._lightning_module}
         return super().__getstate__() | of_a_call | kept
@@ -127,6 +131,13 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         return self.current_run is not None
 
     @override
+    def _get_process_group_backend(self) -> str:
+        """Return the user's backend; else gloo if the run needs it, or the usual one of the device."""
+        size = self.num_processes if self.options.replica_size == "node" else self.options.replica_size
+        needs_gloo = self.options.elastic or (size == 1 and isinstance(self.scheme, PeriodicAveraging))
+        return self._process_group_backend or ("gloo" if needs_gloo else super()._get_process_group_backend())
+
+    @override
     def setup_environment(self) -> None:
         if not isinstance(self.accelerator, (CPUAccelerator, CUDAAccelerator)):
             raise MisconfigurationException(
@@ -135,6 +146,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             )
         self.checkpoints.begin()
         super().setup_environment()
+        self.checkpoints.agree_on_path()
         run, trainer = self.running, self.trainer
         if trainer is not None and hooks.is_fitting(trainer):
             entry = lambda: self.checkpoints.entry  # noqa: E731
@@ -154,15 +166,18 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             membership = join_run(*arguments, super().setup_distributed)
         run = self._open(membership)
         run.closing.callback(patches.undo, patches.applied())
-        if self.options.replica_size != 1 and not membership.elastic:
-            run.ranks = self._join_replica(self.options.replica_size, membership)
         membership.coordinator.actions.synchronous = self.scheme.synchronous
         if isinstance(membership, ElasticMembership) and membership.joining:
             if trainer is not None:
-                joining.resume_from_donor(trainer, membership, self._identity, self._take_state)
+                joining.resume_from_donor(trainer, membership, run, self._take_state)
         elif membership.elastic:
             membership.come(max(self.options.timeout, START_TIMEOUT).total_seconds())
             membership.collective("the default process group", lambda: None)
+        if trainer is not None and hooks.is_fitting(trainer):
+            length = {"max_epochs": trainer.max_epochs, "max_steps": trainer.max_steps}
+            run.compare({"strategy": type(self).__name__, **self.options.as_json(), **length})
+        if self.options.replica_size != 1 and not membership.elastic:
+            run.ranks = self._join_replica(self.options.replica_size, membership)
 
     def _join_replica(self, replica_size: ReplicaSize, membership: Membership) -> ReplicaGroup:
         """Create the process groups of this rank's replica; a collective."""
@@ -172,6 +187,13 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         if self.lightning_module is not None:
             self.lightning_module._device_mesh = group.mesh
         return group
+
+    @override
+    @contextmanager
+    def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
+        may_shard = empty_init and self.options.replica_size != 1
+        with fsdp.creating_empty(self) if may_shard else super().tensor_init_context(empty_init):
+            yield
 
     @override
     @contextmanager
@@ -236,9 +258,10 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resume(trainer)
         if exchange.read_by_partners:
             hooks.before_optimizers_update(self, exchange.before_update)
-        hooks.before_validations(trainer, exchange.pause)
+        hooks.before_validations(trainer, partial(run.settle, "a validation") if self._by_the_clock else exchange.pause)
         hooks.before_training_ends(trainer, self._finish)
         hooks.run_steps_between(trainer, run.begin_step, run.end_step)
+        self._measure(trainer, run)
         if run.ranks is None:
             hooks.allow_skipped_steps(trainer)
         hooks.share_monitored_metrics(trainer, self.broadcast)
@@ -249,6 +272,22 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
                 trainer, membership.check, batches.before_batch if batches.may_end_early else None
             )
             batches.begin_fit(partial(membership.after_batch, exchange), run.begin_first_step)
+
+    def _measure(self, trainer: pl.Trainer, run: Run) -> None:
+        """Count samples if rounds follow the clock, and times too on several machines."""
+        self._gain = gain = Gain(trainer, run, self.node_rank) if self.num_nodes > 1 else None
+        if gain is not None:
+            counters.run_batches_by(trainer, gain.run_batch)
+            run.membership.waiting = partial(gain.spending, WAITING)
+            hooks.spend(trainer, partial(gain.spending, VALIDATIONS), partial(gain.spending, CHECKPOINTS))
+
+        def count(batch: Any, *_: Any) -> None:
+            run.exchange.count(samples := samples_in(batch))
+            if gain is not None:
+                gain.count(samples)
+
+        if gain is not None or self._by_the_clock:
+            patches.patch(self, "on_train_batch_start", count)
 
     @override
     def _setup_model(self, model: nn.Module) -> DistributedDataParallel:
@@ -304,15 +343,15 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resumed_from = None
         if self.evaluation is not None:
             self.evaluation.adopt_again()
+        if self._gain is not None:
+            self._gain.report()
 
     # -- ranks that join ----------------------------------------------------------------------------------------------
 
     def _begin_first_step(self) -> None:
         """Activate this rank if it is joining; else record the start of training for ranks that join later."""
-        self.running.membership.begin_first_step(self.running_exchange.join, self._identity)
-
-    def _identity(self) -> joining.Identity:
-        return joining.identity_of(type(self).__name__, self.hyperparameters, self.module)
+        run = self.running
+        run.membership.begin_first_step(self.running_exchange.join, partial(run.identity, self.module))
 
     def _state_for_joining(self) -> dict[str, Any]:
         """Return the state for a joining rank, between two steps: this rank's checkpoint, and its connection state."""
@@ -478,7 +517,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
                 # may raise: Lightning then calls on_exception and this method again
                 run.membership.barrier("the end")
             self._last = self.outcome
-            self.current_run = self.evaluation = self.batches = self._requeue = None
+            self.current_run = self.evaluation = self.batches = self._requeue = self._gain = None
             run.closing.close()
         super().teardown()
 

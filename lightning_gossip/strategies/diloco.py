@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from lightning_gossip.exchange.diloco import diloco
+from lightning_gossip.exchange.schemes import Period
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_gossip.integration.options import (
     LOST_AFTER,
@@ -38,7 +39,7 @@ class DiLoCoStrategy(ReplicaStrategy):
 
     Args:
         period: steps from one round to the next, at least 1. None means 15, or 100 if ``delay`` or ``fragments`` does
-            not fit into 15 steps.
+            not fit into 15 steps. ``"auto"``: rounds follow the clock, as in :class:`LocalSGDStrategy`.
         outer_lr: η, above 0.
         outer_momentum: γ, at least 0 and below 1.
         outer_warmup: steps at the start of the training in which the outer momentum rises from 0, and the outer
@@ -67,8 +68,8 @@ class DiLoCoStrategy(ReplicaStrategy):
         nonfinite: handling of a replica with NaN or infinite parameters, which never enter a mean. ``"heal"``: it
             returns to the global parameters at the start of the round, and its optimizers are reset. ``"error"``: its
             rank ends. None means ``"heal"`` with ``min_replicas``, and else ``"error"``.
-        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False or None, each
-            rank gets an equal share.
+        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False, each
+            rank gets an equal share. None means True with ``period="auto"`` if the loader allows it, and else False.
         epoch_ends: with equal shares: end the epoch when the ``"first"`` rank or when ``"all"`` ranks have finished
             theirs.
         accelerator, parallel_devices, cluster_environment, checkpoint_io: as for Lightning's ``DDPStrategy``.
@@ -88,7 +89,7 @@ class DiLoCoStrategy(ReplicaStrategy):
 
     def __init__(
         self,
-        period: int | None = None,
+        period: Period | None = None,
         outer_lr: float = 0.7,
         outer_momentum: float = 0.9,
         delay: int = 0,
@@ -114,5 +115,5 @@ class DiLoCoStrategy(ReplicaStrategy):
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
-        scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup)
+        scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup, options.own_pace)
         super().__init__(scheme, options)

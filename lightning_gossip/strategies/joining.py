@@ -7,54 +7,35 @@ other ranks' start (:mod:`~lightning_gossip.membership.elastic.start_record`).
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from torch import nn
-
+from lightning_gossip.exchange.run import Run
 from lightning_gossip.integration import ranks
 from lightning_gossip.integration.names import MisconfigurationException, pl
 from lightning_gossip.membership.elastic.membership import ElasticMembership
-from lightning_gossip.replica.models import manifest, why_not_join
-
-Identity = dict[str, Any]
-"""Properties that a process must have in common with the running ranks, by name."""
-
-_OF_A_PROCESS = ("timeout", "lost_after", "restarts", "start_method", "min_replicas")
-"""Arguments that may differ between the processes of a training."""
-
-
-def identity_of(strategy: str, arguments: Mapping[str, Any], module: nn.Module) -> Identity:
-    """Return the properties that a joining process must have in common with this one."""
-    named = {f"argument `{name}`": value for name, value in arguments.items() if name not in _OF_A_PROCESS}
-    return {"the strategy": strategy, **named, **manifest(module)}
 
 
 def resume_from_donor(
-    trainer: pl.Trainer,
-    membership: ElasticMembership,
-    identity: Callable[[], Identity],
-    take: Callable[[dict[str, Any]], dict[str, Any]],
+    trainer: pl.Trainer, membership: ElasticMembership, run: Run, take: Callable[[dict[str, Any]], dict[str, Any]]
 ) -> None:
     """Let this ``fit`` continue from the state of a donor, and ignore its own checkpoint argument.
 
     Args:
         trainer: the Trainer, in ``fit``.
         membership: membership of this process, which joins.
-        identity: returns the properties that must equal those of the other ranks.
+        run: of this process.
         take: takes the donor's state, and returns the checkpoint in it for Lightning.
     """
-    ranks.resume_from(trainer, lambda: take(_state_of_donor(membership, identity())))
+
+    def load() -> dict[str, Any]:
+        run.check_joining(trainer.lightning_module, membership.record.identity)
+        return take(_state_of_donor(membership))
+
+    ranks.resume_from(trainer, load)
 
 
-def _state_of_donor(membership: ElasticMembership, identity: Identity) -> dict[str, Any]:
-    """Return the state that a donor sends.
-
-    Raises:
-        MisconfigurationException: if this process has a different model, strategy or arguments than the others.
-    """
-    if why := why_not_join(membership.place.rank, identity, membership.record.identity):
-        raise MisconfigurationException(why)
+def _state_of_donor(membership: ElasticMembership) -> dict[str, Any]:
     try:
         return membership.fetch_state()
     except (pickle.UnpicklingError, AttributeError) as error:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from lightning_gossip.exchange.schemes import PeriodicAveraging
+from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
 from lightning_gossip.integration.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_gossip.integration.options import (
     LOST_AFTER,
@@ -30,7 +30,8 @@ class LocalSGDStrategy(ReplicaStrategy):
     parameters.
 
     Args:
-        period: steps from one round to the next, at least 1.
+        period: steps from one round to the next, at least 1. ``"auto"``: rounds follow the clock and overlap with
+            training. Each rank trains at its own pace on batches on demand, and counts by the root of its samples.
         delay: steps from the start of a round to its application, from 0 to ``period - 1``; a longer delay suits slower
             links. Steps made meanwhile are kept.
         fragments: number of parts into which the model is divided by layers, from 1 to ``period`` and at most the
@@ -54,8 +55,8 @@ class LocalSGDStrategy(ReplicaStrategy):
         nonfinite: handling of a replica with NaN or infinite parameters, which never enter a mean. ``"heal"``: it
             returns to the global parameters at the start of the round, and its optimizers are reset. ``"error"``: its
             rank ends. None means ``"heal"`` with ``min_replicas``, and else ``"error"``.
-        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False or None, each
-            rank gets an equal share.
+        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False, each
+            rank gets an equal share. None means True with ``period="auto"`` if the loader allows it, and else False.
         epoch_ends: with equal shares: end the epoch when the ``"first"`` rank or when ``"all"`` ranks have finished
             theirs.
         accelerator, parallel_devices, cluster_environment, checkpoint_io: as for Lightning's ``DDPStrategy``.
@@ -75,7 +76,7 @@ class LocalSGDStrategy(ReplicaStrategy):
 
     def __init__(
         self,
-        period: int = 32,
+        period: Period = 32,
         delay: int = 0,
         fragments: int = 1,
         wire_dtype: torch.dtype | str | None = None,
@@ -98,4 +99,4 @@ class LocalSGDStrategy(ReplicaStrategy):
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
-        super().__init__(PeriodicAveraging(period, delay, fragments, wire_dtype, None), options)
+        super().__init__(PeriodicAveraging(period, delay, fragments, wire_dtype, None, options.own_pace), options)

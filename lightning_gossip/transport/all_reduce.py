@@ -65,6 +65,9 @@ from lightning_gossip.transport.reduce_scatter import UNIT, Combine, Failure, Re
 
 log = logging.getLogger(__name__)
 
+Members = tuple[int, ...] | Mapping[int, int]
+"""Ranks in ascending order; or the incarnation of each, if all are known to post, whatever their steps."""
+
 _CLOSE = 0.1
 """Seconds to wait for a link's thread. It may end later, without harm, if it connects to a process that is gone."""
 
@@ -104,7 +107,7 @@ class AllReduce(Connections):
         buffer: Tensor,
         combine: Combine,
         staged: Staged | None = None,
-        members: tuple[int, ...] | None = None,
+        members: Members | None = None,
         unit: int = UNIT,
     ) -> Reduction:
         """Start an all-reduce.
@@ -128,9 +131,11 @@ class AllReduce(Connections):
             self.coordinator.check()
             raise RuntimeError(f"rank {rank} takes no part at step {header.step}: members are {members}")
         header = replace(header, extra=self._rewound)
-        reduce_scatter = ReduceScatter(header, sent, buffer, combine, rank, members, self.votes is not None, unit)
-        processes = {member: self.coordinator.incarnation_at(header.step, member) for member in members}
-        reduction = Reduction(self, reduce_scatter, header, processes, buffer[: header.nbytes], staged)
+        ranks, all_post = tuple(members), isinstance(members, Mapping)
+        reduce_scatter = ReduceScatter(header, sent, buffer, combine, rank, ranks, self.votes is not None, unit)
+        if not isinstance(members, Mapping):
+            members = {member: self.coordinator.incarnation_at(header.step, member) for member in members}
+        reduction = Reduction(self, reduce_scatter, header, members, buffer[: header.nbytes], staged, all_post)
         self._queue.put(reduction)
         return reduction
 
@@ -193,6 +198,10 @@ class Reduction:
         processes: the incarnation of each rank that takes part.
         result: where the result will be.
         staged: see :meth:`AllReduce.post`.
+        all_post: whether it is known that no member goes to a barrier without posting it.
+
+    Attributes:
+        seconds: how long it took, once it is over.
     """
 
     def __init__(
@@ -203,7 +212,10 @@ class Reduction:
         processes: Mapping[int, int],
         result: Tensor,
         staged: Staged | None,
+        all_post: bool = False,
     ) -> None:
+        self.seconds = 0.0
+        self._all_post, self._deadline = all_post, reducer.coordinator.deadline()
         self._reducer, self._coordinator = reducer, reducer.coordinator
         self._reduce_scatter, self._step, self._processes = reduce_scatter, header.step, processes
         self._where, self._staged = result, staged
@@ -216,6 +228,7 @@ class Reduction:
 
     def run(self) -> None:
         """Complete the all-reduce or drop it, as all members do."""
+        start = time.monotonic()
         try:
             if self._reducer.votes is not None:
                 self._decide(self._reducer.votes.on(self._name, self._processes))
@@ -226,6 +239,7 @@ class Reduction:
         except Exception as error:  # noqa: BLE001 - of the store, or of the copy to the device: `wait` raises it
             self._failure = (self._coordinator.rank, error)
         finally:
+            self.seconds = time.monotonic() - start
             self._done.set()
 
     def _decide(self, vote: Vote) -> None:
@@ -284,6 +298,11 @@ class Reduction:
 
     # -- in the training thread ---------------------------------------------------------------------------------
 
+    @property
+    def is_over(self) -> bool:
+        """Whether it has ended or has taken longer than the timeout, so that it is time to call :meth:`wait`."""
+        return self._done.is_set() or time.monotonic() >= self._deadline
+
     def wait(self) -> Tensor | None:
         """Wait until the result has arrived.
 
@@ -295,7 +314,7 @@ class Reduction:
             PartnerLost: if a rank died or stayed silent past the timeout, and the run ends with it.
             RunStopped: if some rank stopped.
         """
-        deadline = self._coordinator.deadline()
+        deadline = self._deadline if self._all_post else self._coordinator.deadline()
         blame = Blame(self._coordinator, self._step, "lost rank {} in the all-reduce of step {}")
         try:
             while not self._coordinator.wait(self._done, min(deadline, time.monotonic() + LOOK)):
@@ -313,7 +332,7 @@ class Reduction:
                 raise error
         except RunStopped as stopped:
             blame.explain_stop(stopped, self._reduce_scatter.others)
-        if self._result is None:
+        if self._result is None and not self._all_post:
             self._coordinator.note_skip()  # ranks that have not begun it have older links: reset all at the barrier
         return self._result
 
@@ -326,7 +345,7 @@ class Reduction:
 
     def _look_elsewhere(self) -> None:
         """Check whether a member waits at a barrier and never began this step: then the all-reduce cannot complete."""
-        if self._reducer.waits_elsewhere >= 0:
+        if self._all_post or self._reducer.waits_elsewhere >= 0:
             return
         for rank in self._reduce_scatter.others:
             if not self._is_lost(rank) and self._coordinator.has_left(rank, self._step):

@@ -61,7 +61,7 @@ from lightning_gossip.replica.trained import Trained
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.rules.fragments import due, layers_of, strided
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.transport.all_reduce import AllReduce
+from lightning_gossip.transport.all_reduce import AllReduce, Members
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.reduce_scatter import bytes_sent
 
@@ -181,8 +181,7 @@ class Rounds(SynchronousExchange):
         Raises:
             PartnerLost, RunStopped: as :meth:`end_step`.
         """
-        for round_ in list(self._in_flight):
-            self._receive(round_)
+        self._settle()
 
     def discard(self) -> None:
         """Discard rounds in flight, global parameters and momentum, on all ranks.
@@ -192,7 +191,7 @@ class Rounds(SynchronousExchange):
         Raises:
             PartnerLost, RunStopped: as :meth:`end_step`.
         """
-        self.pause()
+        self._settle()
         self._in_flight.clear()
         self._state = OuterState(self._state.step)
         self._new.names.clear()
@@ -222,7 +221,7 @@ class Rounds(SynchronousExchange):
         Raises:
             PartnerLost, RunStopped: as :meth:`end_step`.
         """
-        self.pause()
+        self._settle()
         in_flight = [round_.state_dict() for round_ in self._in_flight]
         return {
             "step": self.step,
@@ -240,7 +239,7 @@ class Rounds(SynchronousExchange):
             ValueError: if the state does not fit this replica's parameters.
             PartnerLost, RunStopped: as :meth:`end_step`.
         """
-        self.pause()
+        self._settle()
         self._in_flight.clear()
         self._reducer.rewind()
         if "reducer" in state:
@@ -273,7 +272,7 @@ class Rounds(SynchronousExchange):
         known = self._state.global_parameters
         if new := self._state.new_among(exchanged):
             if new.keys() & known.keys():  # a round in flight needs the old value of a parameter that was replaced
-                self.pause()
+                self._settle()
             if known:
                 self._new.names |= new.keys()
             self._state.follow(new)
@@ -286,25 +285,35 @@ class Rounds(SynchronousExchange):
         new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
         if new and not self._new.make_common(new, self.step, self._fragments + 2 * part, members):
             tensors = {name: p for name, p in tensors.items() if name not in new}
-        if not tensors:
-            return
+        if tensors:
+            self._send(round_ := self._prepare(part, tensors), members, part)
+            self._in_flight.append(round_)
+            self.stats.mix_seconds += time.perf_counter() - start
+
+    def _prepare(self, part: int, tensors: dict[str, Tensor], weight: float = 1.0) -> Round:
+        """Return a round with this replica's current pseudo-gradient."""
         buffers = self._buffers_of(part, tensors)
-        buffers.fill(self._state.global_parameters, tensors)
-        layout = buffers.layout
-        averaged = self.trained.without_optimizer(tensors)
-        round_ = Round(self.step, part, tensors, buffers, members, averaged=averaged)
-        if members == (self.rank,):
-            round_.make_step(buffers.received[: layout.nbytes].copy_(buffers.sent), self._state)
-        else:
-            # ranks that disagree about this would get different global parameters
-            fingerprint = layout.fingerprint ^ zlib.crc32(repr(sorted(averaged)).encode())
-            header = Header(Kind.REDUCTION, self.step, layout.nbytes, fingerprint, part)
-            mean, background = MeanOver(layout, buffers.device), BackgroundStep(round_, self._state)
-            round_.reduction = self._reducer.post(
-                header, buffers.sent, buffers.received, mean, background, members, layout.unit
-            )
-        self._in_flight.append(round_)
-        self.stats.mix_seconds += time.perf_counter() - start
+        buffers.fill(self._state.global_parameters, tensors, weight)
+        return Round(self.step, part, tensors, buffers, (), averaged=self.trained.without_optimizer(tensors))
+
+    def _send(self, round_: Round, members: Members, number: int) -> None:
+        """Start the all-reduce of a round, after which the outer step is made."""
+        buffers, layout, round_.members = round_.buffers, round_.buffers.layout, tuple(members)
+        background = BackgroundStep(round_, self._state)
+        if round_.members == (self.rank,):
+            background.copy_to_device(1, buffers.received[: layout.nbytes].copy_(buffers.sent))
+            return
+        # ranks that disagree about this would get different global parameters
+        fingerprint = layout.fingerprint ^ zlib.crc32(repr(sorted(round_.averaged)).encode())
+        header = Header(Kind.REDUCTION, round_.step, layout.nbytes, fingerprint, number)
+        round_.reduction = self._reducer.post(
+            header, buffers.sent, buffers.received, MeanOver(layout, buffers.device), background, members, layout.unit
+        )
+
+    def _settle(self) -> None:
+        """Wait until the outer steps of all rounds in flight are made."""
+        for round_ in list(self._in_flight):
+            self._receive(round_)
 
     def _buffers_of(self, part: int, tensors: Mapping[str, Tensor]) -> RoundBuffers:
         """Return the buffers of a part; create new ones only if names, shapes, dtypes or the device changed."""
@@ -334,7 +343,7 @@ class Rounds(SynchronousExchange):
         self.stats.bytes_sent += bytes_sent(layout.nbytes, ranks, index, layout.unit)
         return True
 
-    def _apply(self, before: int) -> None:
+    def _apply(self, before: float) -> None:
         """Apply the rounds that were posted before the step ``before``."""
         while self._in_flight and self._in_flight[0].step < before:
             round_ = self._in_flight[0]
@@ -355,7 +364,7 @@ class Rounds(SynchronousExchange):
         if not self._heals:
             raise found
         log.warning("%s. It returns to the global parameters, and the round is discarded.", found)
-        self.pause()
+        self._settle()
         parameters = self._parameters()
         with moving():
             for name, start in self._state.global_parameters.items():

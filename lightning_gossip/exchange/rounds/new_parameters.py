@@ -17,7 +17,7 @@ from lightning_gossip.exchange.rounds.buffers import MeanOver
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.flat_mixing import is_finite
 from lightning_gossip.replica.tensors import digest
-from lightning_gossip.transport.all_reduce import AllReduce
+from lightning_gossip.transport.all_reduce import AllReduce, Members
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.reduce_scatter import Combine, buffer_bytes
 
@@ -36,7 +36,7 @@ class NewParameters:
         self.names: set[str] = set()
         self._reducer = reducer
 
-    def make_common(self, starts: Mapping[str, Tensor], step: int, number: int, members: tuple[int, ...]) -> bool:
+    def make_common(self, starts: Mapping[str, Tensor], step: int, number: int, members: Members) -> bool:
         """Replace the global values ``starts`` by their mean over the ranks, unless they are equal.
 
         Args:

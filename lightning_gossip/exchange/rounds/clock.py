@@ -1,0 +1,299 @@
+"""Rounds by the clock, ``period="auto"``: replicas train at their own pace, and no step waits for another replica.
+
+1. When a round is due (:mod:`~lightning_gossip.rules.clock`), a replica takes its pseudo-gradient, reports its samples
+   and times (:mod:`~lightning_gossip.membership.rendezvous`), and trains on. It does so before the step that would end
+   too late, so that a slow replica does not delay the others.
+2. When all have reported, helper threads make the all-reduce and the outer step. All replicas read the same reports,
+   so they use the same weights, and expect the next round at the same moment.
+3. At the end of the step in which the result arrives, the replica applies it. Its steps since 1 are kept.
+
+A round that has not reached 2 at a barrier is cancelled: nothing has changed, and it is due again.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import statistics
+import threading
+import time
+import zlib
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_gossip.exchange.rounds.buffers import Round
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.membership.barrier import Barrier
+from lightning_gossip.membership.rendezvous import Arrival, Rendezvous, Reports, Silent
+from lightning_gossip.rules.clock import LEAST_STEPS, seconds_between_rounds, weight_of
+from lightning_gossip.transport.blame import Blame
+
+log = logging.getLogger(__name__)
+
+
+class Timer:
+    """Measures one replica's steps and rounds, and tells when its next round is due. Times are in seconds.
+
+    Attributes:
+        steps: number of steps since the last round.
+        transfer, own: duration of the last transfer, and of this replica's own work for the last round.
+    """
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.transfer = self.own = 0.0
+        self._durations: deque[float] = deque(maxlen=LEAST_STEPS)
+        self._began: float | None = None  # of the last step
+        self._interrupted: float | None = None
+        self._met = 0.0
+        self._reports: list[Mapping[str, Any]] = []
+        self._is_fastest = False
+
+    def begin_step(self, now: float, own: float) -> None:
+        """Note the start of a step; the last one has spent ``own`` seconds on rounds."""
+        idle = 0.0 if self._interrupted is None else now - self._interrupted
+        if self._began is not None:
+            self._durations.append(max(0.0, now - self._began - idle - own))
+        self._met += idle
+        self._began, self._interrupted = now, None
+
+    def interrupt(self, now: float) -> None:
+        """Do not count the time until the next step, in which all ranks validate or save."""
+        self._interrupted = self._interrupted or now
+
+    def report(self) -> dict[str, float]:
+        """Return the measured times."""
+        return {"step": statistics.median(self._durations or [0.0]), "transfer": self.transfer, "own": self.own}
+
+    def met(self, now: float, reports: list[Mapping[str, Any]], own: Mapping[str, Any]) -> None:
+        """Note that a round began at the time ``now``, with the reports of all replicas and this one's among them."""
+        self._met, self._reports = now, reports
+        self._is_fastest = own["step"] == min(report["step"] for report in reports)
+
+    @property
+    def is_set(self) -> bool:
+        """Whether the times of the other replicas are known."""
+        return bool(self._reports)
+
+    def is_due(self, now: float) -> bool:
+        """Whether the next round must begin before the next step."""
+        if not self._reports or (self._is_fastest and self.steps < LEAST_STEPS):
+            return self.steps >= LEAST_STEPS
+        steps, transfers, owns = ([report[name] for report in self._reports] for name in ("step", "transfer", "own"))
+        seconds = seconds_between_rounds(steps, max(transfers) or self.transfer, max(owns) or self.own)
+        return now + statistics.median(self._durations or [0.0]) > self._met + seconds
+
+
+class ClockRounds(Rounds):
+    """Rounds of one rank that follow the clock.
+
+    Args:
+        rendezvous: of this rank with those of the other replicas; closed with this object.
+        args, kwargs: see :class:`~lightning_gossip.exchange.rounds.exchange.Rounds`.
+
+    Attributes:
+        record: the rounds that this replica has applied, as plain values: ``ranks``, the ``samples`` of each, the
+            ``step`` of the outer warm-up, and how many steps this process had made when the round was ``posted`` and
+            ``applied``.
+    """
+
+    def __init__(self, rendezvous: Rendezvous, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.record: list[dict[str, Any]] = []
+        self._rendezvous, self._coordinator = rendezvous, self._reducer.coordinator
+        self._timer = Timer()
+        self._posted: tuple[Arrival, Round | None] | None = None  # until the rendezvous is decided
+        self._entry: dict[str, Any] | None = None  # of the round in flight, for the record
+        self._made = 0  # steps of this process
+        self._in_step = False
+        self._samples = self._counted = 0  # since the last round that was applied, and in the current step
+        self._number = 0  # of the next all-reduce, the same on all ranks
+        self._mismatches = 0
+
+    @override
+    def count(self, samples: int) -> None:
+        self._counted += samples
+
+    @override
+    def begin_step(self) -> None:
+        """Begin a step, and post the pseudo-gradient if a round is due."""
+        now = time.monotonic()
+        self._timer.begin_step(now, self.stats.mix_seconds)
+        self.step, self._in_step = self.step + 1, True
+        self.stats.wait_seconds = self.stats.mix_seconds = 0.0
+        tensors = self.trained.among(self._parameters())
+        self._follow(tensors)
+        if self._posted or self._in_flight or not (tensors and self._samples):
+            return
+        if self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()):
+            self._arrive(tensors)
+
+    @override
+    def end_step(self) -> None:
+        """End a step, and apply the round if it has arrived."""
+        self._made, self._timer.steps, self._in_step = self._made + 1, self._timer.steps + 1, False
+        self._samples, self._counted = self._samples + (self._counted or 1), 0
+        if self._posted and self._posted[0].decided.is_set():
+            self._read_decision()
+        if self._in_flight and ((reduction := self._in_flight[0].reduction) is None or reduction.is_over):
+            self._apply(before=math.inf)
+
+    @override
+    def pause(self) -> None:
+        """Wait until the other ranks can see whether this one has posted; :meth:`resume` completes the round.
+
+        To cancel it here would prevent all rounds of a training that has a barrier in every step.
+        """
+        if self._posted:
+            self._wait(self._posted[0].looked)
+
+    @override
+    def resume(self, barrier: Barrier) -> None:
+        """Complete the round if all ranks had posted it before the barrier, and else cancel it."""
+        self._settle()
+        self._rendezvous.position = barrier.number, 0
+        if not self._in_step:
+            self._timer.interrupt(time.monotonic())
+        if self._coordinator.actions.synchronous:
+            super().resume(barrier)
+
+    @override
+    def finish(self) -> None:
+        self._settle()
+        self._apply(before=math.inf)
+
+    @override
+    def discard(self) -> None:
+        super().discard()
+        self._samples, self._entry = 0, None
+
+    @override
+    def consensus_weight(self) -> float:
+        return weight_of(self._samples)
+
+    @override
+    def state_dict(self) -> dict[str, Any]:
+        # DiLoCo with a fixed period takes a state without `earlier_defaults` for one of version 0.3
+        return super().state_dict() | {"samples": self._samples, "entry": self._entry, "earlier_defaults": False}
+
+    @override
+    def state_to_join(self) -> dict[str, Any]:
+        position = {"rendezvous": list(self._rendezvous.position), "number": self._number}
+        return super().state_to_join() | position | {"samples": 0, "entry": None}
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        super().load_state_dict(state)
+        self._timer, self._samples, self._entry = Timer(), int(state.get("samples", 0)), state.get("entry")
+        if self._entry is not None:
+            self._entry = self._entry | {"posted": None}  # by another process
+        if "rendezvous" in state:
+            self._rendezvous.position, self._number = tuple(state["rendezvous"]), int(state["number"])
+
+    @override
+    def close(self) -> None:
+        self._rendezvous.close()
+        self._posted = None
+        super().close()
+
+    # -- a round ------------------------------------------------------------------------------------------------------
+
+    def _arrive(self, tensors: dict[str, Tensor]) -> None:
+        """Post a round. Parameters that were added to the training get common global values in one of their own."""
+        start = time.perf_counter()
+        new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
+        round_ = None if new else self._prepare(0, tensors, weight_of(self._samples))
+        content = zlib.crc32(repr((list(tensors), list(new))).encode())
+        report = self._timer.report() | {"samples": self._samples, "at": self.step, "content": content}
+        self._posted = self._rendezvous.arrive(report, partial(self._begin, round_, new)), round_
+        self._entry = {"posted": self._made, "own_samples": self._samples}
+        self._timer.steps = 0
+        self._timer.own = time.perf_counter() - start
+        self.stats.mix_seconds += self._timer.own
+
+    def _begin(self, round_: Round | None, new: Mapping[str, Tensor], reports: Reports) -> None:
+        """Start the all-reduce; called in the helper thread, once all ranks have posted."""
+        if not _agree(reports):
+            return
+        step, members = max(report["at"] for report in reports.values()), dict(reports.keys())
+        number, self._number = self._number, self._number + 2
+        if round_ is None:
+            self._new.make_common(new, step, number, members)
+        else:
+            round_.step = step
+            round_.scale = len(reports) / sum(weight_of(report["samples"]) for report in reports.values())
+            self._send(round_, members, number)
+
+    def _read_decision(self) -> None:
+        """Continue after the rendezvous: the round is in flight, or it is due again."""
+        if self._posted is None:
+            return
+        (arrival, round_), self._posted = self._posted, None
+        if isinstance(arrival.error, Silent):
+            Blame(self._coordinator, self.step).explain(arrival.error.rank, arrival.error)
+        self._coordinator.check()
+        if arrival.error is not None:
+            raise arrival.error
+        reports = arrival.reports
+        if not reports or (round_ is None and _agree(reports)):
+            self._timer.steps += LEAST_STEPS
+            return
+        self._timer.met(arrival.when, list(reports.values()), arrival.report)
+        self._mismatches = 0 if _agree(reports) else self._mismatches + 1
+        if self._mismatches == 2:  # once is usual, if ranks unfreeze parameters at their own pace
+            log.warning(
+                "Rounds are left out at step %d, because the replicas train different parameters. Unfreeze and add"
+                " parameters on all ranks at the same time, such as the start of an epoch.",
+                self.step,
+            )
+        if round_ is not None and self._entry is not None and not self._mismatches:
+            samples = [report["samples"] for report in reports.values()]
+            self._entry |= {"step": round_.step, "ranks": list(round_.members), "samples": samples}
+            self._in_flight.append(round_)
+
+    def _wait(self, event: threading.Event) -> None:
+        start, deadline = time.perf_counter(), self._coordinator.deadline()
+        if not self._coordinator.wait(event, deadline):
+            raise TimeoutError(f"rank {self.rank} got no decision on the round of step {self.step} within `timeout`")
+        self.stats.wait_seconds += time.perf_counter() - start
+
+    @override
+    def _settle(self) -> None:
+        if self._posted:
+            self._posted[0].cancels.set()
+            self._wait(self._posted[0].decided)
+            self._read_decision()
+        super()._settle()
+
+    @override
+    def _receive(self, round_: Round) -> bool:
+        reduction = round_.reduction
+        if (received := super()._receive(round_)) and reduction is not None:
+            self._timer.transfer = reduction.seconds
+        return received
+
+    @override
+    def _leave_out(self, round_: Round) -> None:
+        super()._leave_out(round_)
+        if round_.nonfinite:
+            self._samples = 0
+
+    @override
+    def _move(self, round_: Round) -> None:
+        before = self.stats.mix_seconds
+        super()._move(round_)
+        self._timer.own += self.stats.mix_seconds - before
+        if (entry := self._entry) is not None:
+            self._samples -= entry.pop("own_samples")
+            self.record.append(entry | {"applied": self._made})
+        self._entry = None
+
+
+def _agree(reports: Reports) -> bool:
+    """Whether all replicas have posted the same parameters."""
+    return len({report["content"] for report in reports.values()}) == 1

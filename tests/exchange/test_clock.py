@@ -1,0 +1,131 @@
+"""When rounds by the clock are due, and the rendezvous at which they begin; time is passed in."""
+
+from __future__ import annotations
+
+import threading
+from datetime import timedelta
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from ranks import Rank, run_ranks
+from waiting import until
+
+from lightning_gossip.exchange.rounds.clock import Timer
+from lightning_gossip.membership.rendezvous import Rendezvous, Silent
+
+
+def posts(steps: list[float], transfer: Any, end: float, own: float = 0.0) -> list[list[float]]:
+    """Return the times at which replicas with these step times post, if a transfer at t takes ``transfer(t)``."""
+    timers, now, arrived, rounds = [Timer() for _ in steps], [0.0] * len(steps), 0.0, []
+    while max(now) < end:
+        for rank, timer in enumerate(timers):
+            if not rounds:
+                timer.begin_step(0.0, 0.0)
+            while True:
+                now[rank] += steps[rank]
+                timer.steps += 1
+                timer.begin_step(now[rank], 0.0)
+                is_called = not timer.is_set and rank and now[rank] >= now[0]
+                if now[rank] >= arrived and (timer.is_due(now[rank]) or is_called):
+                    break
+        rounds.append(list(now))
+        reports = [timer.report() for timer in timers]
+        arrived = max(now) + transfer(max(now))
+        for timer, report in zip(timers, reports, strict=True):
+            timer.met(max(now), reports, report)
+            timer.steps, timer.transfer, timer.own = 0, arrived - max(now), own
+    return rounds
+
+
+def gaps(rounds: list[list[float]]) -> list[float]:
+    return [max(later) - max(earlier) for earlier, later in pairwise(rounds)]
+
+
+@pytest.mark.parametrize(
+    ("steps", "transfer", "own", "seconds"),
+    [
+        ([1, 1], 0.1, 0, 15),
+        ([1, 3], 1, 0, 15),
+        ([1, 1], 10, 0, 40),
+        ([1, 7], 10, 0, 40),
+        ([1, 50], 1, 0, 50),
+        ([1, 1], 1, 0.9, 30),
+    ],
+)
+def test_rounds_keep_their_distance(steps: list[float], transfer: float, own: float, seconds: float) -> None:
+    rounds = posts(steps, lambda _: transfer, 400, own)
+    assert gaps(rounds) == pytest.approx([seconds] * (len(rounds) - 1), abs=1)
+    assert all(max(times) - times[0] <= 1 for times in rounds[1:]), "the fast replica's pseudo-gradient is fresh"
+
+
+def test_rounds_follow_a_link_that_changes() -> None:
+    found = gaps(posts([1, 1], lambda now: 20 if 200 < now < 600 else 5, 900))
+    assert (found[3], max(found), found[-1]) == pytest.approx((20, 80, 20), abs=1)
+
+
+def test_a_validation_is_not_training() -> None:
+    timer = Timer()
+    timer.met(0.0, [{"step": 0.5, "transfer": 0, "own": 0}], {"step": 1.0})
+    timer.begin_step(0.0, 0.0)
+    timer.interrupt(1.0)
+    timer.begin_step(101.0, 0.0)
+    assert timer.report()["step"] == 1
+    assert not timer.is_due(106.0)
+    assert timer.is_due(107.0)
+
+
+def rendezvous_of(rank: Rank, expected: Any = None) -> Rendezvous:
+    return Rendezvous(rank.store, rank.coordinator, "0", expected or (lambda: range(rank.world_size)), False)
+
+
+def decided(arrival: Any) -> dict[int, Any]:
+    assert arrival.decided.wait(20)
+    return {process.rank: report["of"] for process, report in arrival.reports.items()}
+
+
+def test_all_ranks_read_the_same_decision_whoever_cancels_and_leave_few_keys() -> None:
+    def body(rank: Rank) -> Any:
+        rendezvous, found = rendezvous_of(rank), []
+        for number in range(60):
+            arrival = rendezvous.arrive({"of": (rank.rank, number)}, lambda reports: None)
+            if number % 6 == rank.rank:
+                arrival.cancels.set()
+            found.append(decided(arrival))
+        rendezvous.close()
+        rank.coordinator.barrier("all have ended")
+        return found, [key for key in rank.store.list_keys() if key.startswith("rendezvous")]
+
+    (first, keys), *others = run_ranks(3, body)
+    assert all(found == first for found, _ in others)
+    for number, reports in enumerate(first):
+        assert reports == {rank: [rank, number] for rank in range(3)} or (not reports and number % 6 < 3)
+    assert len(keys) == 5
+
+
+def test_a_rendezvous_takes_place_without_a_rank_that_is_lost_meanwhile() -> None:
+    lost = threading.Event()
+
+    def body(rank: Rank) -> Any:
+        rendezvous = rendezvous_of(rank, lambda: range(2 if lost.is_set() else 3))
+        if rank.rank == 2:
+            until(rendezvous.is_called)
+            lost.set()
+            return rendezvous.close()
+        found = decided(rendezvous.arrive({"of": rank.rank}, lambda reports: None))
+        rendezvous.close()
+        return found
+
+    assert run_ranks(3, body)[:2] == [{0: 0, 1: 1}] * 2
+
+
+def test_a_rank_without_a_sign_of_life_ends_the_wait() -> None:
+    def body(rank: Rank) -> Any:
+        rendezvous = rendezvous_of(rank, lambda: (0, 7))
+        decided(arrival := rendezvous.arrive({}, lambda reports: None))
+        rendezvous.close()
+        return arrival.error
+
+    [error] = run_ranks(1, lambda rank: [body(rank)], timedelta(seconds=1.5))[0]
+    assert isinstance(error, Silent)
+    assert error.rank == 7

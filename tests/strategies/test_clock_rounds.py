@@ -1,0 +1,288 @@
+"""`period="auto"`: a training at unequal speeds equals a replay of its record that does not use the package."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from forked import Linear, fit, recorded, regression
+from ports import free_port
+from processes import fork, run_processes
+from torch.utils.data import DataLoader, TensorDataset
+from waiting import until
+
+from lightning_gossip import DiLoCo, DiLoCoStrategy, LocalSGD, LocalSGDStrategy
+from lightning_gossip.membership.store import listen
+
+pytestmark = pytest.mark.forks
+
+LR, ROWS, BATCH = 0.02, 360, 3
+X, Y = (part.numpy() for part in regression(ROWS).tensors)
+NUMBERED = TensorDataset(*regression(ROWS).tensors, torch.arange(ROWS))
+OPTIONS: dict[str, Any] = {"period": "auto", "start_method": "fork", "timeout": timedelta(seconds=60)}
+OUTER = {"outer_lr": 0.7, "outer_momentum": 0.5, "outer_warmup": 40, "wire_dtype": None}
+
+
+def flat(layer: Any) -> np.ndarray:
+    return torch.cat([layer.weight[0], layer.bias]).detach().numpy().copy()
+
+
+def replay(ranks: list[dict[str, Any]], lr: float = 1, momentum: float = 0, warmup: int = 0) -> tuple[Any, Any]:
+    """Return the global parameters and the final model, from each rank's ``start``, ``batches`` and ``record``."""
+    a, v = ranks[0]["start"].copy(), 0.0
+    thetas, made = [a.copy() for _ in ranks], [0] * len(ranks)
+
+    def train(rank: int, last: int) -> None:
+        for rows in ranks[rank]["batches"][made[rank] : last]:
+            x = np.c_[X[rows], np.ones(len(rows))]
+            thetas[rank] = thetas[rank] - LR * 2 * x.T @ (x @ thetas[rank] - Y[rows]) / len(rows)
+        made[rank] = last
+
+    def mean(since: list[int]) -> Any:
+        samples = [sum(map(len, rank["batches"][since[k] : made[k]])) for k, rank in enumerate(ranks)]
+        return samples, np.average(thetas, axis=0, weights=np.sqrt(samples))
+
+    since = [0] * len(ranks)
+    for entries in zip(*(rank["record"] for rank in ranks), strict=True):
+        for rank, entry in enumerate(entries):
+            train(rank, entry["posted"])
+        samples, average = mean(since)
+        assert all(entry["samples"] == samples and entry["step"] == entries[0]["step"] for entry in entries)
+        part = min(1, entries[0]["step"] / warmup) if warmup else 1
+        v = part * momentum * v + (a - average)
+        a = a - (1 + part * (lr - 1)) * (a - average + part * momentum * v)
+        since = list(made)
+        for rank, entry in enumerate(entries):
+            move = a - thetas[rank]
+            train(rank, entry["applied"])
+            thetas[rank] = thetas[rank] + move
+    for rank, seen in enumerate(ranks):
+        train(rank, len(seen["batches"]))
+    return a, mean(since)[1]
+
+
+def check(ranks: list[dict[str, Any]], *outer: Any, rounds: int = 2) -> None:
+    start, final = replay(ranks, *outer)
+    assert len(ranks[0]["record"]) >= rounds
+    for rank in ranks:
+        np.testing.assert_array_equal(rank["global"], ranks[0]["global"])
+        np.testing.assert_allclose(rank["global"], start, rtol=0, atol=1e-12)
+        np.testing.assert_allclose(rank["final"], final, rtol=0, atol=1e-12)
+
+
+def global_of(exchange: Any) -> np.ndarray:
+    return torch.cat([value.flatten() for value in exchange.global_parameters.values()]).numpy()
+
+
+class Paced(Linear):
+    """Records what a replay needs; ``each_step`` is called with the module and the loss."""
+
+    def __init__(self, *pauses: float, each_step: Any = lambda module, loss: None) -> None:
+        super().__init__()
+        self.pauses, self.each_step = pauses, each_step
+
+    def on_train_start(self) -> None:
+        recorded(self).update(start=flat(self.layer), batches=[])
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        recorded(self)["batches"].append(batch[2].tolist())
+        time.sleep(self.pauses[self.global_rank])
+        self.each_step(self, loss := super().training_step(batch[:2], batch_idx))
+        return loss
+
+    def on_train_end(self) -> None:
+        exchange = self.trainer.strategy.exchange
+        recorded(self).update(final=flat(self.layer), record=getattr(exchange, "record", None))
+        if hasattr(exchange, "record"):
+            recorded(self)["global"] = global_of(exchange)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), LR)
+
+
+def train(folder: Path, module: Paced, strategy: Any, **options: Any) -> list[dict[str, Any]]:
+    data = {"train": DataLoader(NUMBERED, BATCH), "val": DataLoader(regression(8), 4), "max_epochs": 2} | options
+    return fit(folder, module, strategy, devices=len(module.pauses), **data)
+
+
+def test_a_fit_at_unequal_speeds_equals_its_replay(tmp_path: Path) -> None:
+    ranks = train(tmp_path, Paced(0.003, 0.1), LocalSGDStrategy(**OPTIONS), val_check_interval=0.5)
+    check(ranks)
+    assert sorted(row for rank in ranks for rows in rank["batches"] for row in rows) == sorted(2 * list(range(ROWS)))
+    assert len(ranks[0]["batches"]) > len(ranks[1]["batches"])
+
+
+@pytest.mark.parametrize("elastic", [{}, pytest.param({"min_replicas": 1}, marks=pytest.mark.long)], ids=str)
+def test_diloco_on_three_ranks_equals_its_replay(tmp_path: Path, elastic: dict[str, int]) -> None:
+    check(train(tmp_path, Paced(0.02, 0.01, 0.04), DiLoCoStrategy(**OPTIONS, **OUTER, **elastic)), 0.7, 0.5, 40)
+
+
+@pytest.mark.parametrize(
+    "each_step",
+    [
+        lambda module, loss: module.log("loss", loss, sync_dist=True),
+        pytest.param(lambda module, loss: dist.all_reduce(torch.ones(1)), marks=pytest.mark.long),
+    ],
+    ids=["of Lightning", "of torch"],
+)
+@pytest.mark.parametrize("dealt", [None, pytest.param(False, marks=pytest.mark.long)])
+def test_rounds_take_place_with_a_collective_in_every_step(tmp_path: Path, each_step: Any, dealt: Any) -> None:
+    ranks = train(tmp_path, Paced(0.0, 0.015, each_step=each_step), LocalSGDStrategy(**OPTIONS, dealt=dealt))
+    check(ranks)
+    assert len(ranks[0]["batches"]) == len(ranks[1]["batches"])
+
+
+@pytest.mark.long
+def test_own_samplers_keep_their_shares(tmp_path: Path) -> None:
+    ranks = train(tmp_path, Paced(0.005, 0.015), LocalSGDStrategy(**OPTIONS), use_distributed_sampler=False)
+    check(ranks)
+    assert ranks[0]["batches"] == ranks[1]["batches"]
+
+
+def test_replicas_of_two_ranks_equal_their_replay(tmp_path: Path) -> None:
+    ranks = train(tmp_path, Paced(0.01, 0.01, 0.02, 0.02), LocalSGDStrategy(**OPTIONS, replica_size=2))
+    replicas = []
+    for first, second in (ranks[:2], ranks[2:]):
+        np.testing.assert_array_equal(first["final"], second["final"])
+        batches = [one + other for one, other in zip(first["batches"], second["batches"], strict=True)]
+        record = [entry | {"samples": [2 * n for n in entry["samples"]]} for entry in first["record"]]
+        replicas.append(first | {"batches": batches, "record": record})
+    check(replicas, rounds=1)
+
+
+class Grows(Paced):
+    """Adds a parameter in the second epoch that each rank initializes by itself, and that has no gradient."""
+
+    def on_train_epoch_start(self) -> None:
+        if self.current_epoch == 1:
+            self.added = torch.nn.Parameter(torch.full((2,), 1.0 + self.global_rank, dtype=torch.float64))
+            self.trainer.optimizers[0].add_param_group({"params": [self.added]})
+
+    def on_train_epoch_end(self) -> None:
+        recorded(self)["added"] = getattr(self, "added", torch.zeros(1)).tolist()
+
+
+def test_an_added_parameter_becomes_equal(tmp_path: Path) -> None:
+    ranks = train(tmp_path, Grows(0.015, 0.02), LocalSGDStrategy(**OPTIONS), max_epochs=3)
+    np.testing.assert_array_equal(ranks[0]["global"], ranks[1]["global"])
+    assert ranks[0]["added"] == pytest.approx(ranks[1]["added"], abs=1e-12)
+    assert 1 < ranks[0]["added"][0] < 2
+
+
+def loop(rank: int, scheme: Any, options: dict[str, Any]) -> dict[str, Any]:
+    torch.manual_seed(rank)
+    module = Linear()
+    optimizer, loader = torch.optim.SGD(module.parameters(), LR), DataLoader(NUMBERED, BATCH, shuffle=True)
+    with scheme(module, period="auto", **options) as replicas:
+        seen: dict[str, Any] = {"start": flat(module.layer), "batches": [], "progress": []}
+        for epoch in range(2):
+            for x, y, rows in replicas.batches(loader, epoch):
+                seen["batches"].append(rows.tolist())
+                seen["progress"].append(replicas.progress)
+                with replicas.step(samples=len(x)):
+                    time.sleep(0.03 if rank else 0.01)
+                    optimizer.zero_grad()
+                    module.training_step((x, y), 0).backward()
+                    optimizer.step()
+            assert replicas.progress == epoch + 1
+            replicas.state_dict()
+        replicas.adopt_consensus()
+        exchange = replicas._run.exchange
+        return seen | {"final": flat(module.layer), "record": replicas.record, "global": global_of(exchange)}
+
+
+@pytest.mark.parametrize("scheme", [LocalSGD, pytest.param(DiLoCo, marks=pytest.mark.long)])
+def test_a_plain_loop_on_demand_equals_its_replay(tmp_path: Path, scheme: Any) -> None:
+    ranks = run_processes(tmp_path, 2, lambda rank: loop(rank, scheme, OUTER if scheme is DiLoCo else {}))
+    check(ranks, *((0.7, 0.5, 40) if scheme is DiLoCo else ()))
+    in_order = sorted(pair for rank in ranks for pair in zip(rank["progress"], rank["batches"], strict=True))
+    assert [progress for progress, _ in in_order] == pytest.approx([n / 120 for n in range(240)])
+    first, second = ([row for _, rows in half for row in rows] for half in (in_order[:120], in_order[120:]))
+    assert first != second
+    assert sorted(first) == sorted(second) == list(range(ROWS))
+
+
+@pytest.mark.parametrize("strategy", [LocalSGDStrategy, DiLoCoStrategy])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"period": "Auto"}, r"`period` must be an integer of at least 1 \(or 'auto'\), got 'Auto'"),
+        ({"period": "auto", "delay": 3}, "`delay` must be 0 with `period='auto'`.*got 3"),
+        ({"period": "auto", "fragments": 2}, "`fragments` must be 1 with `period='auto'`.*got 2"),
+    ],
+)
+def test_bad_arguments_are_named(strategy: Any, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        strategy(**options)
+
+
+class UntilRejoined(Paced):
+    """Ends the training some rounds after a rank has joined. Rank 1 is killed once, within a round."""
+
+    def on_train_batch_end(self, *args: Any) -> None:
+        strategy = self.trainer.strategy
+        if self.global_rank == 1 and not strategy.coordinator.incarnation and strategy.exchange.record:
+            if strategy.exchange._posted:
+                os.kill(os.getpid(), signal.SIGKILL)
+        elif strategy.coordinator.incarnation and len(strategy.exchange.record) >= 2:
+            self.trainer.should_stop = True
+
+
+@pytest.mark.faults
+def test_rounds_continue_without_a_killed_rank_and_with_its_successor(tmp_path: Path) -> None:
+    strategy = DiLoCoStrategy(**OPTIONS, outer_momentum=0.5, min_replicas=1, restarts=1)
+    first, joined, last = train(tmp_path, UntilRejoined(0.01, 0.02, 0.03), strategy, max_epochs=50)
+    for rank in (joined, last):
+        np.testing.assert_array_equal(rank["global"], first["global"])
+        np.testing.assert_array_equal(rank["final"], first["final"])
+    rounds = [[(entry["step"], entry["ranks"]) for entry in rank["record"]] for rank in (first, joined, last)]
+    assert rounds[0] == rounds[2]
+    assert [pair for pair in rounds[0] if 1 in pair[1]][-len(rounds[1]) :] == rounds[1]
+    assert len(rounds[1]) >= 2
+
+
+@pytest.mark.faults
+@pytest.mark.long
+def test_a_rank_of_a_plain_loop_rejoins_and_takes_batches(tmp_path: Path) -> None:
+    port = free_port()
+
+    def live(rank: int, dies: bool) -> dict[str, Any]:
+        module, store, epoch = Linear(), dist.TCPStore("127.0.0.1", port), 0
+        optimizer, loader = torch.optim.SGD(module.parameters(), LR), DataLoader(NUMBERED, BATCH, shuffle=True)
+        place = {"store": store, "rank": rank, "world_size": 2, "min_replicas": 1}
+        with LocalSGD(module, period="auto", state=lambda: {"epoch": epoch}, **place) as replicas:
+            epoch = (replicas.given or {"epoch": 0})["epoch"]
+            for epoch in range(epoch, 100):  # noqa: B020
+                for x, y, _ in replicas.batches(loader, epoch):
+                    if dies and replicas.record:
+                        os.kill(os.getpid(), signal.SIGKILL)
+                    with replicas.step():
+                        time.sleep(0.01)
+                        optimizer.zero_grad()
+                        module.training_step((x, y), 0).backward()
+                        optimizer.step()
+                if any(replicas.gather(bool(replicas.given and replicas.record))):
+                    break
+            replicas.adopt_consensus()
+            return {"final": flat(module.layer), "global": global_of(replicas._run.exchange), "epoch": epoch}
+
+    def become(number: int) -> None:
+        if number == 2:
+            store = listen("127.0.0.1", port, timedelta(seconds=60))
+            until(lambda: len(list(tmp_path.glob("*.pt"))) == 2 and store, 60)
+            return
+        if number == 1:
+            assert fork(lambda _: live(1, dies=True), 1, 60) == [-signal.SIGKILL]
+        torch.save(live(number, dies=False), tmp_path / f"{number}.pt")
+
+    assert fork(become, 3, 90) == [0, 0, 0]
+    first, joined = (torch.load(tmp_path / f"{rank}.pt", weights_only=False) for rank in range(2))
+    np.testing.assert_equal(first, joined)
