@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from statistics import fmean
+from statistics import fmean, median
 
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
@@ -33,3 +33,9 @@ def spread(values: Sequence[float], form: str, unit: str = "") -> str:
         return "–" if values else ""
     mean = f"{fmean(values):{form}}{unit}"
     return mean if len(values) == 1 else f"{mean} ({min(values):{form}} to {max(values):{form}})"
+
+
+def median_and_range(values: Sequence[float], form: str = ".2f") -> str:
+    """Return the median with the smallest and the largest value; empty without values."""
+    rest = f" ({min(values):{form}} to {max(values):{form}})" if len(values) > 1 else ""
+    return f"{median(values):{form}}{rest}" if values else ""

@@ -1,0 +1,166 @@
+"""The same loss: how much sooner do two machines fine-tune a pretrained model to it than the faster one alone?
+
+    sudo python -m benchmarks.second_machine.loss     # three seeds, three learning rates
+    python -m benchmarks.second_machine.loss --table  # print existing results, and draw them
+
+Each training has its own cosine schedule. One machine alone trains for several lengths, between which its time to a
+loss is interpolated. Its losses do not depend on the clock, so only the set-up "clock" sleeps, and gives its step time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+from functools import partial
+from statistics import fmean, median
+from typing import Any
+
+import lightning.pytorch as pl
+import numpy as np
+import torch
+from pretrained import FineTuned, load, logits
+from tensor_data import Labelled, TensorLoader
+from token_data import windows
+from torch.utils.data import DataLoader, TensorDataset
+from transformers import AutoTokenizer
+
+from benchmarks import RESULTS
+from benchmarks.finetune.text import keep_tokens
+from benchmarks.second_machine.machines import Paced, on_machines, timed_fit
+from benchmarks.shared.namespaces import exiting
+from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
+from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.tables import median_and_range, show
+from benchmarks.shared.workloads import loss
+
+FILE = RESULTS / "second_machine_loss.csv"
+PAIRS = {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
+"""How many times slower the second machine is, and how many steps of the first one a transfer takes."""
+
+LENGTHS = (1, 1.4, 2)
+"""Steps of one machine alone, relative to those of the first machine of two."""
+
+BATCH, CONTEXT, HELD_OUT = 4, 32, 512
+BITS = 4.25
+"""On the wire for each weight: four, and its part of the scale of a block."""
+
+
+class PacedFineTuning(Paced, FineTuned):
+    """Trains all weights, with steps of a given time."""
+
+
+def prepare(name: str) -> tuple[Any, Labelled, Labelled]:
+    """Return the model with only the tokens of the text, the training windows, and the held-out ones."""
+    sets = windows(AutoTokenizer.from_pretrained(name), CONTEXT, None, 2**20, HELD_OUT)
+    used = torch.cat([part for labelled in sets for part in labelled]).unique()
+    keep_tokens(model := load(name), used)
+    train, held_out = (Labelled(*(torch.searchsorted(used, part.contiguous()) for part in each)) for each in sets)
+    return model, train, held_out
+
+
+def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], seconds: float) -> dict[str, Any]:
+    """Train one rank for one epoch of ``batches`` batches."""
+    model, train, held_out = task
+    if batches * BATCH > len(train.labels):
+        raise ValueError(f"the text has {len(train.labels) // BATCH} batches, not {batches}: lower --steps")
+    pl.seed_everything(seed, verbose=False)
+    data = TensorDataset(*train.part(torch.randperm(len(train.labels))[: batches * BATCH]))
+    module = PacedFineTuning(copy.deepcopy(model), lr, beta=0.9)
+    module.seconds = seconds
+    trainer = pl.Trainer(max_epochs=1, enable_checkpointing=False, **options)
+    seconds = timed_fit(trainer, module, DataLoader(data, BATCH, shuffle=True))
+    with torch.no_grad():
+        losses = [float(loss(logits(module.network, x), y)) for x, y in TensorLoader(held_out, 32)]
+    return {"seconds": seconds, "loss": fmean(losses)}
+
+
+def measure(args: argparse.Namespace) -> None:
+    """Append the rows that are missing."""
+    torch.set_num_threads(1)
+    task = prepare(args.model)
+    megabits = sum(p.numel() for p in task[0].parameters()) * BITS / 1e6
+    for seed in args.seeds:
+        trainings = [("clock", args.steps, args.lrs[0], [args.step], 0.0)]
+        for lr in args.lrs:
+            trainings += [("alone", round(length * args.steps), lr, [0.0], 0.0) for length in LENGTHS]
+            for name, (slower, transfer) in PAIRS.items():
+                batches, steps = round(args.steps * (1 + 1 / slower)), [args.step, slower * args.step]
+                trainings.append((name, batches, lr, steps, megabits / (transfer * args.step)))
+        for setup, batches, lr, steps, mbit in trainings:
+            key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
+            if setup in args.setups and not find(read(args.out), key):
+                result = on_machines(partial(fit, task, batches, lr, seed), steps, mbit)
+                append(args.out, [row := {"setup": setup, "seed": seed, "batches": batches, "lr": lr} | result], 6)
+                print(row, flush=True)
+
+
+def best(rows: list[Row], **where: Any) -> list[Row]:
+    """Return a row for each seed, at the learning rate with the lowest mean loss among those with the most seeds."""
+    found = find(rows, where)
+    by_rate = [find(found, {"lr": lr}) for lr in {row["lr"] for row in found}]
+    return min(by_rate, key=lambda some: (-len(some), fmean(float(row["loss"]) for row in some)), default=[])
+
+
+def alone(rows: list[Row]) -> tuple[np.ndarray, list[list[Row]]]:
+    """Return the seconds of one machine's trainings, ascending, and the rows of each."""
+    step = median(float(row["seconds"]) / int(row["batches"]) for row in find(rows, {"setup": "clock"}))
+    lengths = sorted({int(row["batches"]) for row in find(rows, {"setup": "alone"})})
+    return step * np.array(lengths), [best(rows, setup="alone", batches=length) for length in lengths]
+
+
+def speedups(rows: list[Row], setup: str) -> list[float]:
+    """Return for each seed how many times longer one machine needs for the loss that ``setup`` has reached.
+
+    The mean loss of one machine is interpolated in the logarithm of its time, and counts as constant outside.
+    """
+    seconds, found = alone(rows)
+    losses = [-fmean(float(row["loss"]) for row in some) for some in found]
+    ends = [(float(row["loss"]), float(row["seconds"])) for row in best(rows, setup=setup)]
+    return [float(np.exp(np.interp(-reached, losses, np.log(seconds)))) / took for reached, took in ends]
+
+
+def figure(rows: list[Row]) -> Figure:
+    """Return the final loss against the time of the whole training: means, and the range over seeds."""
+    made = new_figure(6.8, 3.6)
+    axes, (seconds, found) = made.subplots(), alone(rows)
+    losses = np.array([[float(row["loss"]) for row in some] for some in found])
+    axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster machine alone, three lengths of training")
+    axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
+    for (name, (slower, transfer)), colour in zip(PAIRS.items(), COLOURS, strict=False):
+        if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
+            took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(speedups(rows, name))
+            second = "an equal machine" if slower == 1 else f"one {slower} times slower"
+            label = f"with {second}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f} times sooner"
+            bar = [[reached - min(ends[1])], [max(ends[1]) - reached]]
+            axes.errorbar(took, reached, bar, fmt="o", color=colour, label=label)
+            axes.plot([took, took * gain], [reached] * 2, ":", color=colour)
+    axes.set(xlabel="seconds of the whole training", ylabel="final held-out loss (nats a token)")
+    made.legend(loc="outside lower center", frameon=False)
+    return made
+
+
+def main() -> None:
+    parser = make_parser(__spec__, __doc__)
+    add, setups = parser.add_argument, ["clock", "alone", *PAIRS]
+    add("--model", default="EleutherAI/pythia-14m", help="a causal language model of Hugging Face")
+    add("--setups", type=listed(one_of(setups)), default=setups, help="a pair is its second machine and transfer")
+    add("--seeds", type=listed(int), default=[0, 1, 2], help="of the choice and order of the windows")
+    add("--lrs", type=listed(float), default=[3e-5, 6e-5, 1.2e-4], help="highest learning rates")
+    add("--steps", type=at_least(4), default=400, help="of the first machine of two")
+    add("--step", type=float, default=0.1, help="seconds of its step; more than this processor needs")
+    add("--out", type=csv_file, default=FILE, help="existing rows are kept")
+    add("--table", action="store_true", help="print existing results without training")
+    args = parser.parse_args()
+    if not args.table:
+        with exiting():
+            measure(args)
+    rows = read(args.out)
+    if find(rows, {"setup": "clock"}) and find(rows, {"setup": "alone"}):
+        cells = [(name, median_and_range(speedups(rows, name))) for name in PAIRS]
+        show("the same loss", ("second machine : steps of a transfer", "times sooner"), cells)
+        draw({args.out.with_suffix(".png"): lambda: figure(rows)})
+
+
+if __name__ == "__main__":
+    main()
