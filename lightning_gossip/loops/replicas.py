@@ -26,8 +26,7 @@ from lightning_gossip.loops.on_demand import LoopBatches
 from lightning_gossip.loops.saving import LoopCheckpoints
 from lightning_gossip.membership.elastic.coordinator import LOST_AFTER, FaultTolerance, check_lost_after
 from lightning_gossip.replica.consensus.model import Consensus
-from lightning_gossip.replica.held import Held
-from lightning_gossip.replica.models import check_models_agree, manifest, why_not_join
+from lightning_gossip.replica.models import check_models_agree
 from lightning_gossip.replica.refusals import sharding_refusal, warning_of_ddp
 from lightning_gossip.saves.saves import Saves
 from lightning_gossip.transport.custom_loop import find_place, find_replica_size, join_replica, make_membership
@@ -101,8 +100,15 @@ class Replicas:
         self._run = run = Run(scheme, self._membership)
         self._checkpoints = LoopCheckpoints(run, module, type(self).__name__)
         with self._reporting_errors():
-            joining, self._membership.held = self._membership.joining, Held(module)
+            joining = self._membership.joining
+            variant = getattr(scheme, "variant", None)
+            settings = {"strategy": type(self).__name__, "variant": variant, "replica_size": size}
+            if joining:
+                run.compare(settings)
+                run.check_joining(module, self._membership.identity_of_members(), RuntimeError)
             given = self._membership.come(timeout.total_seconds())
+            if not joining:
+                run.compare(settings)
             if size > 1:
                 run.ranks = join_replica(self._membership, size, timeout)
                 self.replica_group = run.ranks.group
@@ -412,37 +418,25 @@ class Replicas:
         if self._membership.elastic:
             check_travels("state", self._state())
         # the other ranks may have ended their current step already, and may be about to wait at a barrier after it
-        self._membership.begin_first_step(lambda step: self._run.exchange.join(step - 1))
+        identity = partial(self._run.identity, self._module)
+        self._membership.begin_first_step(lambda step: self._run.exchange.join(step - 1), identity)
 
     def _build(self, reason: str) -> tuple[Consensus, float]:
         consensus = self._running.make_consensus()
         return consensus, self._run.build(consensus, reason)
-
-    def _identity(self) -> dict[str, str]:
-        """Return by name the model and the arguments, which a joining process must have in common with the others."""
-        arguments = {"class": type(self).__name__, "variant": getattr(self._scheme, "variant", None)}
-        arguments |= self._scheme.as_json()
-        return manifest(self._module) | {f"`{name}`": repr(value) for name, value in arguments.items()}
 
     def _can_serve(self) -> bool:
         return self._batches is None or not self._batches.waits
 
     def _state_to_join(self) -> dict[str, Any]:
         return {
-            "identity": self._identity(),
             "module": self._module.state_dict(),
             "exchange": self._running.state_to_join(),
             "state": self._state(),
         }
 
     def _take_over(self, given: dict[str, Any]) -> dict[str, Any]:
-        """Load the donor's state, and return the part that its ``state`` function returned.
-
-        Raises:
-            RuntimeError: if this process has another model or other arguments than the running ranks.
-        """
-        if why := why_not_join(self._membership.place.rank, self._identity(), given["identity"]):
-            raise RuntimeError(why)
+        """Load the donor's state, and return the part that its ``state`` function returned."""
         self._module.load_state_dict(given["module"])
         self._running.load_state_dict(given["exchange"])
         own: dict[str, Any] = given["state"]
