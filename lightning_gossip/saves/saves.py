@@ -38,6 +38,7 @@ class Saves:
         replica: Callable[[], dict[str, Any]] | None,
         disk: Disk = _TORCH_FILES,
         known: Mapping[Keys, Reference] | None = None,
+        own_paths: bool = False,
     ) -> tuple[str, str]:
         """Write every rank's replica file, then the checkpoint; a collective. If a rank is lost, the rest begin again.
 
@@ -47,6 +48,7 @@ class Saves:
             replica: returns the contents of this rank's file; None, on all ranks, to write ``checkpoint`` as it is.
             disk: writes the files.
             known: tensors of the replica that are parts of the checkpoint's.
+            own_paths: whether each rank writes beside its own ``path``, as machines may name folders differently.
 
         Returns:
             The path and the save id.
@@ -54,7 +56,7 @@ class Saves:
         Raises:
             OSError: if a file cannot be written. Earlier saves stay.
         """
-        while (saved := self._attempt(str(path), checkpoint, replica, disk, known or {})) is None:
+        while (saved := self._attempt(str(path), checkpoint, replica, disk, known or {}, own_paths)) is None:
             pass
         return saved
 
@@ -65,13 +67,15 @@ class Saves:
         replica: Callable[[], dict[str, Any]] | None,
         disk: Disk,
         known: Mapping[Keys, Reference],
+        own_paths: bool,
     ) -> tuple[str, str] | None:
         ranks, members = self._ranks, self._ranks.members()
         is_first = ranks.is_first()
         own = {} if replica is None else replica()
         duplicates = Duplicates(ranks.rank(), own, checkpoint if is_first and own else {}, known)
         agree = lambda: (*first_ranks((path, uuid.uuid4().hex[:16])), duplicates.references())  # noqa: E731
-        path, save_id, references = ranks.collective("the id of a save", agree)
+        firsts, save_id, references = ranks.collective("the id of a save", agree)
+        path = path if own_paths else firsts
         if ranks.members() != members:
             return None
         folder = f"{replica_folder(path)}/{save_id}"
