@@ -25,6 +25,7 @@ from lightning_gossip.strategies.base import TIMEOUT
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")
 NO_REPLICAS = ("local", "all-reduce")
+ROUNDS = ("local-sgd", "diloco")
 
 
 class Nobody:
@@ -32,6 +33,14 @@ class Nobody:
 
     def choices(self, step: int, world_size: int) -> NDArray[np.int64]:
         return np.full(world_size, -1)
+
+
+def period(text: str) -> int | str:
+    """Return the value of ``--period``, for argparse."""
+    try:
+        return text if text == "auto" else int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"must be a number of steps or auto, got {text!r}") from None
 
 
 def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
@@ -49,7 +58,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add("--alpha", type=float, default=0.5, help="weight of the difference between two replicas in elastic gossip")
     add("--variant", choices=("pull", "push"), default="pull", help="variant of gossip")
     add("--probability", type=float, default=1.0, help="probability that a rank or pair takes part in a round")
-    add("--period", type=int, default=1, help="steps between rounds")
+    add(
+        "--period",
+        type=period,
+        default=1,
+        help="steps between rounds; auto: local-sgd and diloco follow the link and each machine's speed",
+    )
     add("--peers", choices=tuple(SELECTORS), default="matching", help="who exchanges with whom")
     add("--delay", type=int, default=0, help="steps from posting an exchange to applying it")
     add(
@@ -112,7 +126,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="fixed: each worker keeps one disjoint, equal share; reshuffled: a new one in each epoch"
         " (DistributedSampler); whole: each worker uses all samples in each epoch, in its own order; contiguous: like"
         " fixed, but with adjacent samples; dealt: each worker requests batches on demand, so that faster ones process"
-        " more",
+        " more; with --period auto it is the default",
     )
     add(
         "--non-iid",
@@ -170,7 +184,10 @@ def parse(
 
     ``fill_in`` sets missing options that depend on others; a ``ValueError`` that it raises becomes such a message.
     """
-    args = parser.parse_args()
+    args = parser.parse_args(None, argparse.Namespace(data_shares=None))  # None unless it is given
+    if args.data_shares is None:
+        own_pace = args.period == "auto" and args.strategy in ROUNDS and args.non_iid is None
+        args.data_shares = "dealt" if own_pace else parser.get_default("data_shares")
     if args.strategy == "local":
         args.devices = args.num_nodes = 1
     try:
@@ -244,6 +261,8 @@ def check(args: argparse.Namespace) -> None:
         )
     if args.asynchronous and args.strategy not in ("gossip", "elastic-gossip"):
         raise ValueError(f"--asynchronous is of gossip and elastic-gossip, and --strategy is {args.strategy}")
+    if args.period == "auto" and args.strategy in ("gossip", "elastic-gossip"):
+        raise ValueError(f"--period auto needs --strategy local-sgd or diloco, got {args.strategy}")
     if args.resume and not args.run_id:
         raise ValueError("--resume needs --run-id, the name of the run to continue")
 

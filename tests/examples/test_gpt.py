@@ -154,6 +154,24 @@ def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> N
     assert strategy_of(monkeypatch=monkeypatch).outer is None
 
 
+def test_an_automatic_period_takes_batches_on_demand_unless_shares_are_given(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def parsed(options: str) -> Any:
+        monkeypatch.setattr(sys, "argv", ["example.py", *options.split()])
+        return command_line.parse(command_line.make_parser("An example."))
+
+    auto = parsed("--strategy local-sgd --period auto")
+    assert (auto.strategy_object.hyperparameters["period"], auto.data_shares) == ("auto", "dealt")
+    for options in ("--period auto --data-shares fixed", "--period auto --non-iid 1", "--period 4"):
+        assert parsed(f"--strategy diloco {options}").data_shares == "fixed"
+    assert parsed("--strategy local --period auto").data_shares == "fixed", "the run to compare with"
+    for options, message in (("--period auto", "needs --strategy local-sgd or diloco"), ("--period x", "or auto")):
+        with pytest.raises(SystemExit):
+            parsed(options)
+        assert message in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("strategy", "as_a_user"),
     [
