@@ -29,6 +29,7 @@ from lightning_gossip.exchange.identity import Identity, check_settings, in_word
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
+from lightning_gossip.membership.connections import Connections
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
 from lightning_gossip.replica.consensus.averaging import Averaging
@@ -72,7 +73,7 @@ class Run:
         self.distance: float | None = None
         self.has_begun = self.serves = False
         self.closing = ExitStack()
-        self.closing.callback(membership.close)  # closed last: others read there why this one ended
+        self.closing.callback(self._leave)  # last: others read there why this one ended
         self._settings: Identity = {}
         self._first_step: FirstStep | None = None
         self._shared: SharedReplica | None = None
@@ -284,6 +285,14 @@ class Run:
     def finish(self) -> None:
         """Apply the exchanges in flight."""
         (self._shared or self.exchange).finish()
+
+    def _leave(self) -> None:
+        membership, connections = self.membership, self.membership.place.connect
+        membership.close()
+        # after an error, a connection may be shut down or in the middle of a request
+        if isinstance(connections, Connections) and not (membership.failed or membership.coordinator.stopped):
+            # a restarted process of an elastic run repeats the script's calls, and reads there that they are over
+            connections.release(deletes=membership.place.rank == 0 and not membership.elastic)
 
     def fail(self, error: BaseException, signal: str | None = None, for_all: bool = False) -> bool:
         """Tell the others why this rank ends, unless the cause came from one of them; return whether they continue.

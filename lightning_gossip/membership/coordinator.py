@@ -261,7 +261,14 @@ class Coordinator(Stoppable):
                 self.actions.pending_barriers.tell(self._store, reason, self.rank)
             while (called := self._await_call(reason, arrivals, ending)) != reason:
                 follow(called)
+            self._forget_wait(reason, self._waits[reason] - 1)
         return self.barrier(reason, ending)
+
+    def _forget_wait(self, reason: str, number: int) -> None:
+        """Delete this rank's keys of a wait that all ranks have left."""
+        with self.reaching_store():
+            for last in (self._name(self.rank), "first") if number > 0 else ():
+                self._store.delete_key(f"await/{reason}/{number}/{last}")
 
     def _await_call(self, reason: str, arrivals: str, ending: bool) -> str:
         """Return the reason of the next barrier, once a rank has reached it or all wait here."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import NoReturn
 
-from torch.distributed import PrefixStore, Store
+from torch.distributed import Store
 
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
@@ -22,12 +22,12 @@ from lightning_gossip.integration.launch.launchers import (
 from lightning_gossip.integration.names import DDPStrategy, MisconfigurationException, SIGTERMException
 from lightning_gossip.integration.options import NO_NCCL, CommonOptions
 from lightning_gossip.membership import store as run_store
+from lightning_gossip.membership.connections import Connections
 from lightning_gossip.membership.elastic.coordinator import FaultTolerance
 from lightning_gossip.membership.elastic.membership import ElasticMembership
 from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.membership import Membership, Place
 from lightning_gossip.membership.stop import DeclaredLost, RunStopped, Stop
-from lightning_gossip.membership.store_watch import clone
 from lightning_gossip.transport.group import DefaultGroup, OwnGroup
 from lightning_gossip.transport.replica_group import ranks_per_replica
 from lightning_gossip.transport.state_transfer import StateTransfer
@@ -143,9 +143,8 @@ def join_elastic_run(
 
 
 def _place(strategy: DDPStrategy, store: Store, address: str | None = None) -> Place:
-    prefix = f"lightning_gossip/{next(_calls)}"
     return Place(
-        lambda: PrefixStore(prefix, clone(store)),
+        Connections(store, f"lightning_gossip/{next(_calls)}"),
         strategy.global_rank,
         strategy.world_size,
         strategy.num_nodes,

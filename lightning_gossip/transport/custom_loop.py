@@ -10,17 +10,17 @@ from datetime import timedelta
 from functools import partial
 
 import torch.distributed as dist
-from torch.distributed import PrefixStore, Store, distributed_c10d
+from torch.distributed import Store, distributed_c10d
 
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.membership import attempts
 from lightning_gossip.membership.collectives import gathered, over
+from lightning_gossip.membership.connections import Connections
 from lightning_gossip.membership.elastic.coordinator import FaultTolerance
 from lightning_gossip.membership.elastic.membership import ElasticMembership
 from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 from lightning_gossip.membership.membership import Membership, Place
 from lightning_gossip.membership.store import listen_towards
-from lightning_gossip.membership.store_watch import clone
 from lightning_gossip.transport.group import OwnGroup
 from lightning_gossip.transport.replica_group import ReplicaGroup, ReplicaSize, ranks_per_replica
 from lightning_gossip.transport.state_transfer import StateTransfer
@@ -48,7 +48,7 @@ def find_place(
         own = check_integer("rank", rank, low=0, high=size - 1, why="with `store`")
         listen_towards(store, size)
         store = attempts.store_of_attempt(store, size, run="lightning_gossip/plain")
-        return Place(_connections(store, "lightning_gossip/plain"), own, size)
+        return Place(Connections(store, "lightning_gossip/plain"), own, size)
     if rank is not None or world_size is not None:
         raise ValueError(f"`rank` and `world_size` go with `store`, got {rank!r} and {world_size!r} without one")
     if not dist.is_initialized():
@@ -58,7 +58,7 @@ def find_place(
         raise ValueError("`process_group` must contain this rank")
     store = distributed_c10d._get_process_group_store(group or distributed_c10d._get_default_group())
     listen_towards(store, dist.get_world_size())
-    return Place(_connections(store, f"{attempts.prefix(size)}lightning_gossip/plain/{next(_runs)}"), own, size)
+    return Place(Connections(store, f"{attempts.prefix(size)}lightning_gossip/plain/{next(_runs)}"), own, size)
 
 
 def find_replica_size(size: ReplicaSize, world_size: int, has_store: bool) -> int:
@@ -112,7 +112,3 @@ def make_membership(
         group_context=lambda: over(group.group),
         replica=None if replica_size == 1 else ReplicaRanks(place.rank, replica_size, OwnGroup(place.rank)),
     )
-
-
-def _connections(store: Store, prefix: str) -> Callable[[], Store]:
-    return lambda: PrefixStore(prefix, clone(store))

@@ -196,7 +196,7 @@ class Link:
         self._ended.set()
         self._refuse_jobs()
         self._sending.clear()
-        self._group = self._rendezvous = None
+        self._group = self._rendezvous = self._device = None
 
     def _refuse_jobs(self) -> None:
         """Fail the submitted jobs that will never run."""

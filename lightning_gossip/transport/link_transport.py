@@ -206,6 +206,7 @@ class LinkTransport(Transport):
         self._channels.clear()
         if self._local_buffer is not None:
             self._local_buffer.close()
+            self._local_buffer = None  # its mapping has descriptors too
 
 
 class _PostedOnLinks(Posted):
@@ -229,10 +230,10 @@ class _PostedOnLinks(Posted):
         self._announced = announced
         self._remote_buffers: list[RemoteBuffer] = []
         self._left_whole: dict[int, Tensor] = {}  # complete payloads of partners that were lost afterwards
-        self._changed = threading.Event()  # a job has ended
+        self._changed = changed = threading.Event()  # a job has ended
         for transfer in transfers.values():
             if transfer.job is not None:
-                transfer.job.add_done_callback(lambda _: self._changed.set())
+                transfer.job.add_done_callback(lambda _: changed.set())  # no cycle, which would keep buffers mapped
 
     def wait(self) -> Transferred:
         received: dict[int, Tensor] = {}

@@ -117,6 +117,7 @@ class Listener:
             self._incoming.clear()
         for link in links:
             link.close()
+        self._device = None  # it has a thread and descriptors
 
     def _listen(self) -> None:
         counter, key = _key(self._name, "visits"), partial(_key, self._name)

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Literal, Self
+from typing import Any, Literal, Self
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
@@ -15,6 +16,9 @@ from lightning_gossip.arguments import check_integer
 from lightning_gossip.membership.elastic.replica_ranks import ReplicaRanks
 
 ReplicaSize = int | Literal["node"]
+
+_created: WeakKeyDictionary[Any, dict[int, Any]] = WeakKeyDictionary()
+"""Groups of replicas by default process group. Their threads and sockets last as long as it does."""
 
 
 def check_replica_size(size: ReplicaSize) -> ReplicaSize:
@@ -84,8 +88,16 @@ class ReplicaGroup:
 
         Args:
             size: number of ranks that train one replica; divides the number of ranks.
-            timeout: of waits in the groups.
+            timeout: of waits in the groups, which later calls reuse.
         """
+        created = _created.setdefault(dist.group.WORLD, {})
+        if size not in created:
+            created[size] = cls._create(size, timeout)
+        group: Self = created[size]
+        return group
+
+    @classmethod
+    def _create(cls, size: int, timeout: timedelta) -> Self:
         backends = dist.get_backend_config()  # such as "cuda:nccl", also if the user has named none
         shape = (dist.get_world_size() // size, size)
         device = "cuda" if "nccl" in backends else "cpu"

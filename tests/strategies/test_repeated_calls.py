@@ -1,0 +1,101 @@
+"""A script that calls the Trainer many times, or trains many epochs, holds no more resources than after a few."""
+
+from __future__ import annotations
+
+import gc
+import os
+
+import lightning.pytorch as pl
+import psutil
+import pytest
+import torch.distributed as dist
+from forked import Linear, regression
+from processes import run_processes
+from torch.utils.data import DataLoader
+
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
+from lightning_gossip.membership.store_watch import tcp_store_of
+
+pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+
+LISTS_KEYS = hasattr(dist.Store, "list_keys")
+long = pytest.mark.long
+
+
+def trainer(folder, strategy, **options):
+    os.environ.update(NODE_RANK=str(dist.get_rank()), LOCAL_RANK="0")
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "default_root_dir": folder}
+    return pl.Trainer(
+        accelerator="cpu", devices=1, num_nodes=dist.get_world_size(), strategy=strategy, **quiet, **options
+    )
+
+
+def data():
+    return DataLoader(regression(16), 2)
+
+
+def store():
+    return tcp_store_of(dist.distributed_c10d._get_default_store())
+
+
+def validate(folder, **arguments):
+    trainer(folder, LocalSGDStrategy(**arguments)).validate(Linear(), data(), verbose=False)
+
+
+def fit(folder, strategy, **arguments):
+    trainer(folder, strategy(period=2, **arguments), max_epochs=1, enable_checkpointing=False).fit(Linear(), data())
+
+
+def loop(folder, **arguments):
+    with LocalSGD(Linear(), period=1, **arguments) as replicas, replicas.step():
+        pass
+
+
+@pytest.mark.parametrize(
+    ("ranks", "call", "arguments"),
+    [
+        (4, validate, {"replica_size": 2}),
+        (2, fit, {"strategy": ElasticGossipStrategy}),
+        pytest.param(2, fit, {"strategy": ElasticGossipStrategy, "asynchronous": True}, marks=long),
+        pytest.param(4, fit, {"strategy": LocalSGDStrategy, "replica_size": 2}, marks=long),
+        (2, loop, {}),
+    ],
+)
+def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, arguments):
+    def body(rank):
+        gc.disable()  # in a large program it runs too rarely to close connections
+        held = []
+        for _ in range(4):
+            call(tmp_path, **arguments)
+            dist.barrier()
+            process = psutil.Process()
+            sockets = sum(bool(connection.raddr) for connection in process.net_connections("tcp"))
+            held.append((process.num_threads(), process.num_fds(), sockets, store().num_keys() * LISTS_KEYS))
+            dist.barrier()
+        return held
+
+    for held in run_processes(tmp_path, ranks, body):
+        # a leak grows with every call; a thread may still be ending after one of them
+        for series in zip(*held, strict=True):
+            assert min(series[2:]) <= max(series[:2]), held
+
+
+@pytest.mark.skipif(not LISTS_KEYS, reason="torch 2.9 cannot list keys")
+@pytest.mark.parametrize(
+    "strategy", [lambda: ElasticGossipStrategy(asynchronous=True), pytest.param(DownpourStrategy, marks=long)]
+)
+def test_epochs_leave_no_keys(tmp_path, strategy):
+    class Counted(Linear):
+        def on_train_epoch_start(self):
+            self.trainer.strategy.barrier()
+            self.waits.append(sum("/await/" in key for key in store().list_keys()))
+            self.trainer.strategy.barrier()
+
+    def body(rank):
+        module = Counted()
+        module.waits = []
+        trainer(tmp_path, strategy(), max_epochs=4).fit(module, data(), data())
+        return module.waits
+
+    for waits in run_processes(tmp_path, 2, body):
+        assert waits[-1] <= waits[1], waits
