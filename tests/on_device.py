@@ -9,7 +9,6 @@ import pytest
 
 from benchmarks.shared import stand_in
 from benchmarks.shared.stand_in import Accelerator, device, take_peak
-from lightning_gossip.replica.snapshots import pieces
 
 __all__ = ["Accelerator", "device", "on_device", "take_peak"]
 
@@ -20,7 +19,7 @@ def on_device(function, piece=2**11):
         pytest.skip("the stand-in device needs a C++ compiler")
 
     def with_small_pieces():
-        pieces.DEVICE_PIECE = piece
+        stand_in.use_pieces_of(piece)
         return function()
 
     return stand_in.run(with_small_pieces)

@@ -28,6 +28,8 @@ import torch.distributed as dist
 from lightning.pytorch.accelerators import CPUAccelerator
 from torch.utils._pytree import tree_map_only
 
+from lightning_gossip.replica.consensus import mean, narrow
+from lightning_gossip.replica.snapshots import pieces
 from lightning_gossip.transport import shared_memory
 
 T = TypeVar("T")
@@ -58,6 +60,11 @@ def take_peak() -> int:
     now, peak = (ctypes.c_int64.in_dll(ctypes.CDLL(library()), name) for name in ("allocated_bytes", "peak_bytes"))
     most, peak.value = peak.value, now.value
     return most
+
+
+def use_pieces_of(numel: int) -> None:
+    """Shrink the package's buffers of a fixed size, which would hold all of a small model; within :func:`run`."""
+    pieces.DEVICE_PIECE = mean.MESSAGE = narrow.MESSAGE = numel
 
 
 def run(function: Callable[[], T], timeout: float = 120) -> T:
@@ -142,7 +149,7 @@ def _load(built: Path) -> None:
     shared_memory.page_lock, shared_memory.unlock = lambda *_: 0, lambda *_: None
     # gloo takes tensors of a GPU, too
     dist.Backend.backend_capability["gloo"].append(NAME)
-    for name in ("broadcast", "all_reduce", "all_gather"):
+    for name in ("broadcast", "all_reduce", "all_gather", "all_to_all_single"):
         setattr(dist, name, _through_host(getattr(dist, name)))
     dist.barrier = lambda group=None, **_: dist.all_reduce(torch.zeros(1), group=group)
 

@@ -22,7 +22,7 @@ class Scratch:
         """Return the buffer for a dtype on a device."""
         if (dtype, device) not in self._buffers:
             # a GPU is waited for once for each buffer full, and mixing holds few others
-            size = piece_size(device) * (1 if device == HOST else 3)
+            size = mixing.CHUNK if device == HOST else 3 * piece_size(device)
             self._buffers[dtype, device] = torch.empty(size, dtype=dtype, device=device)
         return self._buffers[dtype, device]
 

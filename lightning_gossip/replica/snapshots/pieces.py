@@ -21,9 +21,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_gossip.rules.mixing import CHUNK
-
 HOST = torch.device("cpu")
+
+CPU_PIECE = 2**19
+"""Number of elements of a piece on the CPU. Smaller ones cost more in calls than they save in the cache."""
 
 DEVICE_PIECE = 2**20
 """Number of elements of a piece off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
@@ -34,7 +35,7 @@ _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
 def piece_size(device: torch.device) -> int:
     """Return the number of elements that ``device`` processes at a time."""
-    return CHUNK if device.type == "cpu" else DEVICE_PIECE
+    return CPU_PIECE if device.type == "cpu" else DEVICE_PIECE
 
 
 def ranges(numel: int, device: torch.device) -> list[slice]:

@@ -1,0 +1,83 @@
+"""Measure the peak memory of each scheme on the device and on the host, for each byte of trained parameters.
+
+    python -m benchmarks.memory            # needs Linux, a C++ compiler and 2 GB of memory; other work may run beside it
+    python -m benchmarks.memory --table    # print existing results
+
+The device is a stand-in (``benchmarks/shared/stand_in.py``). A figure is the slope between two sizes of the model, so
+memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
+are those of rank 0's process without the device, and without Downpour's server. Existing rows are not measured again.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from benchmarks import RESULTS
+from benchmarks.memory.training import PHASES, Layers, peaks
+from benchmarks.shared import stand_in
+from benchmarks.shared.options import at_least, make_parser
+from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.tables import show
+
+FILE = "memory.csv"
+DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
+_ROUNDS: dict[str, Any] = {"period": 2}
+_INT4 = _ROUNDS | {"wire_dtype": "int4"}
+SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
+    "alone": ("alone", {}),
+    "local_sgd": ("LocalSGD", _ROUNDS),
+    "local_sgd_int4": ("LocalSGD", _INT4),
+    "diloco": ("DiLoCo", _ROUNDS | {"wire_dtype": None}),
+    "diloco_int4": ("DiLoCo", _INT4),
+    "diloco_streaming": ("DiLoCo", _INT4 | {"delay": 1, "fragments": 2}),
+    "diloco_donor": ("DiLoCo", _INT4 | {"min_replicas": 1, "restarts": 1}),
+    "gossip": ("ElasticGossip", _ROUNDS),
+    "gossip_delay": ("ElasticGossip", _ROUNDS | {"delay": 1, "shared_memory": False}),
+    "gossip_int4": ("ElasticGossip", _INT4),
+    "gossip_outer": ("ElasticGossip", _INT4 | {"outer_lr": 0.7, "outer_momentum": 0.9}),
+    "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "dealt": False}),
+}
+_WIDTH = 256
+_M_MMAP_THRESHOLD = -3
+
+
+def measure(setup: str, dtype: torch.dtype, layers: int) -> dict[str, float]:
+    """Return the slopes between models of ``layers`` and twice as many matrices."""
+
+    def train(count: int) -> dict[str, tuple[float, float]]:
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**16)  # freed tensors go back to the system
+        np._core.multiarray._set_madvise_hugepage(False)  # one such page is a large part of these models
+        stand_in.use_pieces_of(_WIDTH**2)
+        return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype))
+
+    small, large = (stand_in.run(partial(train, count), timeout=600) for count in (layers, 2 * layers))
+    trained = layers * _WIDTH**2 * dtype.itemsize
+    slopes = {phase: [(b - a) / trained for a, b in zip(small[phase], large[phase], strict=True)] for phase in PHASES}
+    host = {f"host_{phase}": round(slopes[phase][1] - slopes[phase][0], 2) for phase in PHASES[1:4]}
+    return {"device": max(device for device, _ in slopes.values())} | host
+
+
+def main() -> None:
+    parser = make_parser(__spec__, __doc__)
+    add = parser.add_argument
+    add("--setups", nargs="+", choices=tuple(SETUPS), default=list(SETUPS))
+    add("--dtypes", nargs="+", choices=tuple(DTYPES), default=list(DTYPES), help="of the parameters")
+    add("--layers", type=at_least(1), default=32, help="of the smaller model, each with 65,536 parameters")
+    add("--out", type=Path, default=RESULTS, help="folder of the results")
+    add("--table", action="store_true", help="print existing results without training")
+    args = parser.parse_args()
+    for key in ({"setup": setup, "dtype": dtype} for setup in args.setups for dtype in args.dtypes):
+        if not args.table and not find(read(args.out / FILE), key):
+            append(args.out / FILE, [key | measure(key["setup"], DTYPES[key["dtype"]], args.layers)], digits=3)
+    if rows := read(args.out / FILE):
+        show("bytes for each trained byte", list(rows[0]), [list(row.values()) for row in rows])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,105 @@
+"""One ``fit`` of two ranks with AdamW, a validation and a checkpoint, and the peaks of its memory."""
+
+from __future__ import annotations
+
+import os
+import signal
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import lightning.pytorch as pl
+import torch
+import torch._dynamo  # else each fork would import it for its optimizer
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import lightning_gossip
+from benchmarks.shared import stand_in
+from benchmarks.shared.meters import peak_gb
+from benchmarks.shared.trainer import make_trainer, quieten
+
+PHASES = "start", "training", "validation", "checkpoint", "end"
+_STEPS = 5
+
+
+class Layers(pl.LightningModule):
+    """Square matrices side by side, so that activations take no memory."""
+
+    def __init__(self, layers: int, width: int, dtype: torch.dtype) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(torch.empty(width, width, dtype=dtype).fill_(0.01) for _ in range(layers))
+
+    def training_step(self, batch: Tensor) -> Tensor:
+        return sum((weight * batch).sum() for weight in self.weights)
+
+    def validation_step(self, batch: Tensor) -> None:
+        self.training_step(batch)
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), foreach=False)  # else its temporary copy would hide one of ours
+
+
+class Peaks(pl.Callback):
+    """Writes the peak bytes of rank 0 in each phase to a file: on the stand-in device, and of the whole process.
+
+    With ``rejoins``, rank 1 is killed in the second step, and the training lasts until its next process has made one.
+    """
+
+    def __init__(self, folder: Path, rejoins: bool) -> None:
+        self._folder, self._rejoins = folder, rejoins
+        self._peaks: dict[str, tuple[float, float]] = {}
+
+    def _end(self, phase: str) -> None:
+        device, process = self._peaks.get(phase, (0, 0))
+        self._peaks[phase] = max(device, stand_in.take_peak()), max(process, 1e9 * peak_gb())
+
+    def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        self._end("start")
+
+    def on_train_batch_end(self, trainer: pl.Trainer, *args: Any) -> None:
+        killed, back = self._folder / "killed", self._folder / "back"
+        self._end("training")
+        if not self._rejoins:
+            return
+        if trainer.global_rank == 0:
+            trainer.should_stop = back.exists()
+            time.sleep(0.2)
+        elif killed.exists():
+            back.touch()
+        elif trainer.global_step == 2:
+            killed.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_train_epoch_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        self._end("validation")
+        trainer.save_checkpoint(self._folder / "last.ckpt")
+        self._end("checkpoint")
+
+    def on_fit_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        self._end("end")
+        if trainer.global_rank == 0:
+            torch.save(self._peaks, self._folder / "peaks.pt")
+
+
+def peaks(scheme: str, arguments: dict[str, Any], module: Layers) -> dict[str, tuple[float, float]]:
+    """Train within :func:`stand_in.run`, and return what :class:`Peaks` has found; the scheme "alone" has one rank."""
+    quieten()
+    alone, rejoins = scheme == "alone", "restarts" in arguments
+    if alone:
+        strategy = pl.strategies.SingleDeviceStrategy(stand_in.device())
+    else:
+        strategy = getattr(lightning_gossip, f"{scheme}Strategy")(start_method="fork", **arguments)
+    data = torch.randn(2 * (100 if rejoins else _STEPS), len(module.weights[0]), dtype=module.weights[0].dtype)
+    with tempfile.TemporaryDirectory() as folder:
+        make_trainer(
+            accelerator=stand_in.Accelerator(),
+            devices=1 if alone else 2,
+            strategy=strategy,
+            callbacks=[Peaks(Path(folder), rejoins)],
+            max_epochs=1,
+            limit_val_batches=1,
+            use_distributed_sampler=True,
+        ).fit(module, DataLoader(data), DataLoader(data))
+        return torch.load(Path(folder, "peaks.pt"))
