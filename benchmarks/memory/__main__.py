@@ -1,6 +1,6 @@
 """Measure the peak memory of each scheme on the device and on the host, for each byte of trained parameters.
 
-    python -m benchmarks.memory            # needs Linux, a C++ compiler and 2 GB of memory; other work may run beside it
+    python -m benchmarks.memory            # needs Linux and a C++ compiler; other work may run beside it
     python -m benchmarks.memory --table    # print existing results
 
 The device is a stand-in (``benchmarks/shared/stand_in.py``). A figure is the slope between two sizes of the model, so
@@ -33,6 +33,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "alone": ("alone", {}),
     "local_sgd": ("LocalSGD", _ROUNDS),
     "local_sgd_int4": ("LocalSGD", _INT4),
+    "local_sgd_auto": ("LocalSGD", {"period": "auto", "dealt": False}),
     "diloco": ("DiLoCo", _ROUNDS | {"wire_dtype": None}),
     "diloco_int4": ("DiLoCo", _INT4),
     "diloco_streaming": ("DiLoCo", _INT4 | {"delay": 1, "fragments": 2}),

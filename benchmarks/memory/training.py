@@ -19,9 +19,10 @@ import lightning_gossip
 from benchmarks.shared import stand_in
 from benchmarks.shared.meters import peak_gb
 from benchmarks.shared.trainer import make_trainer, quieten
+from lightning_gossip.exchange.rounds.exchange import Rounds
 
 PHASES = "start", "training", "validation", "checkpoint", "end"
-_STEPS = 5
+_STEPS = 4
 
 
 class Layers(pl.LightningModule):
@@ -29,10 +30,13 @@ class Layers(pl.LightningModule):
 
     def __init__(self, layers: int, width: int, dtype: torch.dtype) -> None:
         super().__init__()
-        self.weights = nn.ParameterList(torch.empty(width, width, dtype=dtype).fill_(0.01) for _ in range(layers))
+        self.layers = nn.ModuleList(nn.Linear(width, width, bias=False, dtype=dtype) for _ in range(layers))
 
     def training_step(self, batch: Tensor) -> Tensor:
-        return sum((weight * batch).sum() for weight in self.weights)
+        strategy = self.trainer.strategy
+        if self.training and isinstance(getattr(strategy, "exchange", None), Rounds) and strategy.scheme.synchronous:
+            strategy.exchange.pause()  # else chance would decide whether a round's pieces add to those of the optimizer
+        return sum((weight * batch).sum() for weight in self.parameters())
 
     def validation_step(self, batch: Tensor) -> None:
         self.training_step(batch)
@@ -91,7 +95,8 @@ def peaks(scheme: str, arguments: dict[str, Any], module: Layers) -> dict[str, t
         strategy = pl.strategies.SingleDeviceStrategy(stand_in.device())
     else:
         strategy = getattr(lightning_gossip, f"{scheme}Strategy")(start_method="fork", **arguments)
-    data = torch.randn(2 * (100 if rejoins else _STEPS), len(module.weights[0]), dtype=module.weights[0].dtype)
+    steps, weight = 100 if rejoins else 20 if arguments.get("period") == "auto" else _STEPS, next(module.parameters())
+    data = torch.randn((1 if alone else 2) * steps, len(weight), dtype=weight.dtype)
     with tempfile.TemporaryDirectory() as folder:
         make_trainer(
             accelerator=stand_in.Accelerator(),
