@@ -1,4 +1,4 @@
-"""Check the package on one GPU: exactness, streams, speed, a profile, and NCCL with one rank.
+"""Check the package on one GPU: exactness, streams, memory, speed, a profile, and NCCL with one rank.
 
     python -m benchmarks.gpu                 # at most eight minutes; exits with status 2 if there is no GPU
     python -m benchmarks.gpu --rehearse      # the same on the CPU with small models, as in the tests
@@ -26,11 +26,11 @@ os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # makes products re
 import torch
 
 from benchmarks import RESULTS
-from benchmarks.gpu import correctness, nccl, profiling, rows, speed, streams
+from benchmarks.gpu import correctness, memory, nccl, profiling, rows, speed, streams
 from benchmarks.gpu.ranks import in_group, share_device
 from benchmarks.shared.options import make_parser
 
-PARTS = ("streams", "nccl", "correctness", "speed", "profile")
+PARTS = ("streams", "nccl", "correctness", "memory", "speed", "profile")
 _SECONDS = 150.0
 """Time limit of one part."""
 
@@ -103,6 +103,8 @@ def _ranks_of(part: str, arguments: argparse.Namespace, device: torch.device) ->
     if part == "correctness":
         checks = partial(_check, correctness.all_checks, device, results)
         return [(ranks, partial(in_group, checks)) for ranks in arguments.ranks]
+    if part == "memory":
+        return [(2, partial(in_group, partial(_check, partial(memory.all_checks, small=rehearse), device, results)))]
     if part == "speed":
         return [(2, partial(_measure, model, arguments, device)) for model in speed.tasks(rehearse)]
     return [(2, partial(in_group, partial(_profile, model, arguments, device))) for model in speed.tasks(rehearse)]

@@ -50,7 +50,7 @@ def all_checks(device: torch.device, small: bool = False) -> Iterator[Check]:
                 off, longest = stress(device, sizes, side, how)
                 yield Check("streams", f"{name} on {where}, {how}: largest error", 2, off, 0.0)
                 text = f"begin() returns while the stream is busy, {name} on {where}, {how}"
-                if device.type == "cuda":
+                if device.type == "cuda" and how != _ALL_REDUCE:  # a round waits for its pieces
                     yield yes("streams", text, 2, longest < _BUSY_SECONDS / 2, f"{1e3 * longest:.1f} ms of host time")
 
 

@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.exchange.interface import Replica
-from lightning_gossip.replica.overwrites import OverwriteCheck
+from lightning_gossip.replica.overwrites import OverwriteCheck, ReturnCheck
 from lightning_gossip.replica.sharding import local, local_parameters, whole
 from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, ranges
 from lightning_gossip.replica.tensors import digest, has_mean, is_plain, sample, wide
@@ -56,6 +56,7 @@ class OptimizerCopies:
         # the optimizers that have made an update; None for one of torch's that updates the module's own parameters
         self._seen: WeakKeyDictionary[Optimizer, OverwriteCheck | None] = WeakKeyDictionary()
         self._rounded: dict[int, Tensor] = {}  # parameters, by the id of their wider copy
+        self._returns = ReturnCheck(self._updated)
 
     @property
     def needs_updates(self) -> bool:
@@ -86,6 +87,8 @@ class OptimizerCopies:
         pairs, checked = self._find(step)
         for check, parameters in checked:
             check.before_exchange(parameters)
+        if looks := not self._returns.is_over:
+            self._returns.before_exchange()
         before = [_set_aside(p.detach(), copy.data) for p, copy in pairs]
         try:
             yield
@@ -94,6 +97,14 @@ class OptimizerCopies:
                 _follow(p.detach(), copy.data, old)
         for check, _ in checked:
             check.after_exchange()
+        if looks:
+            self._returns.after_exchange()
+
+    def _updated(self) -> dict[str, Tensor]:
+        """Return the parameters that optimizers update themselves, by name."""
+        updated = {key for optimizer in (*self._seen, *self._replica.optimizers()) for key in _tensors(optimizer)}
+        parameters = local_parameters(self._replica.module).items()
+        return {name: p for name, p in parameters if p.requires_grad and id(whole(p)) in updated}
 
     def _find(self, step: int) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[OverwriteCheck, list[Tensor]]]]:
         """Return parameters with their copies, and the checks of other optimizers with the parameters to look at."""

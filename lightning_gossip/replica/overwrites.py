@@ -1,26 +1,100 @@
-"""Detection of an optimizer that overwrites exchanges, from copies of the parameters that cannot be found.
+"""Detection of an optimizer or a module that overwrites exchanges, from copies of the parameters that cannot be found.
 
-A few elements are compared before an exchange, after it, and after the next update. If they are back where they were,
-that is no proof yet: the gradients of this rank's own data may have moved them back. So one element is displaced
-during the following update, once its gradient is computed. An optimizer that adds its update keeps the offset.
+Code that runs between an exchange and the next update is found by values that return exactly. For an optimizer,
+a few elements are compared before an exchange, after it, and after the next update. If they are back where they were,
+that is no proof yet: the gradients of this rank's own data may have moved them back. So one element is shifted during
+the following update, once its gradient is computed. An optimizer that adds its update keeps the offset.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_gossip.replica.tensors import sample, sample_stride
+from lightning_gossip.replica.updates import before_updates
 
 _PARAMETERS = 8
 """Number of parameters from which elements are compared."""
 
 _COMPARISONS, _OFFSETS = 1000, 2
 """An optimizer is trusted once it has passed this number of either."""
+
+
+_RETURNS, _EXCHANGES = 3, 50
+"""Number of exchanges in a row that must be undone for an error, and number of exchanges that are looked at."""
+
+
+class ReturnCheck:
+    """Checks that parameters do not return to their values from before an exchange, until the next update begins.
+
+    A parameter is trusted once it has kept an exchange.
+
+    Args:
+        parameters: returns the parameters that optimizers train, by name.
+
+    Attributes:
+        is_over: whether nothing is left to check.
+    """
+
+    def __init__(self, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
+        self.is_over = False
+        self._parameters = parameters
+        self._trusted: set[str] = set()
+        self._returns: Counter[str] = Counter()
+        self._exchanges = self._thread = 0
+        self._before: dict[str, Tensor] = {}
+        self._after: dict[str, Tensor] = {}
+        self._unhook: Callable[[], None] | None = None
+
+    def before_exchange(self) -> None:
+        """Note elements of the parameters, as the last update left them."""
+        if self._unhook is None:
+            self._before, self._thread = self._samples(), threading.get_ident()
+            self._unhook = before_updates(self._before_update)
+
+    def after_exchange(self) -> None:
+        """Note the same elements again."""
+        self._after = self._samples()
+
+    def close(self) -> None:
+        """Forget the last exchange."""
+        unhook, self._unhook = self._unhook, None
+        if unhook is not None:
+            unhook()
+
+    def _before_update(self, optimizer: Optimizer) -> None:
+        if self._thread != threading.get_ident():
+            return
+        self.close()
+        for name, now in (samples := self._samples()).items():
+            before, after = self._before.get(name, now), self._after.get(name, now)
+            if before.shape != now.shape or not (moved := after != before).any():
+                continue
+            returned = now[moved & (now == before)]
+            # limits and masks also bring values back, but only to two limits or to zero
+            if 2 * len(returned) <= moved.sum() or len(returned.unique()) <= 3:
+                self._trusted.add(name)
+                continue
+            self._returns[name] += 1
+            if self._returns[name] == _RETURNS:
+                raise RuntimeError(
+                    f"Parameter '{name}' is overwritten with its old values after each exchange, so each rank trains it"
+                    " alone. Keep its real values in the parameter, and compute derived ones in `forward`."
+                )
+        self._exchanges += 1
+        self.is_over = self._trusted >= samples.keys() or self._exchanges == _EXCHANGES
+
+    def _samples(self) -> dict[str, Tensor]:
+        parameters = self._parameters().items()
+        return {n: sample(p).cpu().double() for n, p in parameters if n not in self._trusted and p.is_floating_point()}
 
 
 class OverwriteCheck:

@@ -39,6 +39,7 @@ def test_the_rehearsal_runs_every_part(tmp_path: Path) -> None:
         "precision",
         "compile",
         "downpour",
+        "memory",
         "profile",
     }
     assert failures(tmp_path) == []

@@ -54,6 +54,13 @@ SCHEMES = {
     "diloco": Scheme(partial(DiLoCoStrategy, period=3, outer_lr=0.5, outer_momentum=0.5), None),
     "local sgd": Scheme(partial(LocalSGDStrategy, period=3)),
 }
+TIMED = {
+    "auto": Scheme(partial(LocalSGDStrategy, period="auto", dealt=False), None),
+    "diloco auto": Scheme(partial(DiLoCoStrategy, "auto", 0.5, 0.5, dealt=False), None),
+}
+"""Schemes whose result depends on the clock."""
+
+ALL = SCHEMES | TIMED
 
 
 class Slopes(pl.LightningModule):
@@ -101,7 +108,7 @@ class Copies(Callback):
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:
     """Return what each rank recorded."""
     own = {name: options.pop(name) for name in ("min_replicas", "restarts", "lost_after") if name in options}
-    strategy = SCHEMES[scheme].strategy(start_method="fork", timeout=timedelta(seconds=60), **own)
+    strategy = ALL[scheme].strategy(start_method="fork", timeout=timedelta(seconds=60), **own)
     rows = torch.arange(RANKS * steps * 3, dtype=torch.float64).reshape(-1, 3) % 5
     data = DataLoader(TensorDataset(rows), 1)
     options = {"recorder": History(folder), **options}
@@ -117,36 +124,45 @@ def check(ranks: list[Any]) -> None:
 
 
 @pytest.mark.one_in(2)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme: str) -> None:
-    synchronous = SCHEMES[scheme].strategy().scheme.synchronous
-    ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous else 0.05))
+    synchronous = ALL[scheme].strategy().scheme.synchronous
+    timed = scheme in TIMED
+    steps = 2 * STEPS if timed else STEPS  # the first round needs 15 steps
+    ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous and not timed else 0.05), steps=steps)
     check(ranks)
     alone = [torch.allclose(rank["saved", 2]["weight"], 1 + rank["updates"]) for rank in ranks]
     assert not all(alone), "the replicas have exchanged nothing"
-    if (kept := SCHEMES[scheme].kept) is not None:
+    if (kept := ALL[scheme].kept) is not None:
         expected = 1 + kept * sum(rank["updates"] for rank in ranks)
         torch.testing.assert_close(ranks[0]["state"]["weight"], expected, rtol=0, atol=1e-12)
         saved = torch.load(tmp_path / "2.ckpt", weights_only=True)["state_dict"]
         torch.testing.assert_close(saved["weight"], expected, rtol=0, atol=1e-12)
     (after := tmp_path / "after").mkdir()
-    resumed = train(after, scheme, ckpt_path=tmp_path / "0.ckpt")
+    resumed = train(after, scheme, steps=steps, ckpt_path=tmp_path / "0.ckpt")
+    check(resumed)
     for rank, other in zip(resumed, ranks, strict=True):
         torch.testing.assert_close(rank["began", 1], other["saved", 0], rtol=0, atol=0)
-        torch.testing.assert_close(rank["state"], other["state"], rtol=0, atol=0 if synchronous else 1e-12)
-        assert rank["step"] == other["step"] == 3 * STEPS
-        if synchronous:
+        assert rank["step"] == other["step"] == 3 * steps
+        if not timed:
+            torch.testing.assert_close(rank["state"], other["state"], rtol=0, atol=0 if synchronous else 1e-12)
+        if synchronous and not timed:
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
 
 
 @pytest.mark.one_in(3)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str) -> None:
-    error = 0 if SCHEMES[scheme].strategy().scheme.synchronous else 1e-12
+    error = 0 if ALL[scheme].strategy().scheme.synchronous else 1e-12
     there = partial(train, tmp_path, scheme, accelerator=Accelerator())
     if scheme == "asynchronous":
         with pytest.raises(RuntimeError, match="`asynchronous=True` runs on the CPU"):
             on_device(there)
+        return
+    if scheme in TIMED:
+        ranks = on_device(lambda: there(Pace(0.05), Copies(), steps=2 * STEPS))
+        check(ranks)
+        assert ranks[0]["saved", 2]["exchanges"] > 0
         return
     trainings = on_device(lambda: [there(Copies()), there(ckpt_path=tmp_path / "0.ckpt")])
     for expected, *ranks in zip(train(tmp_path, scheme), *trainings, strict=True):
@@ -156,7 +172,7 @@ def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_min_replicas_changes_nothing_if_no_rank_is_lost(tmp_path: Path, scheme: str) -> None:
-    error = 0 if SCHEMES[scheme].strategy().scheme.synchronous else 1e-12
+    error = 0 if ALL[scheme].strategy().scheme.synchronous else 1e-12
     for one, other in zip(train(tmp_path, scheme), train(tmp_path, scheme, min_replicas=1), strict=True):
         torch.testing.assert_close(one["state"], other["state"], rtol=0, atol=error)
 
@@ -172,7 +188,7 @@ class SlowWhileAlone(Pace):
 @pytest.mark.faults
 @pytest.mark.one_in(4)
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "stays away"])
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_training_continues_without_a_killed_rank(tmp_path: Path, scheme: str, returns: bool) -> None:
     torch.save(None, tmp_path / "rank_1.pt")
     options = {"min_replicas": 1, "restarts": int(returns), "lost_after": timedelta(seconds=20)}
@@ -191,13 +207,13 @@ class Diverging(Linear):
 
 
 def diverge(folder: Path, scheme: str, accelerator: Any = "cpu", **options: Any) -> list[Any]:
-    strategy = SCHEMES[scheme].strategy(start_method="fork", **options)
+    strategy = ALL[scheme].strategy(start_method="fork", **options)
     return run(folder, Pace(0.02), lost=(), module=Diverging(), strategy=strategy, accelerator=accelerator)
 
 
 @pytest.mark.long
 @pytest.mark.faults
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_a_non_finite_replica_recovers(tmp_path: Path, scheme: str) -> None:
     for rank in diverge(tmp_path, scheme, min_replicas=1):
         assert all(torch.isfinite(value).all() for value in rank["state"].values())
@@ -207,7 +223,7 @@ def test_a_non_finite_replica_recovers(tmp_path: Path, scheme: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.faults
-@pytest.mark.parametrize("scheme", [name for name in SCHEMES if name != "asynchronous"])
+@pytest.mark.parametrize("scheme", [name for name in ALL if name != "asynchronous"])
 def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme: str) -> None:
     for rank in on_device(lambda: diverge(tmp_path, scheme, Accelerator(), min_replicas=1)):
         assert all(torch.isfinite(value).all() for value in rank["state"].values())
@@ -216,7 +232,7 @@ def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme:
 
 @pytest.mark.faults
 @pytest.mark.one_in(8)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: str) -> None:
     with pytest.raises(Exception, match=r"NotFinite: .*rank 1"):
         diverge(tmp_path, scheme)
@@ -235,14 +251,14 @@ def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: st
         ({"min_replicas": 2, "process_group_backend": "nccl"}, "`min_replicas` needs gloo"),
     ],
 )
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", ALL)
 def test_bad_arguments_are_named(scheme: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        SCHEMES[scheme].strategy(**options)
+        ALL[scheme].strategy(**options)
 
 
 def test_hyperparameters_contain_the_arguments() -> None:
-    for scheme in SCHEMES.values():
+    for scheme in ALL.values():
         arguments = scheme.strategy(min_replicas=2).hyperparameters
         assert arguments.items() >= {"min_replicas": 2, "lost_after": 30.0, "nonfinite": "heal"}.items()
         assert scheme.strategy().hyperparameters["nonfinite"] == "error"

@@ -152,6 +152,52 @@ def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
         fit(tmp_path, Halves(Hidden), strategy, train=DataLoader(regression(300), 1), max_epochs=1)
 
 
+class Binarized(nn.Linear):
+    """Courbariaux et al. 2016, arXiv:1602.02830: the real weights are in the parameter only during the update."""
+
+    def forward(self, x):
+        self.real = getattr(self, "real", self.weight.data.clone())
+        self.weight.data = self.real.sign()
+        return super().forward(x)
+
+    def update(self, optimizer):
+        self.weight.data.copy_(self.real)
+        optimizer.step()
+        self.real.copy_(self.weight.data)
+
+
+class Clipped(nn.Linear):
+    """Most weights are at a limit, to which they return after an outer step has moved them beyond it."""
+
+    def forward(self, x):
+        self.weight.data.clamp_(-0.01, 0.01)
+        return super().forward(x)
+
+    def update(self, optimizer):
+        optimizer.step()
+        self.weight.data.clamp_(-0.01, 0.01)
+
+
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize("kind", [Gossip, partial(LocalSGD, period=2), partial(DiLoCo, period=2, outer_warmup=0)])
+def test_a_module_that_undoes_exchanges_ends_the_run_but_limits_do_not(tmp_path, kind):
+    def train(layer, rank):
+        model = layer(16, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with kind(model) as replicas:
+            for step in range(20):
+                with replicas.step():
+                    optimizer.zero_grad()
+                    x = torch.rand(16, generator=torch.Generator().manual_seed(2 * step + rank))
+                    model(x).sum().backward()
+                    model.update(optimizer)
+
+    run_processes(tmp_path, 2, partial(train, Clipped))
+    errors = run_processes(tmp_path, 2, partial(train, Binarized), expect_errors=True)
+    assert all(errors)
+    assert any("Parameter 'weight' is overwritten with its old values" in error for error in errors)
+
+
 def loop(kind, optimizer, rank, resumed_at=None):
     """Return the weight after 40 steps towards this rank's own optimum."""
     model = nn.ParameterList([torch.full((3,), 4.0, dtype=torch.float64)])
@@ -239,6 +285,6 @@ def test_an_ordinary_training_does_not_touch_its_parameters_between_exchanges(tm
                 counts.append(operations.count)
         with Operations() as alone:
             optimizer.step()
-        assert counts[6:] == [alone.count] * 5
+        assert counts[7:] == [alone.count] * 4, "only the step after the first exchange looks whether it was kept"
 
     run_processes(tmp_path, 2, body)
