@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -233,10 +234,12 @@ def check(args: argparse.Namespace) -> None:
         value = getattr(args, name.replace("-", "_"))
         if value < 1:
             raise ValueError(f"--{name} must be at least 1, got {value}")
-    if args.batch_size % (args.devices * args.num_nodes):
+    # under torchrun, machines may have different numbers of ranks
+    ranks = int(os.environ["WORLD_SIZE"]) if "TORCHELASTIC_RUN_ID" in os.environ else args.devices * args.num_nodes
+    if args.batch_size % ranks:
         raise ValueError(
             "--batch-size is over all devices and must be a multiple of their number:"
-            f" {args.batch_size} is not divisible by {args.devices * args.num_nodes}"
+            f" {args.batch_size} is not divisible by {ranks}"
         )
     for name, value in (("lr", args.lr), ("timeout", args.timeout), ("non-iid", args.non_iid)):
         if value is not None and not 0 < value < float("inf"):

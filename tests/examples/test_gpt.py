@@ -154,6 +154,14 @@ def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> N
     assert strategy_of(monkeypatch=monkeypatch).outer is None
 
 
+def test_the_batch_is_divided_among_the_ranks_of_unlike_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
+    monkeypatch.setenv("WORLD_SIZE", "3")
+    assert strategy_of("--devices", "2", "--num-nodes", "2", "--batch-size", "15", monkeypatch=monkeypatch)
+    with pytest.raises(SystemExit):
+        strategy_of("--devices", "2", "--num-nodes", "2", "--batch-size", "16", monkeypatch=monkeypatch)
+
+
 def test_an_automatic_period_takes_batches_on_demand_unless_shares_are_given(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
