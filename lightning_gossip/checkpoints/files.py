@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeGuard
 
 import torch
@@ -81,14 +82,32 @@ class PluginDisk(Disk):
     def read(self, path: str, mapped: bool = False) -> dict[str, Any]:
         if mapped and self.maps(path):
             return dict(torch.load(str(local_path(path)), "cpu", weights_only=self._weights_only, mmap=True))
-        try:
-            return self._plugin.load_checkpoint(path, weights_only=self._weights_only)
-        except IsADirectoryError as error:
-            raise IsADirectoryError(
-                f"{path} is a folder, as ModelParallelStrategy and FSDPStrategy save it. Convert it with `python -m"
-                f" lightning.pytorch.utilities.consolidate_checkpoint {path}`, and resume from {path}.consolidated."
-            ) from error
+        if (local := local_path(path)) is not None and (local / ".metadata").is_file():
+            return _read_distributed(local, self._weights_only)
+        return self._plugin.load_checkpoint(path, weights_only=self._weights_only)
 
     @override
     def remove(self, path: str) -> None:
         self._plugin.remove_checkpoint(path)
+
+
+def _read_distributed(folder: Path, weights_only: bool | None) -> dict[str, Any]:
+    """Return the folder that ``ModelParallelStrategy`` saves as an ordinary checkpoint, with whole tensors.
+
+    Lightning's command for this conversion knows only the folders of ``FSDPStrategy``.
+    """
+    from torch.distributed.checkpoint import FileSystemReader
+    from torch.distributed.checkpoint.format_utils import _EmptyStateDictLoadPlanner
+    from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
+
+    if weights_only is not False:
+        raise ValueError(
+            f"{folder} is a distributed checkpoint, which torch cannot read without running code from it. If you trust"
+            " it, pass `weights_only=False` with `ckpt_path`."
+        )
+    parts: dict[str, Any] = {}
+    _load_state_dict(parts, FileSystemReader(folder), planner=_EmptyStateDictLoadPlanner(), no_dist=True)
+    optimizers = [parts[f"optimizer_{k}"] for k in range(sum(name.startswith("optimizer_") for name in parts))]
+    checkpoint: dict[str, Any] = torch.load(folder / "meta.pt", "cpu", weights_only=False)
+    checkpoint["state_dict"] = parts["state_dict" if "state_dict" in parts else "model"]
+    return checkpoint | ({"optimizer_states": optimizers} if optimizers else {})

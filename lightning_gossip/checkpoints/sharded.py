@@ -105,18 +105,22 @@ def slices(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[Key
     }
 
 
-def for_module(checkpoint: Mapping[str, Any], module: nn.Module) -> Mapping[str, Any]:
-    """Put this rank's shards in the place of the whole tensors that ``module`` has sharded, and return ``checkpoint``.
+def for_module(checkpoint: Mapping[str, Any], module: Any) -> Mapping[str, Any]:
+    """Return ``checkpoint`` with this rank's shards in the place of the whole tensors that ``module`` has sharded.
 
-    Callbacks get the same checkpoint next, and ``WeightAveraging`` loads both of its states into sharded modules.
+    ``WeightAveraging`` gets the given checkpoint next. The states that it loads into shards are cut there too.
     """
     if not sharded_layers(module):
         return checkpoint
     present = module.state_dict()
-    changed = checkpoint if isinstance(checkpoint, dict) else dict(checkpoint)
-    for key in changed.keys() & {STATE, CURRENT_STATE}:
-        changed[key] = {name: _cut(value, present.get(name)) for name, value in changed[key].items()}
-    return changed
+    keys = checkpoint.keys() & {STATE, CURRENT_STATE}
+    cut = {key: {name: _cut(value, present.get(name)) for name, value in checkpoint[key].items()} for key in keys}
+    averages = (getattr(callback, "_average_model", None) for callback in module.trainer.callbacks)
+    if not any(average is not None and sharded_layers(average) for average in averages):
+        keys.discard(STATE)
+    if isinstance(checkpoint, dict):
+        checkpoint.update({key: cut[key] for key in keys})
+    return {**checkpoint, **cut}
 
 
 def for_optimizers(checkpoint: Mapping[str, Any], module: nn.Module, optimizers: list[Optimizer]) -> Mapping[str, Any]:

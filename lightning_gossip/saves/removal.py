@@ -41,6 +41,7 @@ class Removal:
         self._lock = threading.Lock()
         self._pending: dict[str, str] = {}  # paths by save id
         self._written: dict[str, str | None] = {}  # by each path that this run saves to: the id in its checkpoint
+        self._latest: dict[str, str] = {}  # the path of the last save in each directory
         self._loaded: set[Path] = set()
         self._read: dict[Path, tuple[tuple[int, ...], frozenset[str] | None]] = {}
 
@@ -49,6 +50,7 @@ class Removal:
         with self._lock:
             self._pending[save_id] = name = _name(path)
             self._written.setdefault(name, None)
+            self._latest[_directory(path)] = path
 
     def end(self, path: str, save_id: str, written: bool) -> None:
         """Note that the checkpoint of a save is ``written``, or never will be."""
@@ -63,17 +65,16 @@ class Removal:
         if (local := local_path(path)) is not None:
             self._loaded.add(local)
 
-    def learn(self, first: int, paths: Collection[str], users: Users) -> None:
-        """Take the result of :meth:`tidy` for ``paths`` on the rank ``first``, whose disk this rank cannot see.
+    def learn(self, first: int, users: Users) -> None:
+        """Take the result of :meth:`tidy` on the rank ``first``, whose disk this rank cannot see.
 
         What a lost first rank has told stays, because its disk may come back.
         """
-        directories = {_directory(path) for path in paths}
-        told = {each: {name and _name(name) for name in names} for each, names in users.items()}
-        for save_id, names in self._told.get(first, {}).items():
-            if elsewhere := {name for name in names if name and _directory(name) not in directories}:
-                told[save_id] = told.get(save_id, set()) | elsewhere
-        self._told[first] = told
+        self._told[first] = {each: {name and _name(name) for name in names} for each, names in users.items()}
+
+    def has_saved_beside(self, path: str) -> bool:
+        """Whether this run has saved to the directory of ``path``, so that the first rank has told what it uses."""
+        return _directory(path) in self._latest
 
     def note_removed(self, path: str) -> None:
         """Note that the checkpoint at ``path`` is removed, here or on the first rank's disk."""
@@ -84,8 +85,9 @@ class Removal:
                     paths.discard(name)
 
     def tidy(self, disk: Disk, paths: Collection[str]) -> Users:
-        """Remove unused saves of the checkpoints at ``paths`` and beside them; return the saves in use."""
+        """Remove unused saves beside ``paths`` and where this run has saved; return those in use."""
         with self._lock:
+            paths = {*paths, *self._latest.values()}
             names = set(map(_name, paths))
             directories = {local.parent for local in map(local_path, names) if local is not None}
             files = [file for directory in directories for file in _entries(directory)]

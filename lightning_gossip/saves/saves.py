@@ -125,12 +125,12 @@ class Saves:
         users: Users | None = self._removal.tidy(disk, paths) if ranks.is_first() else None
         told = ranks.gather("the checkpoint is written", users).get(first)
         if told is not None and self._tidies_for_first:
-            self._removal.learn(first, paths, told)
+            self._removal.learn(first, told)
             self._removal.tidy(disk, paths)
 
     def forget(self, path: str | os.PathLike[str], disk: Disk = _TORCH_FILES) -> None:
         """Remove this machine's replica files of a checkpoint that the first rank has removed, unless it has a copy."""
-        if self._ranks.is_first() or self._tidies_for_first:
+        if self._ranks.is_first() or (self._tidies_for_first and self._removal.has_saved_beside(str(path))):
             self._removal.note_removed(str(path))
             self._removal.tidy(disk, [str(path)])
 

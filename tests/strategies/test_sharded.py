@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 from datetime import timedelta
+from functools import partialmethod
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_gossip import (
@@ -240,28 +242,38 @@ def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate, m
     assert averages == [None] * len(averages), "the first replica's optimizer is in the `.ckpt` only"
 
 
+class Averaging(WeightAveraging):
+    def setup(self, trainer, module, stage):
+        """FSDP's modules cannot be copied, so the copy is made first and sharded then."""
+        self._average_model = AveragedModel(Network(), avg_fn=lambda average, new, count: (average + new) / 2)
+        self._average_model.module._device_mesh = module.device_mesh
+        self._average_model.module.configure_model()
+
+
+@pytest.mark.long
 @pytest.mark.one_in(1)
-@pytest.mark.parametrize("averaged", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("averaged", [True, False])
 def test_weight_averaging_resumes_from_the_checkpoint_alone(tmp_path, averaged):
     """Also from one that was saved without it."""
-    saving = [ModelCheckpoint(tmp_path, "last"), *[WeightAveraging()] * averaged]
-    train(tmp_path, Network(), callbacks=saving, max_epochs=1)
+    saving = [ModelCheckpoint(tmp_path, "last"), *[Averaging()] * averaged]
+    train(tmp_path, Network(), callbacks=saving, max_epochs=1, num_sanity_val_steps=0)
     shutil.rmtree(tmp_path / "last.ckpt.replicas")
     saved = torch.load(path := tmp_path / "last.ckpt")
-    for rank in train(tmp_path, Network(), callbacks=[WeightAveraging()], ckpt_path=path):
+    for rank in train(tmp_path, Network(), callbacks=[Averaging()], ckpt_path=path):
         expected = saved["current_model_state" if averaged else "state_dict"]
         torch.testing.assert_close(rank["steps"][0], expected, rtol=0, atol=0)
 
 
 @pytest.mark.long
-def test_a_folder_of_model_parallel_strategy_is_refused_with_a_conversion_that_works(tmp_path):
-    from lightning.fabric.utilities.load import _load_distributed_checkpoint
-    from lightning.pytorch.utilities.consolidate_checkpoint import _format_checkpoint
-
+def test_a_folder_of_model_parallel_strategy_resumes(tmp_path, monkeypatch):
     class Parallel(Network):
         def configure_model(self):
             for part in (self.layer[0], self.layer):
                 fully_shard(part, mesh=self.device_mesh["data_parallel"])
+
+    class Resumed(Network):
+        def on_train_start(self):
+            assert [int(state["step"]) for state in self.optimizers().state.values()] == [6] * 6
 
     def body(rank):
         os.environ.update(LOCAL_RANK=str(rank), MASTER_ADDR="127.0.0.1")
@@ -274,11 +286,10 @@ def test_a_folder_of_model_parallel_strategy_is_refused_with_a_conversion_that_w
         return whole_state(module)
 
     [saved, _] = run_processes(tmp_path, 2, body)
-    with pytest.raises(Exception, match=r"is a folder.*lightning\.pytorch\.utilities\.consolidate_checkpoint"):
+    with pytest.raises(Exception, match="pass `weights_only=False`"):
         train(tmp_path, Network(), ckpt_path=tmp_path / "folder")
-    path = tmp_path / "folder.consolidated"
-    torch.save(_format_checkpoint(_load_distributed_checkpoint(tmp_path / "folder")), path)  # as that command does
-    for rank in train(tmp_path, Network(), ckpt_path=path):
+    monkeypatch.setattr(Trainer, "fit", partialmethod(Trainer.fit, weights_only=False))
+    for rank in train(tmp_path, Resumed(), ckpt_path=tmp_path / "folder"):
         torch.testing.assert_close(rank["steps"][0], saved, rtol=0, atol=0)
         assert len(rank["steps"]) > 1
 
