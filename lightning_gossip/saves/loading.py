@@ -98,7 +98,8 @@ class Loading:
             if not isinstance(error, FileNotFoundError):
                 state = {"error": f"{type(error).__name__}: {error}"}
         states = self._ranks.gather("the checkpoint to load", state)
-        rank, decides = next(((rank, each) for rank, each in states.items() if each), (self._ranks.rank(), {}))
+        rank = next((rank for rank, each in states.items() if each), self._ranks.rank())
+        decides = states[rank] or {}
         if "id" not in decides:
             if failure is not None and (state is not None or not decides):
                 raise failure
@@ -168,7 +169,8 @@ class Loading:
 
 def _exchange(offered: Mapping[Reference, Any], lacking: Collection[tuple[int, Keys]]) -> dict[Any, Any]:
     """Let the first rank that has a value send it; return those that this rank lacks. A collective."""
-    received, sent = {}, set()
+    received: dict[Any, Any] = {}
+    sent: set[Reference] = set()
     for source, theirs in enumerate(gathered(list(offered))):
         if new := [where for where in theirs if where not in sent]:
             sent.update(new)
