@@ -6,6 +6,7 @@ what happens during a training:
 ============================  ======================================================================================
 method                        with the callback
 ============================  ======================================================================================
+``train``                     resumes from a checkpoint that any process has (:mod:`.hugging_face_checkpoints`)
 ``_inner_training_loop``      begins with equal replicas, leaves out DDP, and reports an exception to the others
 ``get_train_dataloader``      returns this process's share (:mod:`.hugging_face_data`)
 ``_maybe_log_save_evaluate``  does the same in all processes (:mod:`.hugging_face_decisions`)
@@ -28,7 +29,7 @@ import torch.distributed as dist
 from accelerate.data_loader import DataLoaderDispatcher
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from lightning_gossip.loops.hugging_face_settings import ALONE, refusal, tell, tell_of_group, warn_of_untested
+from lightning_gossip.loops.hugging_face_settings import ALONE, changed, refusal, tell, tell_of_group, warn_of_untested
 from lightning_gossip.loops.hugging_face_training import Training
 from lightning_gossip.loops.replicas import Replicas
 
@@ -75,6 +76,7 @@ class ReplicaCallback(TrainerCallback):
         self._make, self._options, self._independent = replicas, options, bool(independent or elastic)
         self._training: Training | None = None
         self._has_trained = False
+        self._checkpoint: str | bool | None = None
 
     @property
     def replicas(self) -> Replicas | None:
@@ -103,6 +105,7 @@ class ReplicaCallback(TrainerCallback):
         # first, so that the others see the parameters after an exchange, and the consensus model at the end
         handler.callbacks = [self, *(callback for callback in handler.callbacks if callback is not self)]
         for name, around in {
+            "train": self._note_checkpoint,
             "_inner_training_loop": self._train,
             "_maybe_log_save_evaluate": self._log_evaluate_save,
             "evaluate": self._evaluate,
@@ -126,14 +129,28 @@ class ReplicaCallback(TrainerCallback):
 
     # -- methods of the Trainer ---------------------------------------------------------------------------------------
 
-    def _train(self, trainer: Trainer, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _note_checkpoint(
+        self,
+        trainer: Trainer,
+        method: Callable[..., Any],
+        resume_from_checkpoint: str | bool | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Keep the checkpoint from ``train``, which would look for it on this disk alone."""
+        with changed(self, _checkpoint=resume_from_checkpoint):
+            return method(None, *args, **kwargs) if args else method(**kwargs)
+
+    def _train(
+        self, trainer: Trainer, method: Callable[..., Any], resume_from_checkpoint: str | None = None, **kwargs: Any
+    ) -> Any:
         if self._has_trained and "store" in self._options:
             raise RuntimeError("`store` has served one training already. Pass a new one to a new `ReplicaCallback`.")
         self._has_trained = True
         self._rank()  # raises if there are no others
         self._training = Training(trainer, self._make, self._options, self._independent)
         try:
-            return self._training.run(method, *args, **kwargs)
+            return self._training.run(method, resume_from_checkpoint or self._checkpoint, **kwargs)
         finally:
             self._training = None
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch.distributed as dist
 import transformers
@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import IterableDataset
 from transformers import Trainer
+from transformers.trainer_utils import has_length
 
 from lightning_gossip.replica.models import differences
 
@@ -87,6 +88,8 @@ def common_settings(trainer: Trainer) -> dict[str, str]:
     streams = isinstance(trainer.train_dataset, IterableDataset)  # each worker reads other rows, and pads its own end
     names = [*_COMMON, *["dataloader_num_workers"] * streams]
     values = {name: getattr(trainer.args, name) for name in names}
+    if has_length(trainer.train_dataset) and (values["max_steps"] <= 0 or "epoch" in values.values()):
+        values["len(train_dataset)"] = len(cast(Sized, trainer.train_dataset))
     return {f"`{name}`": _text(value) for name, value in values.items()}
 
 

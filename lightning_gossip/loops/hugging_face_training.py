@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
@@ -12,11 +11,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import torch
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
+from lightning_gossip.loops.hugging_face_checkpoints import Checkpoints
 from lightning_gossip.loops.hugging_face_data import Share, divided_loader
 from lightning_gossip.loops.hugging_face_decisions import Decisions
 from lightning_gossip.loops.hugging_face_settings import (
@@ -25,12 +24,8 @@ from lightning_gossip.loops.hugging_face_settings import (
     check_common,
     common_settings,
     knows,
-    tell,
 )
 from lightning_gossip.loops.replicas import Replicas
-from lightning_gossip.replica.models import take
-
-log = logging.getLogger(__name__)
 
 
 class Training:
@@ -50,47 +45,47 @@ class Training:
         self._step, self._start = ExitStack(), ExitStack()
         self._saving: ExitStack | None = None  # holds the consensus model from a checkpoint until after `on_save`
         self._scheduled: TrainerControl | None = None
-        self._checkpoint: str | None = None
         self._holds_consensus = self._in_step = False
-        self._module: Any = trainer.model
-        self.replicas = kind(self._module, state=self._state_to_join, on_heal=self._reset_optimizer, **options)
+        module: Any = trainer.model
+        self.replicas = kind(module, state=self._state_to_join, on_heal=self._reset_optimizer, **options)
         membership = self.replicas._membership
         self._rank, self._world_size = membership.place.rank, membership.place.world_size
         self._decisions = Decisions(trainer, membership, independent, options.get("min_replicas"))
+        self._checkpoints = Checkpoints(trainer, self.replicas, independent)
 
-    def run(self, train: Callable[..., Any], resume_from_checkpoint: str | None = None, **kwargs: Any) -> Any:
+    def run(self, train: Callable[..., Any], resume_from_checkpoint: str | bool | None, **kwargs: Any) -> Any:
         """Call ``train``, the Trainer's loop. If this process joins others, it resumes where they are."""
-        trainer = self._trainer
-        self._checkpoint = resume_from_checkpoint
+        trainer, checkpoints, given = self._trainer, self._checkpoints, self.replicas.given
         with self.replicas, self._step, self._start, self._decisions.handling_sigterm():
             self._share = Share(self._rank, self._agree_on_settings())
-            loader = partial(divided_loader, trainer, trainer.get_train_dataloader, self._share, self._independent)
-            if self.replicas.given is not None:
-                self._decisions.agreed = self.replicas.given["decisions"]
-                resume_from_checkpoint = self._start.enter_context(resumable(trainer, self.replicas.given["position"]))
-            with (
-                averages_gradients(trainer, self.replicas.replica_group),
-                changed(trainer, get_train_dataloader=loader),
-                changed(
-                    trainer, _load_optimizer_and_scheduler=partial(self._alone, trainer._load_optimizer_and_scheduler)
-                ),
-                changed(trainer, _save_rng_state=partial(self._as_rank, trainer._save_rng_state)),
-                changed(trainer, _load_rng_state=partial(self._as_rank, trainer._load_rng_state)),
-            ):
+            if given is None:
+                folder = self._start.enter_context(checkpoints.resuming(resume_from_checkpoint))
+            else:
+                folder = self._start.enter_context(resumable(trainer, given["position"]))
+                self._decisions.agreed = given["decisions"]
+            arounds: dict[str, Callable[..., Any]] = {
+                "get_train_dataloader": lambda make: divided_loader(trainer, make, self._share, self._independent),
+                "_load_optimizer_and_scheduler": self._load_to_host,
+                "_save_checkpoint": self._save_checkpoint,
+                "_save_rng_state": checkpoints.random_numbers,
+                "_load_rng_state": checkpoints.load_random_numbers,
+            }
+            wrapped = {name: partial(around, getattr(trainer, name)) for name, around in arounds.items()}
+            with averages_gradients(trainer, self.replicas.replica_group), changed(trainer, **wrapped):
                 try:
-                    return train(resume_from_checkpoint=resume_from_checkpoint, **kwargs)
+                    return train(resume_from_checkpoint=folder, **kwargs)
                 except RuntimeError:  # perhaps of one of accelerate's collectives, because another process has stopped
                     if not self._independent:
                         self.replicas.check()
                     raise
 
-    def _alone(self, method: Callable[[str], None], folder: str) -> None:
-        with knows(self._trainer, num_processes=1):  # loads to the host; older versions fail for the device "cpu:0"
+    def _load_to_host(self, method: Callable[[str], None], folder: str) -> None:
+        with knows(self._trainer, num_processes=1):  # with more, older versions fail for the device "cpu:0"
             method(folder)
 
-    def _as_rank(self, method: Callable[[str], None], folder: str) -> None:
-        with knows(self._trainer, num_processes=self._world_size, process_index=self._rank):
-            method(folder)
+    def _save_checkpoint(self, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        self._checkpoints.remove_rotated()
 
     def _agree_on_settings(self) -> list[int]:
         """Check that all processes will make the same steps, and return their batch sizes, by rank."""
@@ -116,20 +111,19 @@ class Training:
     def restore(self) -> None:
         """Continue from this process's own state, once the Trainer has resumed with what all have in common."""
         self._start.close()
-        self._follow_first()
+        self._checkpoints.follow_first()
         loader: Any = self._trainer.callback_handler.train_dataloader
         if hasattr(loader, "set_epoch"):  # the Trainer's call does not reach the sampler of a loader that skips batches
             loader.set_epoch(int(self._trainer.state.epoch or 0))
         if self.replicas.given is not None:
-            self._load_progress(self.replicas.given["progress"])
-        elif self._checkpoint is not None:
-            self._load(self._file(self._checkpoint))
+            self._checkpoints.load_progress(self.replicas.given["progress"])
+        self._checkpoints.restore()
 
     # -- steps --------------------------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
         """Begin a step of the replicas."""
-        self._step.enter_context(self.replicas.step())
+        self._step.enter_context(self.replicas.step(samples=self._share.sizes[self._rank]))
         self._in_step = True
 
     def end_step(self) -> None:
@@ -165,7 +159,7 @@ class Training:
             yield
             return
         with self.replicas.consensus(), changed(self, _holds_consensus=True):
-            self._follow_first()
+            self._checkpoints.follow_first()
             yield
 
     def evaluation(self) -> AbstractContextManager[None]:
@@ -176,10 +170,10 @@ class Training:
 
     def save_model(self, save: Callable[[], None], checkpoint: str | None) -> None:
         """Call ``save`` with the consensus model. For a ``checkpoint``, save the state of this process before."""
-        if checkpoint is not None and not self._trainer.args.save_only_model:
-            self.save(checkpoint)
-        if checkpoint is not None and self._saving is not None:
-            self._saving.enter_context(self.consensus())
+        if checkpoint is not None:
+            self._checkpoints.save(checkpoint)
+            if self._saving is not None:
+                self._saving.enter_context(self.consensus())
         with self.consensus():
             save()
         if checkpoint is not None and self._trainer.args.load_best_model_at_end:
@@ -192,57 +186,15 @@ class Training:
             self.replicas.adopt_first()
         else:
             self.replicas.adopt_consensus()
+        self._checkpoints.follow_first()
+        self._checkpoints.choose_writers()  # for `save_model` after the training
+        self._checkpoints.remove_rotated()
 
-    def _follow_first(self) -> None:
-        """Give the duties of process 0, such as writing files, to the first member: process 0 may have been lost."""
-        first = self.replicas.members[0]
-        tell(self._trainer, process_index={first: 0, 0: first}.get(self._rank, self._rank))
-        self._trainer.state.is_world_process_zero = self._trainer.is_world_process_zero()
-
-    # -- the state of this process ------------------------------------------------------------------------------------
-
-    def save(self, folder: str) -> None:
-        """Save what differs between processes, beside the Trainer's own files."""
-        file = self._file(folder)
-        file.parent.mkdir(parents=True, exist_ok=True)
-        trained = {name: p.detach() for name, p in self._module.named_parameters() if p.requires_grad}
-        state = {
-            "module": trained | dict(self._module.named_buffers()),
-            "progress": {} if self._trainer.args.should_save else self._progress(),  # then the Trainer saves it
-            "replicas": self.replicas.state_dict(),
-        }
-        torch.save(state, file)
-
-    def _load(self, file: Path) -> None:
-        if not all(self.replicas.gather(file.exists())):
-            log.warning("%s lacks states of replicas. All continue from the consensus model.", file.parent)
-            return
-        state = torch.load(file, map_location="cpu", weights_only=True)
-        take(self._module, state["module"])
-        self._load_progress(state["progress"])
-        self.replicas.load_state_dict(state["replicas"])
-
-    def _file(self, folder: str) -> Path:
-        return Path(folder, f"replica_{self._rank}_of_{self._world_size}.pt")
-
-    def _parts(self) -> dict[str, Any]:
-        trainer = self._trainer
-        parts = {
-            "optimizer": trainer.optimizer,
-            "scheduler": trainer.lr_scheduler,
-            "scaler": trainer.accelerator.scaler,
-        }
-        return {name: part for name, part in parts.items() if part is not None}
-
-    def _progress(self) -> dict[str, Any]:
-        return {name: part.state_dict() for name, part in self._parts().items()}
+    # -- what the replicas call ---------------------------------------------------------------------------------------
 
     def _reset_optimizer(self) -> None:
-        self._parts()["optimizer"].state.clear()
-
-    def _load_progress(self, progress: Mapping[str, Any]) -> None:
-        for name, state in progress.items():
-            self._parts()[name].load_state_dict(state)
+        optimizer: Any = self._trainer.optimizer
+        optimizer.state.clear()
 
     def _state_to_join(self) -> dict[str, Any]:
         trainer = self._trainer
@@ -250,7 +202,7 @@ class Training:
         exported: Any = [callback for callback in callbacks if isinstance(callback, ExportableState)]
         position = dataclasses.asdict(dataclasses.replace(trainer.state, stateful_callbacks=exported))
         return {
-            "progress": self._progress(),
+            "progress": self._checkpoints.progress(),
             "position": json.dumps(position),
             "settings": common_settings(trainer),
             "sizes": self._share.sizes,

@@ -1,0 +1,238 @@
+"""Replica files in the checkpoints of Hugging Face's ``Trainer``, also on machines that share no disk.
+
+The Trainer of one process writes ``checkpoint-N`` as usual, with ``trainer_state.json`` last. Before that, all
+processes save their replicas there (:mod:`~lightning_gossip.saves`); that one leaves out its optimizer.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import NamedTemporaryFile, TemporaryDirectory
+from typing import Any, NamedTuple
+
+import torch
+from transformers import Trainer
+from transformers.trainer import TRAINER_STATE_NAME
+
+from lightning_gossip.loops.hugging_face_settings import knows, tell
+from lightning_gossip.loops.replicas import Replicas
+from lightning_gossip.membership.collectives import gathered
+from lightning_gossip.replica.models import take
+from lightning_gossip.saves.disk import KEY, replica_folder
+from lightning_gossip.saves.random_state import restore_rng_state, rng_state
+from lightning_gossip.saves.transfer import broadcast_tree
+
+_INDEX = "replicas.pt"
+
+
+class _Found(NamedTuple):
+    """A complete checkpoint on some disk: its step, the name of its folder, and its ``trainer_state.json``."""
+
+    step: int
+    name: str
+    state: str
+
+
+class Checkpoints:
+    """Saves, removes and loads what one process needs beside the Trainer's own files."""
+
+    def __init__(self, trainer: Trainer, replicas: Replicas, independent: bool) -> None:
+        self._trainer, self._replicas, self._independent = trainer, replicas, independent
+        self._module: Any = trainer.model
+        self._membership = replicas._membership
+        self._own: dict[str, Any] = {}  # the replica with which this process resumes
+
+    # -- who writes ---------------------------------------------------------------------------------------------------
+
+    def follow_first(self) -> None:
+        """Give the duties of process 0, such as writing files, to the first member: process 0 may have been lost."""
+        first, rank = self._replicas.members[0], self._membership.place.rank
+        tell(self._trainer, process_index={first: 0, 0: first}.get(rank, rank))
+        self._trainer.state.is_world_process_zero = self._trainer.is_world_process_zero()
+
+    def choose_writers(self) -> None:
+        """Under ``save_on_each_node``, let the first member on each disk write; a collective."""
+        if not (self._independent and self._trainer.args.save_on_each_node):
+            return
+        folder = Path(str(self._trainer.args.output_dir))
+        folder.mkdir(parents=True, exist_ok=True)
+        with NamedTemporaryFile(dir=folder, prefix=".process_") as mark:
+            names = self._replicas.gather(own := Path(mark.name).name)
+            tell(self._trainer, local_process_index=[name for name in names if (folder / name).exists()].index(own))
+            self._replicas.wait_for_all()
+
+    # -- saving -------------------------------------------------------------------------------------------------------
+
+    def progress(self) -> dict[str, Any]:
+        """Return the states of the optimizer, the scheduler and the gradient scaler."""
+        return {name: part.state_dict() for name, part in self._parts().items() if part is not None}
+
+    def load_progress(self, progress: Mapping[str, Any]) -> None:
+        """Continue from the result of :meth:`progress`."""
+        for name, state in progress.items():
+            self._parts()[name].load_state_dict(state)
+
+    def _parts(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler, "scaler": trainer.accelerator.scaler}
+
+    def save(self, folder: str) -> None:
+        """Save the replicas in the checkpoint ``folder``, before the Trainer's own files; a collective."""
+
+        def replica() -> dict[str, Any]:
+            exchange = self._replicas.state_dict()
+            self.follow_first()
+            trained = {name: p.detach() for name, p in self._module.named_parameters() if p.requires_grad}
+            return {
+                "module": trained | dict(self._module.named_buffers()),
+                "progress": {} if self._trainer.args.should_save else self.progress(),
+                "replicas": exchange,
+                "rng": rng_state(),
+            }
+
+        self.choose_writers()
+        if not self._trainer.args.save_only_model:
+            index = {KEY: {"class": type(self._replicas).__name__}}
+            self._replicas.saves.save(Path(folder, _INDEX), index, replica, own_paths=True)
+
+    def remove_rotated(self) -> None:
+        """Remove this disk's parts of the checkpoints that ``save_total_limit`` has removed elsewhere; a collective."""
+        if not self._trainer.args.save_total_limit:
+            return
+        here = self._folders()
+        kept = set().union(*self._replicas.gather({path.name for path in here if (path / TRAINER_STATE_NAME).exists()}))
+        for folder in here:
+            if folder.name not in kept and Path(replica_folder(folder / _INDEX)).exists():
+                shutil.rmtree(folder, ignore_errors=True)  # as the Trainer does; processes on one disk may both try
+
+    def _folders(self) -> list[Path]:
+        found = Path(str(self._trainer.args.output_dir)).glob("checkpoint-*")
+        return [path for path in found if re.fullmatch(r"checkpoint-\d+", path.name)]
+
+    # -- resuming -----------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def resuming(self, request: str | Path | bool | None) -> Iterator[str | None]:
+        """Load the model that ``resume_from_checkpoint`` asks for, and return a folder for the Trainer; a collective.
+
+        Raises:
+            ValueError: if a process asks for a checkpoint, and none has it.
+        """
+        if (chosen := self._choose(request)) is None:
+            yield None
+            return
+        source, found, folder = chosen
+        self._own = self._read(folder)
+        here = _find(folder)
+        wrote = bool(self._own) and not self._own["progress"]
+        has_files = here is not None and (wrote or here.state == found.state)
+        # a replica file has all but the frozen parameters, and these come from the first member
+        needs_files = not has_files and (wrote or not self._own or self._replicas.members[0] == self._rank)
+        with TemporaryDirectory() as temporary:
+            if any(self._replicas.gather(needs_files)):
+                self._copy(source, folder, Path(temporary) if needs_files else None)
+            if not has_files:
+                (folder := Path(temporary)).joinpath(TRAINER_STATE_NAME).write_text(found.state)
+            if has_files or needs_files:
+                self._trainer._load_from_checkpoint(str(folder))
+            self._replicas.adopt_first()
+            yield str(folder)
+
+    def restore(self) -> None:
+        """Continue from this process's replica, once the Trainer has resumed with what all have in common."""
+        if self._own:
+            take(self._module, self._own.pop("module"))
+            self.load_progress(self._own.pop("progress"))
+            self._replicas.load_state_dict(self._own.pop("replicas"))
+
+    def random_numbers(self, method: Callable[[str], None], folder: str) -> None:
+        """Call ``method``, with which the Trainer saves or loads its random state, for the file of this rank."""
+        with knows(self._trainer, num_processes=self._membership.place.world_size, process_index=self._rank):
+            method(folder)
+
+    def load_random_numbers(self, method: Callable[[str], None], folder: str) -> None:
+        """Restore the random state when the Trainer does, also if the Trainer's file is on another disk."""
+        self.random_numbers(method, folder)
+        if "rng" in self._own:
+            restore_rng_state(self._own.pop("rng"))
+
+    @property
+    def _rank(self) -> int:
+        return self._membership.place.rank
+
+    def _choose(self, request: str | Path | bool | None) -> tuple[int, _Found, Path] | None:
+        """Return the rank whose checkpoint counts, that checkpoint, and its place on this disk.
+
+        It is the one that the first member names, or else the newest: a later member writes once the first is lost.
+        """
+        named = Path(request) if request and request is not True else None
+        folders = [named] if named else self._folders() if request else []
+        own = max(filter(None, map(_find, folders)), default=None)
+        answers = self._replicas.gather((bool(request), named is not None, own))
+        if not any(asks for asks, _, _ in answers):
+            return None
+        having = {rank: found for rank, (_, _, found) in zip(self._replicas.members, answers, strict=True) if found}
+        if not having:
+            raise ValueError(
+                f"No process has a complete checkpoint in {named or self._trainer.args.output_dir}. To begin anew,"
+                " leave out `resume_from_checkpoint`."
+            )
+        first = self._replicas.members[0]
+        source = first if answers[0][1] and first in having else max(having, key=lambda rank: having[rank].step)
+        found, parent = having[source], named.parent if named else Path(str(self._trainer.args.output_dir))
+        return source, found, named if named and own and own.step == found.step else parent / found.name
+
+    def _read(self, folder: Path) -> dict[str, Any]:
+        """Return this process's replica; nothing, on all processes, if one of them is missing."""
+        kind = type(self._replicas).__name__
+        try:
+            loaded = self._replicas.saves.load(
+                folder / _INDEX,
+                refusal=lambda entry: "" if entry["class"] == kind else f"it was saved by {entry['class']}",
+            )
+            own, problem = loaded.replica, loaded.problem
+        except FileNotFoundError:  # version 0.3.0 wrote one file for each rank
+            file = folder / f"replica_{self._rank}_of_{self._membership.place.world_size}.pt"
+            complete = all(self._replicas.gather(file.exists()))
+            own = torch.load(file, map_location="cpu", weights_only=True) if complete else None
+            problem = "it lacks replica files"
+        if own is None:
+            warnings.warn(f"Resuming from the consensus model in {folder}, not from replicas: {problem}.", stacklevel=1)
+        return own or {}
+
+    def _copy(self, source: int, folder: Path, target: Path | None) -> None:
+        """Send the Trainer's files from the ``folder`` of rank ``source`` to each rank's ``target``; a collective."""
+
+        def send() -> dict[str, torch.Tensor]:
+            paths = [path for path in folder.rglob("*") if path.is_file()] if self._rank == source else []
+            sizes = {path: path.stat().st_size for path in paths if not _is_of_replicas(path.relative_to(folder))}
+            mapped = partial(torch.from_file, shared=False, dtype=torch.uint8)
+            files = {str(path.relative_to(folder)): mapped(str(path), size=size) for path, size in sizes.items()}
+            return dict(broadcast_tree(files, gathered(self._rank).index(source)))
+
+        files = self._membership.collective("the Trainer's files", send)
+        for name, data in files.items() if target is not None else ():
+            if not (file := Path(str(target), name).resolve()).is_relative_to(Path(str(target)).resolve()):
+                raise RuntimeError(f"rank {source} sent the file {name!r}, which lies outside its checkpoint")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(data.numpy().data)
+
+
+def _is_of_replicas(path: Path) -> bool:
+    return path.parts[0].startswith((_INDEX, "replica_"))
+
+
+def _find(folder: Path) -> _Found | None:
+    """Return the checkpoint in ``folder``; None unless the Trainer has completed it on this disk."""
+    try:
+        state = (folder / TRAINER_STATE_NAME).read_text()
+        return _Found(json.loads(state)["global_step"], folder.name, state)
+    except (FileNotFoundError, json.JSONDecodeError):
+        return None

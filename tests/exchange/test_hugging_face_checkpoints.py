@@ -1,0 +1,133 @@
+"""Checkpoints of Hugging Face's Trainer. A folder for each process stands for a disk of its own."""
+
+import os
+import zipfile
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import fork
+from trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of, transformers
+
+from lightning_gossip import DiLoCo, LocalSGD, ReplicaCallback
+
+pytestmark = pytest.mark.forks
+
+
+def trained(folder, resume=None, *callbacks, options=None, **settings):
+    callback = ReplicaCallback(DiLoCo, period=3, delay=2, outer_warmup=0, **options or {})
+    settings = {"max_steps": 9, "save_steps": 2} | settings
+    trainer = trainer_of(folder, callback, *callbacks, model=made(dropout=0.1), **settings)
+    trainer.train(resume_from_checkpoint=resume)
+    if dist.is_initialized():
+        dist.barrier()
+    return state_of(trainer.model)
+
+
+def names_in(folder):
+    return sorted(path.name for path in folder.iterdir())
+
+
+def test_own_disks_keep_the_limit_and_resume_exactly(tmp_path):
+    def body(rank):
+        disk = tmp_path / str(rank)
+        unbroken = trained(disk, save_total_limit=2)
+        assert names_in(disk) == ["checkpoint-8", "checkpoint-9"]
+        assert [path.name for path in (disk / "checkpoint-8").rglob("rank_*.pt")] == [f"rank_{rank}.pt"]
+        if rank == 0:  # as if it had been killed in that save
+            (disk / "checkpoint-9" / "trainer_state.json").write_text("{")
+        steps = []
+        assert_equal(trained(disk, True, on(on_step_end=lambda state, *_: steps.append(state.global_step))), unbroken)
+        assert steps == [9]
+
+    run_ranks(tmp_path, body)
+
+
+def test_a_machine_with_an_empty_disk_resumes_exactly(tmp_path):
+    """It may be rank 0: the other one has written the checkpoints if rank 0 was lost."""
+
+    def body(rank):
+        unbroken = trained(tmp_path / "all", save_steps=5)
+        for empty in (0, 1):
+            disk = tmp_path / ("empty" + str(rank) if rank == empty else "all")
+            assert_equal(trained(disk, str(disk / "checkpoint-5"), save_strategy="no"), unbroken)
+        with pytest.raises(ValueError, match="No process has a complete checkpoint in"):
+            trained(tmp_path / "none", True)
+
+    run_ranks(tmp_path, body)
+
+
+def test_a_truncated_replica_file_gets_a_warning_and_all_resume_from_the_consensus_model(tmp_path):
+    def body(rank):
+        folder = tmp_path / str(rank) / "checkpoint-5"
+        trained(folder.parent, save_steps=5)
+        if rank == 1:
+            [file] = folder.rglob("rank_1.pt")
+            os.truncate(file, file.stat().st_size // 2)
+        began = []
+        note = on(on_train_begin=lambda state, control, model: began.extend([state.global_step, loss_of(model)]))
+        with pytest.warns(UserWarning, match=r"from the consensus model .* not from replicas: .*rank_1\.pt"):
+            trained(folder.parent, str(folder), note, save_strategy="no")
+        return began
+
+    began = run_ranks(tmp_path, body)
+    saved = transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "0" / "checkpoint-5")
+    assert began == [[5, pytest.approx(loss_of(saved), rel=1e-6)]] * 2
+
+
+def test_save_on_each_node_with_a_store_has_one_writer_on_each_disk(tmp_path):
+    stores = [dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(2)]
+
+    def become(rank):
+        torch.set_num_threads(1)
+        writes, states = [], []
+        save = transformers.GPT2LMHeadModel.save_pretrained
+        transformers.GPT2LMHeadModel.save_pretrained = lambda *args, **kwargs: writes.append(save(*args, **kwargs))
+        disk = tmp_path / ("one", "two", "two")[rank]
+        for store, resume in zip(stores, (None, str(disk / "checkpoint-5")), strict=True):
+            place = {"store": dist.TCPStore("127.0.0.1", store.port), "rank": rank, "world_size": 3, "min_replicas": 3}
+            states.append(trained(disk, resume, options=place, save_steps=5, save_on_each_node=True))
+        assert_equal(*states)
+        assert len(writes) == (3, 3, 0)[rank]
+
+    assert fork(become, 3, 120) == [0, 0, 0]
+    assert names_in(tmp_path / "two") == ["checkpoint-5", "checkpoint-9"]
+
+
+@pytest.mark.skipif(transformers.__version__ < "5", reason="transformers 4 weighs the loss of these rows differently")
+def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, monkeypatch):
+    compatibility = Path(__file__).parents[1] / "compatibility"
+    monkeypatch.syspath_prepend(compatibility)
+    from write_hugging_face import train
+
+    zipfile.ZipFile(compatibility / "stored" / "hugging_face_dfcd5c7.zip").extractall(tmp_path)
+    for ended in train(tmp_path, tmp_path / "checkpoint-7"):
+        torch.testing.assert_close(ended, torch.load(tmp_path / "end.pt"))
+
+
+@pytest.mark.long
+@pytest.mark.one_in(1)
+@pytest.mark.parametrize("independent", [False, True])
+def test_rounds_by_the_clock_save_and_resume(tmp_path, independent):
+    """The clock chooses other steps each time, so only the start of the resumed training is compared."""
+
+    def body(rank):
+        replicas, rounds = [], []
+
+        def note(state, control, model):
+            if state.global_step == 100:
+                replicas.append(state_of(model))
+            rounds[:] = callback.replicas.record
+
+        for resume in (None, str(tmp_path / "checkpoint-100")):
+            callback = ReplicaCallback(LocalSGD, period="auto", independent=independent)
+            settings = {"max_steps": 200, "save_steps": 100, "per_device_train_batch_size": (3, 1)[rank]}
+            trainer = trainer_of(tmp_path, callback, on(on_train_begin=note, on_step_end=note), **settings)
+            trainer.train(resume_from_checkpoint=resume)
+            dist.barrier()
+        assert_equal(*replicas)
+        assert rounds[0]["samples"][0] % 3 == 0
+        return state_of(trainer.model)
+
+    assert_equal(*run_ranks(tmp_path, body))
