@@ -118,6 +118,22 @@ class Network:
                 else:
                     _run(*bucket, "pfifo_fast")
 
+    def delay(self, rank: int, milliseconds: float, folder: Path) -> None:
+        """Delay both directions of the link of ``rank``, once, with a socket in ``folder``.
+
+        It needs vde_switch and wirefilter, which work without the kernel's netem, and end with the network.
+        """
+        near, far, hub = f"near{rank}", f"far{rank}", shlex.quote(str(folder / f"hub{rank}"))
+        script = f"""
+            ip link add delay{rank} type bridge; ip link set delay{rank} up; ip link set rank{rank} master delay{rank}
+            ip tuntap add {near} mode tap; ip link set {near} master delay{rank} up
+            ip tuntap add {far} mode tap; ip link set {far} master bridge up
+            exec < /dev/null > {hub}.log 2>&1
+            vde_switch --daemon --hub --tap {near} --sock {hub}
+            sleep infinity | wirefilter -v {hub}:tap://{far} -d {milliseconds:g} &
+        """
+        _run("ip", "netns", "exec", self._switch, "bash", "-ec", script)
+
     def set_link(self, rank: int, up: bool) -> None:
         """Disconnect or reconnect the link of ``rank``: data sent in between are lost, without an error."""
         _run("ip", "-n", self._switch, "link", "set", f"rank{rank}", "up" if up else "down")

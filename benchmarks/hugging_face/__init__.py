@@ -1,0 +1,1 @@
+"""What the collectives in the steps of Hugging Face's trainers cost between two places."""
