@@ -80,7 +80,7 @@ def make_plan(workload: Workload, schemes: Sequence[Scheme] = SCHEMES) -> Plan:
     return Plan(workload, outlooks, best, reason)
 
 
-HEAD = ("scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB")
+HEAD = ("scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB", "GPU, MB")
 
 
 def as_table(rows: Sequence[Sequence[str]]) -> str:
@@ -111,7 +111,7 @@ def as_text(plan: Plan) -> str:
         as_table([HEAD, *(_cells(scheme, outlook) for scheme, outlook in plan.outlooks.items())]),
         "",
         "steps/s, waiting and GB sent: the mean over ranks. distance: of replicas from their mean, at most, in what a",
-        "step moves a replica by (-: the model does not know). memory: beside model, gradients and optimizer.",
+        "step moves a replica by (-: unknown). memory (host), GPU: beside model, gradients and optimizer.",
         "",
         textwrap.fill(f"recommended: {advice}", WIDTH),
         f"This is for {workload.parameters:,} trained parameters. Add `--steps` to compare with one machine alone.",
@@ -131,6 +131,7 @@ def _cells(scheme: Scheme, outlook: Outlook) -> tuple[str, ...]:
         short(outlook.sent * _DAY / 1e9),
         "-" if outlook.distance is None else f"{outlook.distance:.2f}",
         short(outlook.memory / 1e6),
+        "-" if outlook.device_memory is None else short(outlook.device_memory / 1e6),
     )
 
 
@@ -140,9 +141,10 @@ def write_csv(plan: Plan, file: Path) -> None:
         writer = csv.writer(stream)
         writer.writerow((
             *("scheme", "code", "step_seconds", "steps_a_second", "waited", "bytes_a_second", "distance"),
-            *("memory_bytes", "recommended"),
+            *("memory_bytes", "recommended", "device_bytes"),
         ))  # fmt: skip
         for scheme, outlook in plan.outlooks.items():
             numbers = (outlook.step, outlook.rate, outlook.waited, outlook.sent, outlook.distance, outlook.memory)
             cells = ("" if number is None else f"{number:.6g}" for number in numbers)
-            writer.writerow((scheme.name, scheme.code, *cells, int(scheme is plan.advised)))
+            device = "" if outlook.device_memory is None else f"{outlook.device_memory:.6g}"
+            writer.writerow((scheme.name, scheme.code, *cells, int(scheme is plan.advised), device))

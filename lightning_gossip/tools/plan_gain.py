@@ -18,7 +18,7 @@ import numpy as np
 from lightning_gossip.arguments import check_integer, check_number
 from lightning_gossip.rules.clock import seconds_between_rounds
 from lightning_gossip.tools.plan import HARDLY, WIDTH, as_table, short, with_wire_dtype
-from lightning_gossip.tools.plan_schemes import Outer, Workload
+from lightning_gossip.tools.plan_schemes import Workload
 
 WORTHWHILE = 1.05
 """Factor by which further machines must reach the same loss sooner."""
@@ -141,8 +141,11 @@ def _advice(workload: Workload, training: Training, found: Sequence[Gain]) -> st
     best = best_of(found)
     if best.machines > 1:
         code = with_wire_dtype('LocalSGDStrategy(period="auto")', workload)
-        memory = Outer("LocalSGD", 1, 1).memory(workload)
-        text = f"recommended: {best.machines} machines with {code}. Each needs {short(memory / 1e6)} MB more memory."
+        memory = workload.memory(fragments=1, period="auto")
+        text = (
+            f"recommended: {best.machines} machines with {code}. Each needs {short(memory.training / 1e6)} MB more host"
+            f" memory, and up to {short(memory.checkpoint / 1e6)} MB for a checkpoint."
+        )
         if left := sorted(training.step_ms)[best.machines :]:
             which = "machine" if len(left) == 1 else f"{len(left)} machines"
             text += f" Leave out the {which} with steps of {short(left[0])} ms{' or more' * (len(left) > 1)}."

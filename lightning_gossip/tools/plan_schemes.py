@@ -9,12 +9,13 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import cached_property
 
 import torch
 
 from lightning_gossip.arguments import check_integer, check_number, check_wire_dtype
+from lightning_gossip.exchange.footprint import Footprint, footprint
 from lightning_gossip.replica.snapshots.blocks import BITS, blocks_of, bytes_of
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.tools.event_simulation import Events
@@ -93,11 +94,10 @@ class Workload:
             return bytes_of(blocks_of(self.parameters), dtype)
         return self.size if dtype is None else min(self.size, self.parameters * dtype.itemsize)
 
-    @property
-    def paired(self) -> int:
-        """Memory in bytes for exchanges in pairs: both snapshots, and with 4 bits the anchor."""
-        dtype = check_wire_dtype("wire_dtype", self.wire_dtype)
-        return 2 * self.payload + (self.size if dtype is not None and BITS.get(dtype) == 4 else 0)
+    def memory(self, **arguments: object) -> Footprint:
+        """Return the bytes that a rank needs under the scheme with these arguments; see :func:`footprint`."""
+        factors = footprint({"wire_dtype": self.wire_dtype, **arguments}, max(1, round(self.size / self.parameters)))
+        return Footprint(*(factor * self.size for factor in astuple(factors)))
 
     @property
     def all_reduced(self) -> float:
@@ -162,7 +162,8 @@ class Outlook:
         sent: bytes per second that a rank sends, mean over ranks.
         distance: distance of replicas from their mean at the ends of steps, in units of a step's change of a replica;
             None if the model does not predict it.
-        memory: bytes that a rank needs in addition to model, gradients and optimizer.
+        memory: bytes that a rank on the CPU needs in training, in addition to model, gradients and optimizer.
+        device_memory: the same on a GPU; None if the scheme does not run on one.
     """
 
     step: float
@@ -171,6 +172,7 @@ class Outlook:
     sent: float
     distance: float | None
     memory: float
+    device_memory: float | None = None
 
 
 class Scheme(ABC):
@@ -207,15 +209,12 @@ class AllReduced(Scheme):
         machine = replace(workload.machine, payload=workload.size)
         step = float(all_reduce_step(machine, workload.ranks, steps=1)) + own
         waited = 1 - (workload.alone + own) / step
-        return Outlook(step, 1 / step, waited, sent / step, 0.0, workload.size)
+        return Outlook(step, 1 / step, waited, sent / step, 0.0, workload.size, workload.size)
 
 
 @dataclass(frozen=True)
 class Gossip(Scheme):
-    """Synchronous elastic gossip between random pairs.
-
-    Memory: one snapshot and one received payload, and with 4 bits the anchor.
-    """
+    """Synchronous elastic gossip between random pairs."""
 
     period: int
     delay: int = 0
@@ -240,16 +239,13 @@ class Gossip(Scheme):
         payloads = simulate(setting, ranks, ROUNDS * self.period, [clocks, replicas])
         step = growth(clocks.means)
         waited = max(0.0, 1 - (workload.alone + payloads * machine.exchange) / step)
-        sent = payloads * workload.payload
-        return Outlook(step, 1 / step, waited, sent / step, _late(replicas.distances), workload.paired)
+        sent, memory = payloads * workload.payload, workload.memory()
+        return Outlook(step, 1 / step, waited, sent / step, _late(replicas.distances), memory.training, memory.device)
 
 
 @dataclass(frozen=True)
 class Asynchronous(Scheme):
-    """Asynchronous elastic gossip.
-
-    Memory: one snapshot and one received payload, and with 4 bits the anchor.
-    """
+    """Asynchronous elastic gossip."""
 
     period: int
     reproducible = False
@@ -278,15 +274,16 @@ class Asynchronous(Scheme):
         others, slow = machine.compute + own, workload.slowest + own
         rate = workload.mean(1 / others, 1 / slow)
         sent = rate * payloads * workload.payload
-        return Outlook(workload.mean(others, slow), rate, 0.0, sent, _late(events.distances), workload.paired)
+        return Outlook(
+            workload.mean(others, slow), rate, 0.0, sent, _late(events.distances), workload.memory().training
+        )
 
 
 @dataclass(frozen=True)
 class Outer(Scheme):
     """LocalSGD or DiLoCo: a round of all ranks every ``period`` steps, in the background of the step at its start.
 
-    Memory: the global parameters, the momentum for DiLoCo, the pseudo-gradient (and a rounded copy if ``wire_dtype`` is
-    narrower), and a buffer for the mean.
+    ``copies`` is 1 for the global parameters alone, and 2 with an outer momentum.
     """
 
     strategy: str
@@ -311,20 +308,15 @@ class Outer(Scheme):
         waited = 1 - (workload.alone + own / self.period) / step
         drifting = (self.period - 1) / 2  # mean number of steps since all replicas were equal
         distance = math.sqrt(drifting * (1 - 1 / workload.ranks))
-        return Outlook(step, 1 / step, waited, sent / self.period / step, distance, self.memory(workload))
-
-    def memory(self, workload: Workload) -> float:
-        """Return the bytes that a rank needs in addition to model, gradients and optimizer."""
-        narrower = workload.payload if workload.payload < workload.size else 0
-        return (self.copies + 1) * workload.size + workload.payload + narrower
+        memory = workload.memory(fragments=1, outer_momentum=0.9 if self.copies > 1 else 0.0)
+        return Outlook(step, 1 / step, waited, sent / self.period / step, distance, memory.training, memory.device)
 
 
 @dataclass(frozen=True)
 class Downpour(Scheme):
     """Workers that push to a server and pull from it. The server's link is as fast as theirs.
 
-    If the links are too slow for a push, updates accumulate until the next one. Memory: base parameters, pushed data
-    and received data. The server needs memory for another copy of the model.
+    If the links are too slow for a push, updates accumulate until the next one. The server's memory is not counted.
     """
 
     period: int
@@ -348,7 +340,8 @@ class Downpour(Scheme):
         own = pushes * workload.own(TRIP * workload.size)
         others, slow = machine.compute + own, workload.slowest + own
         rate = workload.mean(1 / others, 1 / slow)
-        return Outlook(workload.mean(others, slow), rate, 0.0, rate * pushes * workload.size, None, 3 * workload.size)
+        sent, memory = rate * pushes * workload.size, workload.memory(n_push=self.period)
+        return Outlook(workload.mean(others, slow), rate, 0.0, sent, None, memory.training, memory.device)
 
 
 SCHEMES: Sequence[Scheme] = (

@@ -216,23 +216,25 @@ def test_sent_bytes_are_bounded_by_the_link() -> None:
     assert Downpour(8).outlook(slow).sent <= 100e6 / 8 / 8, "the server's link is shared by all"
 
 
+@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
-    ("scheme", "copies", "copies_in_bfloat16"),
+    ("scheme", "host", "device", "host_of_bfloat16"),
     [
-        (AllReduced(), 1, 1),
-        (Gossip(8), 2, 1),
-        (Asynchronous(8), 2, 1),
-        (Outer("LocalSGD", 1, 32), 3, 3),
-        (Outer("DiLoCo", 2, 32), 4, 4),
-        (Downpour(8), 3, 3),
+        (AllReduced(), 1, 1, 1),
+        (Gossip(8), 2, 1, 2),
+        (Asynchronous(8), 2, None, 2),
+        (Outer("LocalSGD", 1, 32), 3, 0, 4),  # global parameters and momentum stay in float32
+        (Outer("DiLoCo", 2, 32), 4, 0, 6),
+        (Downpour(8), 2, 0, 2),
     ],
     ids=lambda value: value.name if isinstance(value, Scheme) else "",
 )
-def test_memory_counts_the_copies_that_a_rank_keeps(scheme: Scheme, copies: int, copies_in_bfloat16: int) -> None:
-    """Measured on one host: 1.0, 2.0, 3.1 and 4.1 copies for DDP, gossip, LocalSGD and DiLoCo."""
-    narrow = Workload(SLOW_LINK.parameters, 4, 200, 28.4, wire_dtype="bfloat16")
-    assert scheme.outlook(SLOW_LINK).memory == copies * SLOW_LINK.size
-    assert scheme.outlook(narrow).memory == copies_in_bfloat16 * SLOW_LINK.size
+def test_memory_counts_the_copies_that_a_rank_keeps(
+    scheme: Scheme, host: int, device: Any, host_of_bfloat16: int
+) -> None:
+    outlook, narrow = (scheme.outlook(Workload(1000, 2, 200, 28.4, nbytes=nbytes)) for nbytes in (4000, 2000))
+    assert (outlook.memory, outlook.device_memory) == (host * 4000, device and device * 4000)
+    assert narrow.memory == host_of_bfloat16 * 2000
 
 
 def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
@@ -242,7 +244,9 @@ def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
     assert Workload(10, 2, 1, 1, nbytes=20, wire_dtype="bfloat16").payload == 20, "the parameters are narrow already"
     coded = Workload(LAN.parameters, LAN.ranks, LAN.mbit, LAN.step_ms, wire_dtype="int4")
     assert LAN.size / 7.6 < coded.payload < LAN.size / 7.5
-    assert Gossip(8).outlook(coded).memory == 2 * coded.payload + LAN.size, "two snapshots and the anchor"
+    assert Gossip(8).outlook(coded).memory == pytest.approx(2 * coded.payload + LAN.size, rel=1e-3), (
+        "two snapshots and the anchor"
+    )
 
 
 # Recommendations
@@ -291,9 +295,9 @@ def test_the_command_prints_a_table_and_writes_files(
     assert main(["plan", "--parameters", "2.9M", *OPTIONS, "--out", str(tmp_path / "new")]) == 0
     table, _, rest = capsys.readouterr().out.partition("\n\n")
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
-    assert rows[0] == ["scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB"]
+    assert rows[0] == ["scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB", "GPU, MB"]
     assert [row[0] for row in rows[2:]] == [scheme.name for scheme in SCHEMES]
-    assert rows[2] == ["DDP", "1.33", "94.5", "2,002", "0.00", "11.6"]
+    assert rows[2] == ["DDP", "1.33", "94.5", "2,002", "0.00", "11.6", "11.6"]
     assert rows[-1][4] == "-", "the distance of Downpour is unknown"
     assert f"recommended: {plan.recommended.code}, because {plan.reason}." in " ".join(rest.split())
     assert table in PAGE.read_text(), "docs/plan.md shows the command's output"
