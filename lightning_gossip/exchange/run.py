@@ -25,6 +25,7 @@ from torch import nn
 from torch.distributed import DistNetworkError
 from torch.optim import Optimizer
 
+from lightning_gossip.exchange.footprint import check_host_memory
 from lightning_gossip.exchange.identity import Identity, check_settings, in_words, why_not_join
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
@@ -116,6 +117,7 @@ class Run:
 
     def begin(self, replica: Replica, activate: Callable[[], None]) -> None:
         """Create the exchange of a training; ``activate`` is called before its first step."""
+        check_host_memory(self.scheme, replica, self.membership.place)
         self._replica, self._activate = replica, activate
         self.membership.held = Held(replica.module)
         self._copies, self._untrained = OptimizerCopies(replica), Untrained(replica.module)

@@ -133,12 +133,6 @@ def differences(one: Mapping[str, Any], other: Mapping[str, Any], here: str, the
     return "; ".join(f"{name} is {ours} {here} but {theirs} {there}" for name, ours, theirs in values)
 
 
-def why_not_join(rank: int, own: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
-    """Return how the model and arguments of a joining rank differ from those of the others; empty if they do not."""
-    found = differences(own, theirs, "here", "there")
-    return found and f"rank {rank} cannot join: it differs from those that train. {found}"
-
-
 @dataclass(frozen=True)
 class Agreement:
     """Result of comparing the tensors of all ranks with :func:`agree`.
