@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor
@@ -55,6 +55,7 @@ class OptimizerCopies:
         self._replica = replica
         # the optimizers that have made an update; None for one of torch's that updates the module's own parameters
         self._seen: WeakKeyDictionary[Optimizer, OverwriteCheck | None] = WeakKeyDictionary()
+        self._plain: WeakSet[Optimizer] = WeakSet()  # those of torch's whose states have shown no copies
         self._rounded: dict[int, Tensor] = {}  # parameters, by the id of their wider copy
         self._returns = ReturnCheck(self._updated)
 
@@ -109,7 +110,14 @@ class OptimizerCopies:
     def _find(self, step: int) -> tuple[list[tuple[Tensor, Tensor]], list[tuple[OverwriteCheck, list[Tensor]]]]:
         """Return parameters with their copies, and the checks of other optimizers with the parameters to look at."""
         optimizers = dict.fromkeys((*self._seen, *self._replica.optimizers()))
-        unusual = [each for each in optimizers if self._seen.get(each, True) or _keys(each)]
+        unusual = []
+        for each in optimizers:
+            if each in self._plain:
+                continue
+            if self._seen.get(each, True) or _keys(each):
+                unusual.append(each)
+            elif each.state:
+                self._plain.add(each)
         if not unusual:
             return [], []
         own: dict[int, Tensor] = {

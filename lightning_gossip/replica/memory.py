@@ -6,12 +6,13 @@ Places in memory are read at each call, because ``.data = …`` and cuDNN's ``fl
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
+from operator import add, attrgetter, le
 from typing import NamedTuple, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_gossip.replica.tensors import is_plain
 
@@ -47,6 +48,8 @@ def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
     Raises:
         ValueError: if two tensors that require a gradient have only a part of their memory in common.
     """
+    if _lie_apart(tensors.values()):
+        return dict(tensors)
     places = {name: _place(tensor) for name, tensor in tensors.items()}
     left_out = set()
     for group in _neighbours(places):
@@ -77,6 +80,16 @@ def outside(tensors: Mapping[str, T], others: Mapping[str, Tensor]) -> dict[str,
         if any(_common(group[other], group[name]) != "none" for other in group.keys() & others.keys())
     }
     return {name: tensor for name, tensor in tensors.items() if name not in left_out}
+
+
+def _lie_apart(tensors: Collection[Tensor]) -> bool:
+    """Whether ordinary, contiguous tensors have no memory in common: the usual case, which is checked in every step."""
+    kinds = set(map(attrgetter("__class__", "layout", "is_nested"), tensors))
+    if kinds != {(nn.Parameter, torch.strided, False)} or not all(map(Tensor.is_contiguous, tensors)):
+        return False
+    spans = zip(map(Tensor.data_ptr, tensors), map(attrgetter("nbytes"), tensors), strict=True)
+    starts, sizes = zip(*sorted(spans), strict=True)
+    return all(map(le, map(add, starts, sizes), starts[1:]))
 
 
 def _place(tensor: Tensor) -> _Place | None:

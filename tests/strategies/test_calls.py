@@ -43,10 +43,17 @@ class CountsCalls(Callback):
             self.calls[code.co_filename.removeprefix(PACKAGE), code.co_qualname] += 1
 
 
-def calls(folder: Path, *faults: Callback, **arguments: Any) -> Counter[tuple[str, str]]:
+def calls(folder: Path, *faults: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
     recorder = Recorder(folder)
     strategy = ElasticGossipStrategy(start_method="fork", **arguments)
-    ranks = fit(folder, Linear(), strategy, recorder=recorder, callbacks=[CountsCalls(recorder), *faults], max_epochs=1)
+    ranks = fit(
+        folder,
+        module or Linear(),
+        strategy,
+        recorder=recorder,
+        callbacks=[CountsCalls(recorder), *faults],
+        max_epochs=1,
+    )
     found: Counter[tuple[str, str]] = ranks[0]["calls"]
     return found
 
@@ -56,6 +63,17 @@ def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path
     found = calls(tmp_path, period=100)
     assert found.total() <= 20, found
     assert len({file for file, _ in found}) <= 9, found
+
+
+def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_path: Path) -> None:
+    """Leaves out the calls with which a rank waits, whose number depends on the other rank."""
+    larger = Linear()
+    larger.more = torch.nn.ParameterList(torch.zeros(2, dtype=torch.float64) for _ in range(20))
+    larger.layer.register_forward_hook(lambda layer, x, y: y + sum((p - y.mean()).square().sum() for p in larger.more))
+    for module in (Linear(), larger):
+        found = calls(tmp_path, module=module)
+        own = sum(count for (file, _), count in found.items() if file.startswith(("/replica", "/exchange", "/rules")))
+        assert own <= 70, found
 
 
 @pytest.mark.long

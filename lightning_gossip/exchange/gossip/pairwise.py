@@ -10,8 +10,8 @@ Usable from any training loop::
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -120,8 +120,11 @@ class PairwiseExchange(GossipExchange):
             return
         transfers = self._transfers()
         if transfers or self._outer is not None:
-            with self._explaining():
+            try:
                 self._post(transfers)
+            except PartnerLost as lost:
+                self.on_partner_lost(lost, self.step)
+                raise
 
     def end_step(self) -> None:
         """End a step, after the optimizer's update: apply the exchange that is due.
@@ -317,18 +320,10 @@ class PairwiseExchange(GossipExchange):
         self.stats.wait_seconds += ready - start
         self.stats.mix_seconds += time.perf_counter() - ready
 
-    @contextmanager
-    def _explaining(self) -> Iterator[None]:
-        try:
-            yield
-        except PartnerLost as lost:
-            self.on_partner_lost(lost, self.step)
-            raise
-
     def _layout_of(self, tensors: Mapping[str, Tensor]) -> FlatLayout:
         """Return the layout of these tensors; create a new one only if names, shapes, dtypes or the device changed."""
         wire_dtype = self._anchor.wire_dtype
-        signature = (wire_dtype, *((name, p.dtype, p.shape, p.device) for name, p in tensors.items()))
+        signature = (wire_dtype, *tensors, *map(attrgetter("dtype", "shape", "device"), tensors.values()))
         if self._layout is None or signature != self._signature:
             self._layout = FlatLayout(tensors, wire_dtype)
             self._signature = signature
@@ -372,8 +367,11 @@ class PairwiseExchange(GossipExchange):
         if (exchange := self._in_flight) is None or exchange.posted is None:
             return
         start = time.perf_counter()
-        with self._explaining():
+        try:
             done = exchange.posted.wait()
+        except PartnerLost as lost:
+            self.on_partner_lost(lost, self.step)
+            raise
         if exchange.staged is not None:
             exchange.staged.ready()  # no link has waited for the copy if this rank only receives
         exchange.received = [done.received[partner] for partner in sorted(done.received)]

@@ -37,7 +37,7 @@ class Segment:
     numel: int
     blocks: int = field(default=0, repr=False)  # not in the fingerprints of layouts, which checkpoints contain
 
-    @property
+    @cached_property
     def nbytes(self) -> int:
         """Size in the buffer, in bytes."""
         return blocks.bytes_of(self.blocks, self.wire_dtype) if self.blocks else self.numel * self.wire_dtype.itemsize
