@@ -123,7 +123,7 @@ class Loading:
         self._open(own.file, mapped=False)
         replica = self._fetch([own]).get(own)
         problem = self._errors[own.file] if replica is None else refusal({**entry, **replica[KEY]})
-        if problem := self._problems(problem):  # before large parts travel in vain
+        if problem := self._problems(problem):  # before large parts are sent
             return {}, problem
         references = references_in((replica or {})[KEY])
         found = self._fetch(references.values())

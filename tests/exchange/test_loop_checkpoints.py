@@ -203,3 +203,29 @@ def test_after_a_kill_in_a_save_all_resume_from_that_save_or_the_one_before(tmp_
         shutil.rmtree(folder)
     assert firsts == sorted(firsts)
     assert set(firsts) == ({4, 5} if len(numbers) > 1 else {4})
+
+
+def test_ranks_with_their_own_pace_resume_with_their_own_replicas(tmp_path):
+    def body(rank):
+        os.makedirs(tmp_path / str(rank))
+        os.chdir(tmp_path / str(rank))
+        seen = []
+        for resume in (False, True):
+            optimizer = torch.optim.AdamW((model := nn.Linear(32, 32)).parameters())
+            with DiLoCo(model, period="auto") as replicas:
+                if resume:
+                    replicas.load("saved", optimizer=optimizer)
+                    seen.append((replicas.steps, model.weight.detach().clone()))
+                for _ in range(3 + 4 * rank):
+                    with replicas.step():
+                        model(torch.randn(4, 32)).square().mean().backward()
+                        optimizer.step()
+                replicas.wait_for_all()
+                if not resume:
+                    replicas.save("saved", optimizer=optimizer)
+                    seen.append((replicas.steps, model.weight.detach().clone()))
+        return seen
+
+    saved, resumed = zip(*run_processes(tmp_path, 2, body), strict=True)
+    assert not torch.equal(saved[0][1], saved[1][1])
+    torch.testing.assert_close(resumed, saved, rtol=0, atol=0)
