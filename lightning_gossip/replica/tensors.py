@@ -132,8 +132,10 @@ def _bytes(flat: Tensor) -> bytes:
     sums = []
     weights = _weights(flat.device)
     for block in flat[: 8 * words].view(torch.int64).split(_WORDS if flat.device.type == "cpu" else words):
-        # the shift brings the highest bit down: there, any two changes would cancel, such as signs of float64
-        sums += [(some >> 32).add_(some).mul_(weights[: some.numel()]).sum() for some in block.split(_WORDS)]
+        for some in block.split(_WORDS):
+            # the shift brings the highest bit down: there, any two changes would cancel, such as signs of float64
+            mixed, odd = (some >> 32).add_(some), weights[: some.numel()]
+            sums.append(torch.dot(mixed, odd) if mixed.is_cpu else mixed.mul_(odd).sum())  # CUDA has no dot of integers
     return _copied_bytes(torch.stack(sums)) + _copied_bytes(flat[8 * words :])
 
 

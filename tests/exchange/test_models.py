@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,7 +35,8 @@ def gloo(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     monkeypatch.setattr(dist, "broadcast", broadcast)
     monkeypatch.setattr(dist, "all_gather", all_gather)
-    monkeypatch.setattr(dist, "get_backend", lambda group: "gloo")
+    on_cpu = SimpleNamespace(_device_types=[torch.device("cpu")])
+    monkeypatch.setattr(dist.distributed_c10d, "_get_default_group", lambda: on_cpu)
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda group: groups.own.size())
     return join
