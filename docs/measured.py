@@ -262,9 +262,15 @@ def frozen(strategy: str, column: str) -> float:
     return value("frozen", column, label="after", strategy=strategy)
 
 
+def rounded_consensus() -> float:
+    """Return the largest difference in loss between a rounded consensus model and the exact mean, in per cent."""
+    return max(100 * abs(float(row["rounded"]) / float(row["exact"]) - 1) for row in _rows("consensus", {}))
+
+
 FUNCTIONS = {
     function.__name__: function
     for function in (
+        rounded_consensus,
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
         tuned, mapped, tuning_time,

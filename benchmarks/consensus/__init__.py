@@ -1,0 +1,1 @@
+"""The consensus model from rounded differences, beside the exact mean."""
