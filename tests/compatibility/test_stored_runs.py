@@ -13,6 +13,7 @@ import forked
 import pandas as pd
 import pytest
 import torch
+import write_shared_replicas
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Tensor
 from write_examples import EXAMPLES, RANKS, STORED, fit
@@ -147,3 +148,13 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
         assert row["val_loss"] == pytest.approx(VAL_LOSS)
         assert row["bytes_sent_per_rank"] == 160
     assert all(len(read_run(STORED / run / "version_0").ranks) == RANKS for run in RUNS)
+
+
+@pytest.mark.forks
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize("kind", write_shared_replicas.KINDS)
+def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
+    """Their files leave out the frozen layer, and what the replica's first rank has."""
+    shutil.unpack_archive(STORED / "shared_replicas_dfcd5c7.zip", tmp_path)
+    ended = write_shared_replicas.train(tmp_path, kind, ckpt_path=tmp_path / kind / "epoch=0.ckpt")
+    torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt"), rtol=1e-9, atol=0)
