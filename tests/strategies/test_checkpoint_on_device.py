@@ -1,0 +1,44 @@
+"""A checkpoint copies nothing on the parameters' device."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from forked import Linear, Recorder, fit
+from lightning.pytorch.plugins.io import AsyncCheckpointIO
+from on_device import Accelerator, on_device, take_peak
+from torch import nn
+
+from lightning_gossip import DiLoCoStrategy
+
+pytestmark = pytest.mark.forks
+
+WIDTH = 768  # the consensus model needs half a megabyte of scratch at any size
+
+
+class Wide(Linear):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Sequential(nn.Linear(3, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 1)).double()
+
+
+class Measures(Recorder):
+    def on_train_epoch_end(self, trainer, module):
+        take_peak()
+        before = take_peak()
+        trainer.save_checkpoint(self.folder / "last.ckpt")
+        torch.save({"added": take_peak() - before}, self.folder / f"rank_{trainer.global_rank}.pt")
+
+    def on_fit_end(self, trainer, module):
+        pass
+
+
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize(("evaluate", "plugins"), [("consensus", [AsyncCheckpointIO]), ("replica", [])])
+def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, evaluate, plugins):
+    def train():
+        strategy = DiLoCoStrategy(period=4, delay=3, outer_warmup=0, evaluate=evaluate, start_method="fork")
+        options = {"accelerator": Accelerator(), "plugins": [plugin() for plugin in plugins], "max_epochs": 1}
+        return fit(tmp_path, Wide(), strategy, recorder=Measures(tmp_path), **options)
+
+    assert max(rank["added"] for rank in on_device(train, piece=2**14)) < 0.25 * 8 * WIDTH**2
