@@ -45,7 +45,7 @@ class Decisions:
         self._trainer, self._membership = trainer, membership
         self._independent, self._min_replicas = independent, min_replicas
         self.agreed: dict[int, list[str]] = {}
-        self._wishes: set[str] = set()
+        self._requests: set[str] = set()
         self._jit = False
         self._save_at: float | None = None  # by the monotonic clock, once SIGTERM has come
         self._leaves_at: int | None = None
@@ -102,11 +102,11 @@ class Decisions:
             scheduled.should_training_stop = True
         raised = {flag for flag in flags if getattr(control, flag)}
         common = {flag for flag in raised if getattr(scheduled, flag)}
-        self._wishes = (self._wishes | raised) - common - set(self.agreed.get(step, ()))
+        self._requests = (self._requests | raised) - common - set(self.agreed.get(step, ()))
         # only one action is scheduled at a time, and another one may have come first
         awaited = actions.called not in (None, _DECISION) and actions.pending_barriers.awaited_barrier == _DECISION
         # if others wait at another barrier already, this process asks again after a later step
-        if (self._wishes or terminated or awaited) and coordinator.claim(_DECISION)[1] == _DECISION:
+        if (self._requests or terminated or awaited) and coordinator.claim(_DECISION)[1] == _DECISION:
             actions.note(_DECISION)
             self._agree(step)
         agreed = set(self.agreed.get(step, ()))
@@ -116,17 +116,17 @@ class Decisions:
         return bool(agreed & _ONCE)
 
     def _agree(self, earliest: int) -> None:
-        """Meet the others, and note all wishes for a step; this process can follow them at step ``earliest``."""
+        """Meet the others, and note all requests for a step; this process can follow them at step ``earliest``."""
         membership = self._membership
-        own = earliest, self._wishes, None if self._save_at is None else membership.place.rank
-        steps, wishes, ranks = zip(*membership.collective(_DECISION, partial(gathered, own)), strict=True)
+        own = earliest, self._requests, None if self._save_at is None else membership.place.rank
+        steps, requests, ranks = zip(*membership.collective(_DECISION, partial(gathered, own)), strict=True)
         membership.coordinator.actions.finish(_DECISION)
-        step, flags = max(steps), set().union(*wishes)
+        step, flags = max(steps), set().union(*requests)
         if leaving := {rank // membership.replica_size for rank in ranks if rank is not None}:
             staying = {rank // membership.replica_size for rank in membership.members} - leaving
             continues = self._min_replicas is not None and len(staying) >= self._min_replicas
             flags |= {"should_save"} if continues else _SAVE_AND_STOP
             if continues and membership.place.rank // membership.replica_size in leaving:
                 self._leaves_at = step
-        self._wishes, self._save_at = set(), self._save_at if own[2] is None else None
+        self._requests, self._save_at = set(), self._save_at if own[2] is None else None
         self.agreed[step] = sorted(flags.union(self.agreed.get(step, ())))
