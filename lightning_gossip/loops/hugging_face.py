@@ -104,7 +104,7 @@ class ReplicaCallback(TrainerCallback):
         handler = trainer.callback_handler
         # first, so that the others see the parameters after an exchange, and the consensus model at the end
         handler.callbacks = [self, *(callback for callback in handler.callbacks if callback is not self)]
-        for name, around in {
+        arounds: dict[str, Callable[..., Any]] = {
             "train": self._note_checkpoint,
             "_inner_training_loop": self._train,
             "_maybe_log_save_evaluate": self._log_evaluate_save,
@@ -112,7 +112,8 @@ class ReplicaCallback(TrainerCallback):
             "predict": self._evaluate,
             "evaluation_loop": self._agree_on_metrics,
             "save_model": self._save_model,
-        }.items():
+        }
+        for name, around in arounds.items():
             method = getattr(trainer, name)
             setattr(trainer, name, wraps(method)(partial(around, trainer, method)))
 
@@ -169,7 +170,7 @@ class ReplicaCallback(TrainerCallback):
     def _agree_on_metrics(
         self, trainer: Trainer, method: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        if isinstance(dataloader, DataLoaderDispatcher) and trainer.args.accelerator_config.dispatch_batches is None:
+        if isinstance(dataloader, DataLoaderDispatcher) and trainer.accelerator.dispatch_batches is None:
             warnings.warn(
                 "Process 0 sends the others every batch of an iterable evaluation set, as under DDP. On a slow link,"
                 " pass a dataset with an index, or `independent=True`.",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, cast
+from typing import Any
 
 import torch.distributed as dist
 import transformers
@@ -89,7 +89,7 @@ def common_settings(trainer: Trainer) -> dict[str, str]:
     names = [*_COMMON, *["dataloader_num_workers"] * streams]
     values = {name: getattr(trainer.args, name) for name in names}
     if has_length(trainer.train_dataset) and (values["max_steps"] <= 0 or "epoch" in values.values()):
-        values["len(train_dataset)"] = len(cast(Sized, trainer.train_dataset))
+        values["len(train_dataset)"] = len(trainer.train_dataset)
     return {f"`{name}`": _text(value) for name, value in values.items()}
 
 
