@@ -252,6 +252,8 @@ class Run:
             self.settle(reason)
         consensus.prepare()
         shared = self._shared if of_replicas else None
+        if shared is not None:  # a replica's own collectives would not notice that one of its ranks has stopped
+            self.membership.barrier(f"consensus for {reason}")
         with nullcontext() if shared is None else shared.sharing_reference():
             distance = self.membership.collective(f"consensus for {reason}", consensus.build)
         if consensus is self.consensus:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -11,6 +14,7 @@ from torch.utils.data import DataLoader
 from traffic import count_collectives, here
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip.replica.consensus import narrow
 
 pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
 
@@ -93,6 +97,28 @@ def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatc
     ranks, saved = run(tmp_path, monkeypatch, ChangedBeforeSaving(), strategy, max_epochs=1)
     for seen in ranks:
         assert float((saved - seen["validated"])[0, 0]) == pytest.approx(2**-7, rel=0.02)
+        assert torch.equal(seen["state"]["layer.weight"], saved)
+
+
+@pytest.mark.faults
+def test_a_rank_is_lost_while_differences_are_under_way(tmp_path, monkeypatch):
+    start, started = narrow.start_all_gather, []
+
+    def dying(tensor):
+        started.append(tensor)
+        if torch.distributed.get_rank() == 2 and len(started) == 4:
+            torch.save({}, tmp_path / "rank_2.pt")
+            os.kill(os.getpid(), signal.SIGKILL)
+        return start(tensor)
+
+    monkeypatch.setattr(narrow, "MESSAGE", 2**13)
+    monkeypatch.setattr(narrow, "start_all_gather", dying)
+    strategy = LocalSGDStrategy(period=4, wire_dtype="int4", min_replicas=2, start_method="fork")
+    (*survivors, lost), saved = run(tmp_path, monkeypatch, Square(), strategy, devices=3, max_epochs=1)
+    assert not lost
+    assert 0 < (saved - Square().layer.weight).abs().max() < 6 * 4e-4  # six steps of AdamW
+    for seen in survivors:
+        assert torch.equal(seen["validated"], saved)
         assert torch.equal(seen["state"]["layer.weight"], saved)
 
 
