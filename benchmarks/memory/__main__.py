@@ -5,7 +5,8 @@
 
 The device is a stand-in (``benchmarks/shared/stand_in.py``). A figure is the slope between two sizes of the model, so
 memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
-are those of rank 0's process without the device, and without Downpour's server. Existing rows are not measured again.
+are those of rank 0's process without the device, and without Downpour's server. A donor's transfer buffers keep their
+size, and distort its host's figure for training. Existing rows are not measured again.
 """
 
 from __future__ import annotations

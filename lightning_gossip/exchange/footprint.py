@@ -57,7 +57,7 @@ def footprint(arguments: Mapping[str, Any], itemsize: int = 4) -> Footprint:
     width = itemsize if wire_dtype is None else wire_dtype.itemsize if bits is None else bits / 8 + 4 / BLOCK
     wire, wide = min(1.0, width / itemsize), max(1.0, 4 / itemsize)
     momentum, delays = arguments.get("outer_momentum", 0) > 0, arguments.get("delay", 0) > 0
-    device = passing = 0.0
+    device = passing = paused = 0.0
     if "n_push" in arguments:
         kept, saved = 2.0, 1.0
     elif "fragments" in arguments:
@@ -68,8 +68,9 @@ def footprint(arguments: Mapping[str, Any], itemsize: int = 4) -> Footprint:
         outer = 1 + momentum if momentum or arguments.get("outer_lr", 1) != 1 else 0
         device, kept, saved = wire, 2 * wire + (bits == 4) + outer + (outer and wire < 1), outer + 2 * wire * delays
         passing = 2 * wide if outer and bits else 0  # both snapshots are converted before they are mixed
+        paused = (bits == 4) + wire * delays  # the next anchor, and a copy of a received snapshot
     # a validation sets the replica aside; a checkpoint also copies the weights and the optimizer's state
-    return Footprint(device, kept + passing, kept + 1, kept + 1 + saved + 3)
+    return Footprint(device, kept + passing, kept + 1 + paused, kept + 1 + saved + 3)
 
 
 def check_host_memory(scheme: Scheme, replica: Replica, place: Place) -> None:

@@ -1,0 +1,88 @@
+"""What fits on a device alone fits as a replica; the host's memory is as predicted, and is checked at the start."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+from on_device import on_device
+from processes import run_processes
+from torch import nn
+
+import lightning_gossip
+from benchmarks import RESULTS
+from benchmarks.memory.__main__ import DTYPES, FILE, SETUPS
+from benchmarks.memory.training import Layers, peaks
+from benchmarks.shared.rows import read
+from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
+from lightning_gossip.exchange import footprint
+
+
+@pytest.mark.forks
+@pytest.mark.one_in(7)
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("setup", [name for name in SETUPS if name != "alone"])
+def test_only_gossip_keeps_a_copy_of_the_model_on_the_device(setup, dtype):
+    module = Layers(64, 64, DTYPES[dtype])
+    found = on_device(partial(peaks, *SETUPS[setup], module))
+    trained, pieces = sum(p.nbytes for p in module.parameters()), 16 * 4 * 2**11  # 64 MB with pieces of the real size
+    limit = (5 if setup.startswith("gossip") else 4) * trained + pieces
+    assert 4 * trained <= max(device for device, _ in found.values()) <= limit, found
+
+
+def test_the_footprints_are_the_measured_ones():
+    for row in read(RESULTS / FILE):
+        name, arguments = SETUPS[row["setup"]]
+        if name != "alone":
+            scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
+            predicted = footprint.footprint(scheme.as_json(), DTYPES[row["dtype"]].itemsize)
+            assert float(row["device"]) == pytest.approx(4 + predicted.device, abs=0.05), row
+            for phase in ("training", "validation", "checkpoint") if "restarts" not in arguments else ():
+                assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.15, abs=0.5), row
+
+
+@pytest.mark.forks
+def test_host_memory_that_will_not_suffice_is_reported_at_the_start(tmp_path, monkeypatch, caplog):
+    def start(rank):
+        found = []
+        for available in (10**9, 2 * 10**7):  # 9 times the 4 MB of the model are needed
+            monkeypatch.setattr(footprint, "available_bytes", lambda available=available: available)
+            with caplog.at_level(logging.WARNING), LocalSGD(nn.Linear(1000, 1000), period=2):
+                found.append("of memory available" in caplog.text)
+        return found
+
+    assert run_processes(tmp_path, 2, start) == [[False, True]] * 2
+
+
+def test_the_limit_of_a_container_or_job_counts(tmp_path, monkeypatch):
+    (tmp_path / "job" / "step").mkdir(parents=True)
+    for folder, limit in (("job", "5000"), ("job/step", "max")):
+        (tmp_path / folder / "memory.max").write_text(f"{limit}\n")
+        (tmp_path / folder / "memory.stat").write_text("anon 1000\nfile 3000\nshmem 500\n")
+    monkeypatch.setattr(footprint, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(footprint, "_OWN_CGROUP", tmp_path / "own")
+    assert footprint.available_bytes() > 5000
+    for own in ("job/step", "job"):
+        (tmp_path / "own").write_text(f"0::/{own}\n")
+        assert footprint.available_bytes() == 3500
+    monkeypatch.setattr(footprint, "_CGROUPS", tmp_path / "job")
+    (tmp_path / "own").write_text("0::/\n")
+    assert footprint.available_bytes() == 3500
+
+
+@pytest.mark.parametrize(
+    ("strategy", "backend"),
+    [
+        (LocalSGDStrategy, "gloo"),
+        (partial(DiLoCoStrategy, replica_size="node"), "gloo"),
+        (partial(ElasticGossipStrategy, min_replicas=1), "gloo"),
+        (ElasticGossipStrategy, "nccl"),
+        (partial(LocalSGDStrategy, replica_size=2), "nccl"),
+    ],
+)
+@pytest.mark.one_in(1)
+def test_a_scheme_that_needs_gloo_takes_it_on_a_gpu(strategy, backend):
+    made = strategy(parallel_devices=[torch.device("cuda", 0)])
+    assert made._get_process_group_backend() == backend
