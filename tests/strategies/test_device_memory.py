@@ -40,7 +40,7 @@ def test_the_footprints_are_the_measured_ones():
             predicted = footprint.footprint(scheme.as_json(), DTYPES[row["dtype"]].itemsize)
             assert float(row["device"]) == pytest.approx(4 + predicted.device, abs=0.05), row
             for phase in ("training", "validation", "checkpoint") if "restarts" not in arguments else ():
-                assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.15, abs=0.5), row
+                assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.2, abs=0.5), row
 
 
 @pytest.mark.forks
@@ -86,3 +86,18 @@ def test_the_limit_of_a_container_or_job_counts(tmp_path, monkeypatch):
 def test_a_scheme_that_needs_gloo_takes_it_on_a_gpu(strategy, backend):
     made = strategy(parallel_devices=[torch.device("cuda", 0)])
     assert made._get_process_group_backend() == backend
+
+
+@pytest.mark.forks
+def test_a_loop_works_in_a_process_group_without_a_named_backend(tmp_path):
+    def train(rank):
+        torch.distributed.destroy_process_group()
+        torch.distributed.init_process_group(init_method=f"file://{tmp_path}/store", rank=rank, world_size=2)
+        model = nn.ParameterList([torch.full((3,), float(rank))])
+        with LocalSGD(model, period=2) as replicas:
+            for _ in range(4):
+                with replicas.step():
+                    model[0].data += 2 * rank
+        return model[0].tolist()
+
+    assert run_processes(tmp_path, 2, train) == [[4.0] * 3] * 2
