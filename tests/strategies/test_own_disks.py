@@ -240,3 +240,20 @@ def test_removing_a_checkpoint_of_an_earlier_run_leaves_the_others_in_its_direct
         (tmp_path / disk / "saved").rename(tmp_path / disk / "earlier")
     train("ab", 1, callbacks=[Removes()])
     assert list(tmp_path.glob("b/earlier/epoch=1.ckpt.replicas/*/rank_1.pt"))
+
+
+@pytest.mark.faults
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize("lost", [0, 1])
+def test_the_remaining_ranks_save_again_what_a_lost_rank_was_to_store(tmp_path, train, monkeypatch, lost):
+    """Only the first rank's file has the global parameters and the momentum."""
+    monkeypatch.setitem(SCHEMES, "elastic", lambda **options: SCHEMES["DiLoCo"](min_replicas=2, **options))
+    torch.save(None, tmp_path / f"rank_{lost}.pt")
+    saving = {"filename": "last", "save_last": False, "enable_version_counter": False}
+    train("aaa", 2, scheme="elastic", saving=saving, plugins=[Kills(f"rank_{lost}.pt", after=False)])
+    path, left = tmp_path / "a/saved/last.ckpt", [rank for rank in range(3) if rank != lost]
+    assert torch.load(path, weights_only=True)[KEY]["ranks"] == left
+    one, other = (replica_of(path, rank)[KEY]["state"]["outer"] for rank in left)
+    assert one["velocities"]["layer.1.weight"].any()
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
+    assert save_ids(tmp_path / "a") == referred(tmp_path / "a")
