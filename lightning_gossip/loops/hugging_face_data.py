@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from itertools import cycle, islice
 from typing import Any
 
+from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer
 
@@ -118,6 +119,8 @@ def divided_loader(trainer: Trainer, make: Callable[[], Any], share: Share, inde
             # sentence-transformers wants no row twice, and drops the last rows itself only under DDP
             with changed(trainer.args, dataloader_drop_last=True):
                 loader = make()
+    if isinstance(shard := getattr(loader, "batch_sampler", None), BatchSamplerShard):
+        vars(shard).pop("sampler", None)  # through it, older versions set the epoch to 0 when they skip batches
     if not (prepared or share.is_equal):
         raise ValueError(
             f"`get_train_dataloader` must call `accelerator.prepare` to divide the data as {list(share.sizes)}. Call"

@@ -119,6 +119,7 @@ class Rejoined(LightningModule):
 
 @pytest.mark.one_in(1)
 @pytest.mark.parametrize("quantized", QUANTIZED)
+@pytest.mark.long
 def test_a_fit_gets_only_the_frozen_layer_that_differs(tmp_path, sent, quantized):
     options = {"min_replicas": 1, "restarts": 1, "start_method": "fork", "timeout": timedelta(seconds=60)}
     data = {"train": DataLoader(range(40)), "val": DataLoader(range(2)), "num_sanity_val_steps": 1}

@@ -44,6 +44,7 @@ def test_own_disks_keep_the_limit_and_resume_exactly(tmp_path):
     run_ranks(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_machine_with_an_empty_disk_resumes_exactly(tmp_path):
     """It may be rank 0: the other one has written the checkpoints if rank 0 was lost."""
 

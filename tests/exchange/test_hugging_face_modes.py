@@ -140,6 +140,7 @@ def test_unequal_batch_sizes_divide_the_rows_in_proportion(tmp_path):
             assert {row for batch in fast[epoch] + slow[epoch] for row in batch} == set(range(18))
 
 
+@pytest.mark.long
 def test_unequal_batch_sizes_make_the_update_of_one_large_batch_and_resume(tmp_path):
     def body(rank):
         states = []
@@ -259,6 +260,7 @@ def test_sigterm_saves_one_checkpoint_that_resumes_exactly(tmp_path):
 
 @has_jit
 @pytest.mark.faults
+@pytest.mark.long
 def test_sigterm_to_one_process_leaves_the_other_training(tmp_path):
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
