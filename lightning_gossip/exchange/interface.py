@@ -185,6 +185,10 @@ class Scheme(Protocol):
     def synchronous(self) -> bool:
         """Whether all ranks make their steps at the same pace. If not, each rank has its own."""
 
+    @property
+    def by_the_clock(self) -> bool:
+        """Whether rounds follow the clock, so that ranks apply them at different steps."""
+
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
         """Return why replicas cannot train on ``device`` or over ``backend``, and a remedy; empty if they can."""
 

@@ -262,7 +262,7 @@ class Run:
 
     def settle(self, reason: str) -> None:
         """Apply rounds in flight on all ranks, if they follow the clock: ranks apply those at different moments."""
-        if getattr(self.scheme, "by_the_clock", False):
+        if self.scheme.by_the_clock:
             self.membership.barrier(f"rounds before {reason}")
             self.finish()
 

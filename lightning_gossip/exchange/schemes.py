@@ -192,6 +192,7 @@ class PeriodicAveraging:
         ValueError: if an argument is invalid.
     """
 
+    synchronous, by_the_clock = True, False  # also of schemes in the pickles of earlier versions
     make_rounds: Callable[..., Rounds] = Rounds
 
     def __init__(
@@ -206,17 +207,22 @@ class PeriodicAveraging:
         self.period, self.by_the_clock = period, period == "auto"
         self.synchronous = not (self.by_the_clock and own_pace)
         if self.by_the_clock:
-            self._steps, self.delay, self.fragments = LEAST_STEPS, 0, 1
+            self.delay, self.fragments = 0, 1
             for name, given, only in (("delay", delay, 0), ("fragments", fragments, 1)):
                 if given != only:
                     raise ValueError(f"`{name}` must be {only} with `period='auto'`, which times rounds; got {given!r}")
         else:
-            self._steps = steps = check_integer("period", period, low=1, why="or 'auto'" * isinstance(period, str))
+            steps = check_integer("period", period, low=1, why="or 'auto'" * isinstance(period, str))
             self.delay = check_integer("delay", delay, low=0, high=steps - 1, why="at most period - 1")
             self.fragments = check_integer("fragments", fragments, low=1, high=steps, why="at most period")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         self.outer = outer or OuterStep()
         self._arguments = {} if outer is None else _arguments_of(outer)
+
+    @property
+    def _steps(self) -> int:
+        """The least number of steps from one round to the next."""
+        return LEAST_STEPS if self.period == "auto" else self.period
 
     def as_json(self) -> dict[str, Any]:
         """Return the arguments by name."""

@@ -91,7 +91,6 @@ class Replicas:
         """Process group of the ranks that train this rank's replica, with ``replica_size``."""
         self._module, self._scheme, self._state = module, scheme, state
         self._closed = self._holds_consensus = False
-        self._by_the_clock: bool = getattr(scheme, "by_the_clock", False)
         self._batches: LoopBatches | None = None
         self.given: dict[str, Any] | None = None
         """Result of ``state`` on the donor, on the CPU; None in a process that did not join later."""
@@ -192,7 +191,7 @@ class Replicas:
         if self._batches is None:
             self._batches = LoopBatches(self._membership)
             self._running.closing.callback(self._batches.close)
-            self._membership.coordinator.actions.synchronous = self._scheme.synchronous and not self._by_the_clock
+            self._membership.coordinator.actions.synchronous = self._scheme.synchronous and not self._scheme.by_the_clock
         yield from self._batches.of(loader, check_integer("epoch", epoch, low=0))
         if not self._run.has_begun:  # a joining rank may find no batch left
             self._run.begin_first_step()
@@ -330,7 +329,7 @@ class Replicas:
         Save it on all ranks after the same step, together with the state dicts of the module and the optimizer. A
         training that loads all three continues bit for bit.
         """
-        if self._by_the_clock:  # else a rank that has trained on could complete a round that this state lacks
+        if self._scheme.by_the_clock:  # else a rank that has trained on could complete a round that this state lacks
             self._running.membership.barrier("state_dict")
         return self._running.state_dict()
 

@@ -32,7 +32,7 @@ class Downpour:
         ValueError: if an argument is invalid.
     """
 
-    synchronous = False
+    synchronous = by_the_clock = False
 
     def __init__(
         self,

@@ -109,7 +109,6 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             )
         super().__init__(scheme, options)
         self.checkpoints = Checkpoints(self)
-        self._by_the_clock: bool = getattr(scheme, "by_the_clock", False)
 
     @override
     def __getstate__(self) -> dict[str, Any]:
@@ -258,7 +257,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resume(trainer)
         if exchange.read_by_partners:
             hooks.before_optimizers_update(self, exchange.before_update)
-        hooks.before_validations(trainer, partial(run.settle, "a validation") if self._by_the_clock else exchange.pause)
+        hooks.before_validations(trainer, partial(run.settle, "a validation") if self.scheme.by_the_clock else exchange.pause)
         hooks.before_training_ends(trainer, self._finish)
         hooks.run_steps_between(trainer, run.begin_step, run.end_step)
         self._measure(trainer, run)
@@ -286,7 +285,7 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             if gain is not None:
                 gain.count(samples)
 
-        if gain is not None or self._by_the_clock:
+        if gain is not None or self.scheme.by_the_clock:
             patches.patch(self, "on_train_batch_start", count)
 
     @override

@@ -71,7 +71,7 @@ def summary(metrics: Mapping[str, float]) -> str:
 
 def remedy(scheme: Scheme) -> str:
     """Return what to try if one machine alone is faster."""
-    if not getattr(scheme, "by_the_clock", False):
+    if not scheme.by_the_clock:
         return "Use `LocalSGDStrategy(period='auto', wire_dtype='int4')`, in which no machine waits for another."
     if scheme.as_json()["wire_dtype"] != "int4":
         return "Set `wire_dtype='int4'`, let ranks take batches on demand, or train on that machine alone."
