@@ -79,7 +79,8 @@ def _files(path: Path) -> list[Path]:
         whole = defaultdict(list)
         for file in sorted(path.iterdir()):
             whole[_SHARD.sub("", file.name).removesuffix(".index.json")].append(file)
-        found = next((whole[name] for name in _MODELS if name in whole), None) or sorted(path.glob("*.safetensors"))
+        known = [whole[name] for name in _MODELS if name in whole]
+        found = known[0] if known else sorted(path.glob("*.safetensors"))
         if index := next((file for file in found if file.name.endswith(".index.json")), None):
             try:
                 found = [path / name for name in json.loads(index.read_bytes())["weight_map"].values()]
