@@ -196,6 +196,7 @@ class Checkpoints:
             loaded = self._replicas.saves.load(
                 folder / _INDEX,
                 refusal=lambda entry: "" if entry["class"] == kind else f"it was saved by {entry['class']}",
+                by_rank=True,
             )
             own, problem = loaded.replica, loaded.problem
         except FileNotFoundError:  # version 0.3.0 wrote one file for each rank

@@ -67,7 +67,7 @@ class LoopCheckpoints:
         for name, target in targets.items():
             if not _is_stateful(target):
                 raise ValueError(f"`{name}` must have `load_state_dict`, got {target!r}. `load` returns other values.")
-        loaded = self.saves.load(os.path.join(folder, CHECKPOINT), refusal=self._refusal)
+        loaded = self.saves.load(os.path.join(folder, CHECKPOINT), refusal=self._refusal, by_rank=True)
         saved, run = loaded.replica or loaded.checkpoint, self._run
         if missing := targets.keys() - saved["state"].keys():
             raise ValueError(f"{folder} has no `{min(missing)}`. It was saved with {sorted(saved['state'])}.")

@@ -61,8 +61,8 @@ class Loaded:
 class Loading:
     """One load of the checkpoint at ``path``, on one rank."""
 
-    def __init__(self, ranks: Ranks, disk: Disk, path: str) -> None:
-        self._ranks, self._disk, self._path = ranks, disk, path
+    def __init__(self, ranks: Ranks, disk: Disk, path: str, by_rank: bool) -> None:
+        self._ranks, self._disk, self._path, self._by_rank = ranks, disk, path, by_rank
         self._files: dict[int, dict[str, Any] | None] = {}  # None if this disk lacks it
         self._errors: dict[int, str] = {}
         self._save_id = self._folder = ""
@@ -118,6 +118,8 @@ class Loading:
         """Return this rank's complete replica, and why any rank has none."""
         members = self._ranks.members()
         ranks = list(entry.get("ranks", range(len(members))))  # version 0.1 saved all ranks
+        if self._by_rank and set(ranks) == set(members):  # a rank that had rejoined was the last member
+            ranks = list(members)
         self._save_id, self._folder = entry["save_id"], find_save(entry["save_id"], *paths)
         own = Reference(ranks[members.index(self._ranks.rank())], ())
         self._open(own.file, mapped=False)

@@ -141,6 +141,7 @@ class Saves:
         refusal: Callable[[Mapping[str, Any]], str] = lambda entry: "",
         replicas: bool = True,
         mapped: bool = False,
+        by_rank: bool = False,
     ) -> Loaded:
         """Return each rank's replica from the checkpoint of the first rank that has one, or else that checkpoint.
 
@@ -153,9 +154,11 @@ class Saves:
                 checkpoint, and then of a replica file; empty if they can.
             replicas: whether to look for replica files.
             mapped: whether the checkpoint's tensors may stay on the disk until they are used.
+            by_rank: whether a rank gets its own replica, and not that of its place among the members, if the same
+                ranks have saved; for loops that divide their data by rank.
 
         Raises:
             FileNotFoundError: on all ranks, if none has the checkpoint.
         """
         self._removal.note_loaded(str(path))
-        return Loading(self._ranks, disk, str(path)).load(refusal if replicas else None, mapped)
+        return Loading(self._ranks, disk, str(path), by_rank).load(refusal if replicas else None, mapped)

@@ -11,6 +11,7 @@ from processes import fork
 from trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of, transformers
 
 from lightning_gossip import DiLoCo, LocalSGD, ReplicaCallback
+from lightning_gossip.saves.disk import KEY
 
 pytestmark = pytest.mark.forks
 
@@ -37,6 +38,9 @@ def test_own_disks_keep_the_limit_and_resume_exactly(tmp_path):
         assert [path.name for path in (disk / "checkpoint-8").rglob("rank_*.pt")] == [f"rank_{rank}.pt"]
         if rank == 0:  # as if it had been killed in that save
             (disk / "checkpoint-9" / "trainer_state.json").write_text("{")
+            index = torch.load(disk / "checkpoint-8" / "replicas.pt")
+            index[KEY]["ranks"].reverse()  # the order of the members after rank 0 has rejoined
+            torch.save(index, disk / "checkpoint-8" / "replicas.pt")
         steps = []
         assert_equal(trained(disk, True, on(on_step_end=lambda state, *_: steps.append(state.global_step))), unbroken)
         assert steps == [9]
