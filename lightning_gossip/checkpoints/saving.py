@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -132,13 +132,19 @@ class Checkpoints:
                 if not (kept := context.kept):
                     stack.enter_context(context.saving())
                 with context.replica():
-                    self._replica_state = copied(self._strategy.module.state_dict(), context.changed_storages())
+                    self._replica_state = self._copied(self._strategy.module.state_dict(), context.changed_storages())
                 self._dumped = {}
                 if kept:
                     stack.enter_context(context.saving())
                 yield
         finally:
             self._replica_state = None
+
+    def _copied(self, state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[str, Any]:
+        """Copy to the host, unless a hook may combine entries of the checkpoint with tensors on the device."""
+        trainer = self._strategy.trainer
+        has_hook = trainer is not None and hooks.has_hook(trainer, "on_save_checkpoint")
+        return copied(state, changed_storages, to_host=not has_hook)
 
     def module_state(self) -> dict[str, Any]:
         """Return the state of the module during a save: the consensus model's, or its own if replicas are evaluated."""
@@ -148,7 +154,7 @@ class Checkpoints:
         with context.replica() if context is not None and self._replica_state is None else nullcontext():
             # without a consensus context, nothing is replaced before the copy in `_parted`
             changed_storages = frozenset() if context is None else context.changed_storages()
-            self._dumped = copied(self._strategy.module.state_dict(), changed_storages)
+            self._dumped = self._copied(self._strategy.module.state_dict(), changed_storages)
         return dict(self._dumped)
 
     def save(
@@ -226,13 +232,13 @@ class Checkpoints:
         consensus = self._consensus or self._strategy.make_consensus()
         with on_device(self._strategy.module, self._strategy.root_device):
             if consensus.holds:
-                return state, copied(self._strategy.module.state_dict(), consensus.changed_storages())
+                return state, self._copied(self._strategy.module.state_dict(), consensus.changed_storages())
             self._strategy.build(consensus, "a checkpoint")
             changed_storages = consensus.changed_storages()
             consensus.enter()
-            built = copied(self._strategy.module.state_dict(), changed_storages)
+            built = self._copied(self._strategy.module.state_dict(), changed_storages)
             consensus.leave()
-            replica = copied(state, changed_storages)
+            replica = self._copied(state, changed_storages)
             consensus.forget()
         return replica, built
 

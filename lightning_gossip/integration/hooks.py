@@ -233,7 +233,11 @@ def share_monitored_metrics(trainer: pl.Trainer, broadcast: Callable[[Any], Any]
 
 def may_swap_in_validation(trainer: pl.Trainer) -> bool:
     """Whether the module or a callback has a hook at the start of a validation epoch."""
-    hook = "on_validation_epoch_start"
+    return has_hook(trainer, "on_validation_epoch_start")
+
+
+def has_hook(trainer: pl.Trainer, hook: str) -> bool:
+    """Whether the module or a callback overrides the hook with this name."""
     callbacks: list[Any] = vars(trainer)["callbacks"]
     return is_overridden(hook, trainer.lightning_module) or any(
         getattr(type(callback), hook) is not getattr(pl.Callback, hook) or hook in vars(callback)

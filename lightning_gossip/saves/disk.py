@@ -44,7 +44,7 @@ class Disk:
 
     def write(self, contents: dict[str, Any], path: str) -> None:
         """Write a replica file, which is complete when this returns."""
-        write_atomically(contents, Path(path))
+        write_atomically(contents, _local(path))
 
     def write_checkpoint(self, contents: dict[str, Any], path: str, then: Callable[[], None]) -> None:
         """Write a checkpoint, and call ``then`` once it is complete, which may be later and in another thread."""
@@ -53,7 +53,7 @@ class Disk:
 
     def read(self, path: str, mapped: bool = False) -> dict[str, Any]:
         """Return the contents of a file, on the CPU. If it is ``mapped``, only the tensors that are used are read."""
-        contents: dict[str, Any] = torch.load(path, "cpu", weights_only=True, mmap=mapped)
+        contents: dict[str, Any] = torch.load(_local(path), "cpu", weights_only=True, mmap=mapped)
         return contents
 
     def remove(self, path: str) -> None:
@@ -135,6 +135,12 @@ def local_path(path: str | os.PathLike[str]) -> Path | None:
     return Path(name) if isinstance(filesystem, LocalFileSystem) else None
 
 
+def _local(path: str) -> Path:
+    if (local := local_path(path)) is None:
+        raise ValueError(f"{path} is not a local path. Save to a local folder, and copy that.")
+    return local
+
+
 def followed(path: str | os.PathLike[str]) -> str:
     """Return a local ``path`` with symbolic links resolved, because replica files are beside the target."""
     local = local_path(path)
@@ -167,11 +173,12 @@ def find_save(save_id: str, *paths: str) -> str:
 
     If there is none, return where it should be.
     """
-    for path in map(followed, paths):
-        own = f"{replica_folder(path)}/{save_id}"
-        beside = () if (local := local_path(path)) is None else local.parent.glob(f"*.replicas/{save_id}")
-        if found := own if names_in(own) else next(iter(beside), None):
-            return str(found)
+    for given in paths:
+        with contextlib.suppress(Exception):  # a place that this machine cannot list; reading reports the cause
+            own = f"{replica_folder(path := followed(given))}/{save_id}"
+            beside = () if (local := local_path(path)) is None else local.parent.glob(f"*.replicas/{save_id}")
+            if found := own if names_in(own) else next(iter(beside), None):
+                return str(found)
     return f"{replica_folder(followed(paths[0]))}/{save_id}"
 
 

@@ -66,6 +66,8 @@ class Loading:
         self._files: dict[int, dict[str, Any] | None] = {}  # None if this disk lacks it
         self._errors: dict[int, str] = {}
         self._save_id = self._folder = ""
+        self.decided_by = -1
+        """The rank whose checkpoint counts."""
 
     def load(self, refusal: Callable[[Mapping[str, Any]], str] | None, mapped: bool) -> Loaded:
         """See :meth:`Saves.load`; without ``refusal``, no replica files are read."""
@@ -105,8 +107,10 @@ class Loading:
                 raise failure
             raise RuntimeError(f"Rank {rank} cannot read {self._path}. {decides['error']}")
         self._files[CHECKPOINT] = own if state is not None and state.get("id") == decides["id"] else None
-        entry = decides["entry"]
-        return entry, [self._path, decides["path"], (entry or {}).get("path", self._path)]
+        self.decided_by, entry = rank, decides["entry"]
+        had = str((entry or {}).get("path", self._path))  # from the file, so it must not lead to another host
+        is_near = ("://" not in had and "::" not in had) or had.rpartition("/")[0] == self._path.rpartition("/")[0]
+        return entry, [self._path, decides["path"], *([had] if is_near else [])]
 
     def _other_ranks(self, entry: Mapping[str, Any]) -> str:
         saved, present = entry["world_size"], len(self._ranks.members())

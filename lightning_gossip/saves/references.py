@@ -72,18 +72,19 @@ class Duplicates:
         """
         marks = {keys: _hashed(repr(keys).encode() + sampled) for keys, sampled in self._samples.items()}
         counts = Counter(mark for theirs in gathered(list(marks.values())) for mark in theirs)
-        moved: dict[Keys, Reference] = {}
+        moved: dict[Reference, Reference] = {}
         if len(counts) < counts.total():
             names = {keys: mark + digest(self._tensors[keys].cpu()) for keys, mark in marks.items() if counts[mark] > 1}
             firsts: dict[bytes, Reference] = {}
-            for theirs in reversed(gathered({name: self._places[keys] for keys, name in names.items()})):
-                firsts |= theirs
-            moved = {keys: firsts[name] for keys, name in names.items()}
-        # a tensor may be equal to another one of this rank, which another rank stores
-        places = {
-            keys: moved.get(keys) or (moved.get(own.keys, own) if own.file == self._rank else own)
-            for keys, own in self._places.items()
-        }
+            for theirs in gathered({name: self._places[keys] for keys, name in names.items()}):
+                for name, where in theirs.items():
+                    if firsts.setdefault(name, where) != where and where.file != CHECKPOINT:
+                        moved[where] = firsts[name]
+
+        def stored(where: Reference) -> Reference:  # each step leads to an earlier rank, or to the checkpoint
+            return stored(moved[where]) if where in moved else where
+
+        places = {keys: stored(own) for keys, own in self._places.items()}
         return {keys: where for keys, where in places.items() if where != Reference(self._rank, keys)}
 
 

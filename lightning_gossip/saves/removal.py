@@ -43,22 +43,31 @@ class Removal:
         self._written: dict[str, str | None] = {}  # by each path that this run saves to: the id in its checkpoint
         self._latest: dict[str, str] = {}  # the path of the last save in each directory
         self._loaded: set[Path] = set()
+        self._keeps_earlier = False
+        self._own: set[str] = set()  # the ids of this run's saves
         self._read: dict[Path, tuple[tuple[int, ...], frozenset[str] | None]] = {}
 
     def begin(self, path: str, save_id: str) -> None:
         """Keep a save until :meth:`end`, though no checkpoint refers to it."""
         with self._lock:
             self._pending[save_id] = name = _name(path)
+            self._own.add(save_id)
             self._written.setdefault(name, None)
             self._latest[_directory(path)] = path
 
-    def end(self, path: str, save_id: str, written: bool) -> None:
+    def end(self, path: str, save_id: str, written: bool, is_writer: bool = True) -> None:
         """Note that the checkpoint of a save is ``written``, or never will be."""
         with self._lock:
             self._pending.pop(save_id, None)
             if written:
                 self._written[name := _name(path)] = save_id
                 self._read.pop(Path(name), None)
+            elif is_writer:  # the file may have been replaced all the same
+                self._written[_name(path)] = None
+
+    def keep_earlier(self) -> None:
+        """Keep the saves of earlier runs, whose checkpoints are on a disk that the first rank does not see."""
+        self._keeps_earlier = True
 
     def note_loaded(self, path: str) -> None:
         """Keep the save of this checkpoint while it exists, also if it is in another directory."""
@@ -111,7 +120,7 @@ class Removal:
         for save_id in self._pending:
             users[save_id].add(_UNWRITTEN)
         unreadable = {name for name in saves if local_path(name) is None}
-        for file in filter(os.path.isfile, files):
+        for file in [*filter(os.path.isfile, files), *filter(os.path.isdir, files)]:  # a plugin may write folders
             if (found := self._ids_in(file)) is None:
                 unreadable.add(str(file))
             for save_id in found or ():
@@ -139,6 +148,8 @@ class Removal:
 
     def _may_remove(self, name: str, save_id: str) -> bool:
         """Whether this run saves to the path ``name``, or nobody has written to this save since the run began."""
+        if self._keeps_earlier:
+            return save_id in self._own
         if name in self._written:
             return True
         folder = Path(replica_folder(name), save_id)

@@ -73,14 +73,19 @@ class Saves:
         is_first = ranks.is_first()
         own = {} if replica is None else replica()
         duplicates = Duplicates(ranks.rank(), own, checkpoint if is_first and own else {}, known)
-        agree = lambda: (*first_ranks((path, uuid.uuid4().hex[:16])), duplicates.references())  # noqa: E731
+
+        def agree() -> tuple[str, str, dict[Keys, Reference]]:
+            firsts, save_id = first_ranks((path, uuid.uuid4().hex[:16]))
+            # before any rank can write: an asynchronous writer may still be removing unused saves
+            self._removal.begin(path if own_paths else firsts, save_id)
+            return firsts, save_id, duplicates.references()
+
         firsts, save_id, references = ranks.collective("the id of a save", agree)
         path = path if own_paths else firsts
         if ranks.members() != members:
             return None
         folder = f"{replica_folder(path)}/{save_id}"
-        self._removal.begin(path, save_id)
-        handed_over = False
+        writes = handed_over = False
         try:
             if replica is not None:
                 plain = {keys: tuple(where) for keys, where in references.items()}
@@ -93,12 +98,12 @@ class Saves:
                 self._find_duty(folder)
                 saved = {"save_id": save_id, "world_size": len(members), "ranks": list(members), "path": followed(path)}
                 checkpoint = checkpoint | {KEY: checkpoint.get(KEY, {}) | saved}
-            if is_first:
+            if writes := is_first:
                 disk.write_checkpoint(checkpoint, path, partial(self._written, disk, path, save_id))
                 handed_over = True
         finally:
             if not handed_over:
-                self._removal.end(path, save_id, written=False)
+                self._removal.end(path, save_id, written=False, is_writer=writes)
                 if is_first:
                     with suppress(OSError):  # other ranks may still be writing there
                         self._removal.tidy(disk, [path])
@@ -161,4 +166,8 @@ class Saves:
             FileNotFoundError: on all ranks, if none has the checkpoint.
         """
         self._removal.note_loaded(str(path))
-        return Loading(self._ranks, disk, str(path), by_rank).load(refusal if replicas else None, mapped)
+        loading = Loading(self._ranks, disk, str(path), by_rank)
+        loaded = loading.load(refusal if replicas else None, mapped)
+        if loading.decided_by != self._ranks.members()[0]:
+            self._removal.keep_earlier()
+        return loaded

@@ -61,8 +61,8 @@ def place(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.device, tensor.data_ptr(), tensor.shape, tensor.dtype, tensor.stride()
 
 
-def copied(state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[str, Any]:
-    """Return a module's ``state`` with copies of the tensors in ``changed_storages``, in host memory.
+def copied(state: Mapping[str, Any], changed_storages: Collection[int], to_host: bool = True) -> dict[str, Any]:
+    """Return a module's ``state`` with copies of the tensors in ``changed_storages``, by default on the host.
 
     Shards are copied on their device, where a ``DTensor`` must have them.
     """
@@ -73,7 +73,7 @@ def copied(state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[
         if elements(own) is None:
             return with_shard(value, own.clone())
         if place(own) not in copies:  # tied weights stay tied, so that a file has them once
-            copies[place(own)] = own.clone() if is_distributed(value) else own.to("cpu", copy=True)
+            copies[place(own)] = own.to("cpu", copy=True) if to_host and not is_distributed(value) else own.clone()
         return with_shard(value, copies[place(own)].detach())
 
     return {name: copy_of(v) if _lies_in(local(v), changed_storages) else v for name, v in state.items()}

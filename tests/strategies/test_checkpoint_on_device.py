@@ -13,7 +13,7 @@ from lightning_gossip import DiLoCoStrategy
 
 pytestmark = pytest.mark.forks
 
-WIDTH = 768  # the consensus model needs half a megabyte of scratch at any size
+WIDTH = 1024  # hashes and the consensus model need 1.2 MB of scratch at any size
 
 
 class Wide(Linear):
@@ -31,6 +31,22 @@ class Measures(Recorder):
 
     def on_fit_end(self, trainer, module):
         pass
+
+
+class Merges(Wide):
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["merged"] = checkpoint["state_dict"]["layer.2.bias"] + self.layer[2].bias.detach()
+
+
+def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
+    def train():
+        options = {"accelerator": Accelerator(), "max_epochs": 1, "recorder": Measures(tmp_path)}
+        fit(tmp_path, Merges(), DiLoCoStrategy(period=4, start_method="fork"), **options)
+        saved = torch.load(tmp_path / "last.ckpt", "cpu")
+        return saved["merged"], saved["state_dict"]["layer.2.bias"]
+
+    merged, bias = on_device(train)
+    assert torch.equal(merged, 2 * bias)
 
 
 @pytest.mark.one_in(2)

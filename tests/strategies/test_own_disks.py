@@ -116,6 +116,13 @@ def test_a_machine_with_an_empty_disk_resumes_from_the_consensus(tmp_path, train
     assert "rank_1.pt is missing" in (tmp_path / "warned").read_text()
 
 
+def test_machines_that_swap_their_ranks_keep_the_files_of_earlier_checkpoints(tmp_path, train):
+    train("ab", 2, saving={"save_top_k": -1})
+    earlier = save_ids(tmp_path / "b")
+    assert [rank["first epoch"] for rank in train("ba", 3, "saved/epoch=1.ckpt")] == [2, 2]
+    assert save_ids(tmp_path / "b") > earlier
+
+
 def test_a_checkpoint_is_evaluated_on_own_disks(tmp_path, train):
     train("ab", 1)
 

@@ -1,0 +1,69 @@
+"""Rare cases of the files of a save: chains of equal tensors, foreign paths, and checkpoints that are folders."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import torch
+from processes import run_processes
+
+from lightning_gossip.saves.disk import KEY, Disk
+from lightning_gossip.saves.loading import Ranks
+from lightning_gossip.saves.saves import Saves
+
+pytestmark = pytest.mark.forks
+
+
+def saves_of(rank, size):
+    return Saves(Ranks(lambda: rank, lambda: tuple(range(size)), lambda _, call: call(), lambda _: None))
+
+
+def test_a_tensor_is_found_whose_equal_on_another_rank_is_left_out_there(tmp_path):
+    def body(rank):
+        replica = {"all": torch.zeros(512), "some": torch.full((512,), float(rank == 0))}
+        saves_of(rank, 3).save(tmp_path / "last.ckpt", {}, lambda: replica)
+        loaded = saves_of(rank, 3).load(tmp_path / "last.ckpt").replica
+        torch.testing.assert_close({name: loaded[name] for name in replica}, replica)
+
+    run_processes(tmp_path, 3, body)
+
+
+def test_a_path_in_a_checkpoint_leads_to_no_other_file_system(tmp_path):
+    def body(rank):
+        import fsspec
+
+        save_id, read = "0" * 16, []
+        fsspec.filesystem("memory").pipe(f"/far.ckpt.replicas/{save_id}/rank_0.pt", b"code")
+        torch.save({KEY: {"save_id": save_id, "world_size": 1, "path": "memory://far.ckpt"}}, tmp_path / "a.ckpt")
+
+        class Watched(Disk):
+            def read(self, path, mapped=False):
+                read.append(path)
+                return super().read(path, mapped)
+
+        assert "is missing" in saves_of(0, 1).load(tmp_path / "a.ckpt", Watched()).problem
+        return read
+
+    assert all(path.startswith(str(tmp_path)) for path in run_processes(tmp_path, 1, body)[0])
+
+
+def test_a_checkpoint_that_is_a_folder_keeps_its_latest_save(tmp_path):
+    class Folders(Disk):
+        def write_checkpoint(self, contents, path, then):
+            super().write_checkpoint(contents, f"{path}/contents.pt", then)
+
+    def body(rank):
+        saves = saves_of(0, 1)
+        return [saves.save(tmp_path / "last", {}, lambda: {"step": 1}, Folders())[1] for _ in range(2)]
+
+    [(_, second)] = run_processes(tmp_path, 1, body)
+    assert os.listdir(tmp_path / "last.replicas") == [second]
+
+
+def test_the_home_folder_is_resolved_and_a_url_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    Disk().write({"step": 3}, "~/a.pt")
+    assert torch.load(tmp_path / "a.pt") == Disk().read("~/a.pt") == {"step": 3}
+    with pytest.raises(ValueError, match=r"memory://a\.pt is not a local path"):
+        Disk().write({}, "memory://a.pt")
