@@ -52,6 +52,7 @@ class ReturnCheck:
         self._exchanges = self._thread = 0
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
+        self._last: dict[str, Tensor] = {}
         self._unhook: Callable[[], None] | None = None
 
     def before_exchange(self) -> None:
@@ -74,12 +75,17 @@ class ReturnCheck:
         if self._thread != threading.get_ident():
             return
         self.close()
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
+            self.is_over = True
+            return
         for name, now in (samples := self._samples()).items():
             before, after = self._before.get(name, now), self._after.get(name, now)
             if before.shape != now.shape or not (moved := after != before).any():
                 continue
-            returned = now[moved & (now == before)]
-            # limits and masks also bring values back, but only to two limits or to zero
+            # limits and masks also bring values back, but to few values, or to the same ones each time
+            last, self._last[name] = self._last.get(name), now
+            trains = True if last is None or last.shape != now.shape else now != last
+            returned = now[moved & (now == before) & trains]
             if 2 * len(returned) <= moved.sum() or len(returned.unique()) <= 3:
                 self._trusted.add(name)
                 continue

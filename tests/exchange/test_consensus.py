@@ -37,7 +37,7 @@ def test_the_mean_equals_its_formula_bit_for_bit(
     ranks: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mean, "MESSAGE", 400)
-    monkeypatch.setattr(pieces, "CHUNK", 128)
+    monkeypatch.setattr(pieces, "CPU_PIECE", 128)
     values = torch.randn(ranks, 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
     expected = (values[0] + (values.float() - values[0]).sum(dim=0) / ranks).to(dtype)
     values[:, :3] = expected[:3] = torch.tensor([-np.inf, -0.0, 0.1])

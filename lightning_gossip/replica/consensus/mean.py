@@ -52,7 +52,8 @@ def average_(flat: Tensor, weights: Sequence[float] | None = None) -> Tensor:
         firsts, offsets = (buffer[: message.numel()] for buffer in buffers)
         _sum_offsets(message, firsts, offsets, weights)
         for own, first, offset in _pieces(message, firsts, offsets):
-            shift = offset if weights else offset.div_(group_size())
+            # CUDA would multiply by the reciprocal of a Python number, and get other bits than a CPU
+            shift = offset if weights else offset.div_(offset.new_full((), group_size()))
             mean = torch.sub(first.to(offset.dtype), shift, out=offset).to(own.dtype)
             squares += squares_to(own, mean)
             own.copy_(mean)

@@ -13,13 +13,15 @@ The CPU takes the same path. There a piece is a view, and small enough to stay i
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager, nullcontext
+from functools import cache
 from math import prod
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from lightning_gossip.transport.gpu import selected
 
 HOST = torch.device("cpu")
 
@@ -84,7 +86,8 @@ class Pieces:
     def read(self, tensor: Tensor, where: slice) -> Tensor:
         """Return a piece that the caller does not change."""
         if not tensor.is_contiguous():
-            tensor, where = _rows(tensor, where)
+            rows, where = _rows(tensor, where)
+            tensor = rows.contiguous()
         return tensor.reshape(-1)[where].to(self.device)
 
     def changed(self, tensor: Tensor, where: slice) -> Tensor:
@@ -115,9 +118,16 @@ def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
     return tensor[first : -(-where.stop // width)], slice(where.start - first * width, where.stop - first * width)
 
 
-def beside_training(device: torch.device) -> AbstractContextManager[Any]:
+@contextmanager
+def beside_training(device: torch.device) -> Iterator[None]:
     """Return the context in which a helper thread computes with pieces, without waiting for the training's kernels."""
-    return torch.cuda.stream(torch.cuda.Stream(device)) if device.type == "cuda" else nullcontext()
+    with selected(device), torch.cuda.stream(_stream(device)) if device.type == "cuda" else nullcontext():
+        yield
+
+
+@cache
+def _stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)  # only one, because the allocator keeps memory for each stream
 
 
 def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
