@@ -186,7 +186,8 @@ def _count(port: int, state: str) -> int:
         shown = True  # also if there is no connection yet
     if not shown:  # macOS shows the connections of other processes to root only; the store's own suffice
         return sum(own.laddr.port == port and own.status == state for own in psutil.Process().net_connections("tcp"))
-    return sum(row[1].endswith(f":{port:04X}") and row[3] == _STATES[state] for row in rows)
+    # the kernel may list a connection twice while others are opened
+    return len({(row[1], row[2]) for row in rows if row[1].endswith(f":{port:04X}") and row[3] == _STATES[state]})
 
 
 def start_store(port: int, host: str | None = None, timeout: timedelta = _TIMEOUT) -> subprocess.Popen[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import stat
 import sys
 import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,9 +28,14 @@ LIMIT = timedelta(seconds=20)
 
 
 def connections(port: int) -> int:
-    """Return the number of connections of the server at ``port`` of this host."""
-    rows = [row.split() for name in ("tcp", "tcp6") for row in Path("/proc/net", name).read_text().splitlines()[1:]]
-    return sum(row[1].endswith(f":{port:04X}") and row[3] == "01" for row in rows)
+    """Count this process's sockets that are connected to ``port``; the kernel's table changes while it is read."""
+    found = 0
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(int(descriptor)).st_mode):
+                with socket.socket(fileno=os.dup(int(descriptor))) as own:
+                    found += own.getpeername()[1:2] == (port,)
+    return found
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="connections are counted in /proc")
