@@ -194,6 +194,8 @@ class Run:
                 elif self._first_step.is_over:
                     self._first_step = None
             (self._shared or self.exchange).end_step()
+            if self.membership.sharded and self.scheme.by_the_clock:
+                self._replica.parameters()  # reshards on all ranks, not only on those that have applied a round
         except DistNetworkError:
             with self.membership.coordinator.reaching_store():
                 raise

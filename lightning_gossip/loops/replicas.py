@@ -191,7 +191,8 @@ class Replicas:
         if self._batches is None:
             self._batches = LoopBatches(self._membership)
             self._running.closing.callback(self._batches.close)
-            self._membership.coordinator.actions.synchronous = self._scheme.synchronous and not self._scheme.by_the_clock
+            if self._scheme.by_the_clock:
+                self._membership.coordinator.actions.synchronous = False
         yield from self._batches.of(loader, check_integer("epoch", epoch, low=0))
         if not self._run.has_begun:  # a joining rank may find no batch left
             self._run.begin_first_step()

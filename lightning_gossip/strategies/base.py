@@ -257,7 +257,8 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resume(trainer)
         if exchange.read_by_partners:
             hooks.before_optimizers_update(self, exchange.before_update)
-        hooks.before_validations(trainer, partial(run.settle, "a validation") if self.scheme.by_the_clock else exchange.pause)
+        settle = partial(run.settle, "a validation") if self.scheme.by_the_clock else exchange.pause
+        hooks.before_validations(trainer, settle)
         hooks.before_training_ends(trainer, self._finish)
         hooks.run_steps_between(trainer, run.begin_step, run.end_step)
         self._measure(trainer, run)
@@ -280,7 +281,10 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             run.membership.waiting = partial(gain.spending, WAITING)
             hooks.spend(trainer, partial(gain.spending, VALIDATIONS), partial(gain.spending, CHECKPOINTS))
 
-        def count(batch: Any, *_: Any) -> None:
+        own = self.on_train_batch_start
+
+        def count(batch: Any, *rest: Any) -> None:
+            own(batch, *rest)
             run.exchange.count(samples := samples_in(batch))
             if gain is not None:
                 gain.count(samples)

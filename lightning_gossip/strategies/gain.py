@@ -36,7 +36,7 @@ Sheet = Mapping[str, float]
 def samples_in(batch: Any) -> int:
     """Return the first dimension of the first tensor in a batch; 1 if it has none."""
     leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
-    return next((len(leaf) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 1)
+    return next((leaf.size(0) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 1)
 
 
 def metrics_of(sheets: Sequence[Sheet], kinds: Sequence[str] = KINDS) -> dict[str, float]:
@@ -94,6 +94,7 @@ class Gain:
         self._step = run.exchange.step
         self._first: tuple[int, Sheet] | None = None  # the exchanges and the sheet at the first exchange
         self._has_published = False
+        self._counted = 0.0  # seconds of the current step's exchange that were part of a wait
 
     def count(self, samples: int) -> None:
         """Note the samples of a batch."""
@@ -102,12 +103,14 @@ class Gain:
     @contextmanager
     def spending(self, kind: str) -> Iterator[None]:
         """Count the time of a block. Waits within a validation or a checkpoint are part of these."""
-        outer = self._kind
+        outer, before = self._kind, self._exchanged()
         self._switch(outer if kind == WAITING and outer != STEPS else kind)
         try:
             yield
         finally:
             self._switch(outer)
+            if outer == STEPS and self._run.exchange.step != self._step:
+                self._counted += self._exchanged() - before
 
     def run_batch(self, batch: Callable[[], None]) -> None:
         """Run a training batch, and move the time of its exchange from steps to waiting."""
@@ -116,7 +119,7 @@ class Gain:
         exchange = self._run.exchange
         if exchange.step != self._step:
             self._step, stats = exchange.step, exchange.stats
-            seconds = stats.wait_seconds + getattr(stats, "mix_seconds", 0.0)
+            seconds, self._counted = max(0.0, self._exchanged() - self._counted), 0.0
             self._totals[STEPS] -= seconds
             self._totals[WAITING] += seconds
             if not self._has_published:
@@ -131,6 +134,10 @@ class Gain:
             rank_zero_info(summary(metrics))
             for logger in self._trainer.loggers:
                 logger.log_metrics({f"gain/{k}": v for k, v in metrics.items()}, hooks.logging_step(self._trainer))
+
+    def _exchanged(self) -> float:
+        stats = self._run.exchange.stats
+        return float(stats.wait_seconds + getattr(stats, "mix_seconds", 0.0))
 
     def _switch(self, kind: str) -> None:
         now = time.monotonic()

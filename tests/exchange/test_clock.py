@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from ranks import Rank, run_ranks
+from torch.distributed import Store
 from waiting import until
 
 from lightning_gossip.exchange.rounds.clock import Timer
@@ -84,6 +85,7 @@ def decided(arrival: Any) -> dict[int, Any]:
     return {process.rank: report["of"] for process, report in arrival.reports.items()}
 
 
+@pytest.mark.skipif(not hasattr(Store, "list_keys"), reason="torch 2.9 cannot list keys")
 def test_all_ranks_read_the_same_decision_whoever_cancels_and_leave_few_keys() -> None:
     def body(rank: Rank) -> Any:
         rendezvous, found = rendezvous_of(rank), []

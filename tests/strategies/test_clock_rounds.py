@@ -31,6 +31,13 @@ OPTIONS: dict[str, Any] = {"period": "auto", "start_method": "fork", "timeout": 
 OUTER = {"outer_lr": 0.7, "outer_momentum": 0.5, "outer_warmup": 40, "wire_dtype": None}
 
 
+@pytest.fixture(autouse=True)
+def _rounds_follow_only_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One stall of a busy machine would otherwise postpone the next round until after these short trainings."""
+    monkeypatch.setattr("lightning_gossip.rules.clock.TRANSFERS", 0)
+    monkeypatch.setattr("lightning_gossip.rules.clock.OWN_WORK", float("inf"))
+
+
 def flat(layer: Any) -> np.ndarray:
     return torch.cat([layer.weight[0], layer.bias]).detach().numpy().copy()
 
@@ -286,3 +293,28 @@ def test_a_rank_of_a_plain_loop_rejoins_and_takes_batches(tmp_path: Path) -> Non
     assert fork(become, 3, 90) == [0, 0, 0]
     first, joined = (torch.load(tmp_path / f"{rank}.pt", weights_only=False) for rank in range(2))
     np.testing.assert_equal(first, joined)
+
+
+@pytest.mark.long
+def test_a_loop_resumes_with_a_fixed_period_from_unequal_steps(tmp_path: Path) -> None:
+    def body(rank: int) -> Any:
+        module = Linear()
+        optimizer = torch.optim.SGD(module.parameters(), LR)
+
+        def steps(replicas: Any, number: int) -> None:
+            for _ in range(number):
+                with replicas.step():
+                    optimizer.zero_grad()
+                    module.training_step(NUMBERED[rank::2][:2], 0).backward()
+                    optimizer.step()
+
+        with LocalSGD(module, period="auto") as replicas:
+            list(replicas.batches(DataLoader(NUMBERED, 90), 0))
+            steps(replicas, 9 if rank else 3)
+            state = replicas.state_dict()
+        with LocalSGD(module, period=4) as replicas:
+            replicas.load_state_dict(state)
+            steps(replicas, 8)
+            return replicas.steps, replicas.stats.exchanges
+
+    assert run_processes(tmp_path, 2, body) == [(17, 2)] * 2

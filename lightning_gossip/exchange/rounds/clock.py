@@ -114,6 +114,7 @@ class ClockRounds(Rounds):
         self._samples = self._counted = 0  # since the last round that was applied, and in the current step
         self._number = 0  # of the next all-reduce, the same on all ranks
         self._mismatches = 0
+        self._common_step = 0  # the largest step of all ranks at the last barrier
 
     @override
     def count(self, samples: int) -> None:
@@ -156,7 +157,7 @@ class ClockRounds(Rounds):
     def resume(self, barrier: Barrier) -> None:
         """Complete the round if all ranks had posted it before the barrier, and else cancel it."""
         self._settle()
-        self._rendezvous.position = barrier.number, 0
+        self._rendezvous.position, self._common_step = (barrier.number, 0), barrier.clock
         if not self._in_step:
             self._timer.interrupt(time.monotonic())
         if self._coordinator.actions.synchronous:
@@ -178,8 +179,9 @@ class ClockRounds(Rounds):
 
     @override
     def state_dict(self) -> dict[str, Any]:
-        # DiLoCo with a fixed period takes a state without `earlier_defaults` for one of version 0.3
-        return super().state_dict() | {"samples": self._samples, "entry": self._entry, "earlier_defaults": False}
+        # a fixed period continues from a step that all ranks share, and with DiLoCo's current defaults
+        for_fixed = {"common_step": self._common_step, "earlier_defaults": False}
+        return super().state_dict() | for_fixed | {"samples": self._samples, "entry": self._entry}
 
     @override
     def state_to_join(self) -> dict[str, Any]:
@@ -189,6 +191,7 @@ class ClockRounds(Rounds):
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
+        self.step = int(state["step"])
         self._timer, self._samples, self._entry = Timer(), int(state.get("samples", 0)), state.get("entry")
         if self._entry is not None:
             self._entry = self._entry | {"posted": None}  # by another process
@@ -208,7 +211,7 @@ class ClockRounds(Rounds):
         start = time.perf_counter()
         new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
         round_ = None if new else self._prepare(0, tensors, weight_of(self._samples))
-        content = zlib.crc32(repr((list(tensors), list(new))).encode())
+        content = zlib.crc32(repr((list(tensors), list(new), round_ and sorted(round_.averaged))).encode())
         report = self._timer.report() | {"samples": self._samples, "at": self.step, "content": content}
         self._posted = self._rendezvous.arrive(report, partial(self._begin, round_, new)), round_
         self._entry = {"posted": self._made, "own_samples": self._samples}
@@ -289,8 +292,8 @@ class ClockRounds(Rounds):
         super()._move(round_)
         self._timer.own += self.stats.mix_seconds - before
         if (entry := self._entry) is not None:
-            self._samples -= entry.pop("own_samples")
             self.record.append(entry | {"applied": self._made})
+            self._samples -= self.record[-1].pop("own_samples")
         self._entry = None
 
 

@@ -244,7 +244,7 @@ class Rounds(SynchronousExchange):
         self._reducer.rewind()
         if "reducer" in state:
             self._reducer.restore(state["reducer"])
-        self.step = int(state["step"])
+        self.step = int(state.get("common_step", state["step"]))
         self.stats = ExchangeStats.of(state["stats"])
         self.trained.load_state_dict(state)
         self._new.names = set(state.get("new", ()))
