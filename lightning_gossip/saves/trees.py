@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.replica.sharding import is_distributed, local, with_shard
+from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import elements, is_plain
 
 Keys = tuple[str | int, ...]
@@ -73,10 +74,15 @@ def copied(state: Mapping[str, Any], changed_storages: Collection[int], to_host:
         if elements(own) is None:
             return with_shard(value, own.clone())
         if place(own) not in copies:  # tied weights stay tied, so that a file has them once
-            copies[place(own)] = own.to("cpu", copy=True) if to_host and not is_distributed(value) else own.clone()
+            copies[place(own)] = _on_host(own) if to_host and not is_distributed(value) else own.clone()
         return with_shard(value, copies[place(own)].detach())
 
     return {name: copy_of(v) if _lies_in(local(v), changed_storages) else v for name, v in state.items()}
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    is_plain = type(tensor) is Tensor and tensor.is_contiguous() and not tensor.is_quantized
+    return host_copy(tensor) if is_plain else tensor.to("cpu", copy=True)
 
 
 def _lies_in(value: Any, changed_storages: Collection[int]) -> bool:

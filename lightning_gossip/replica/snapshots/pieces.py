@@ -31,7 +31,7 @@ CPU_PIECE = 2**19
 DEVICE_PIECE = 2**20
 """Number of elements of a piece off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
 
-_ALIGNMENT = 64  # bytes
+_ALIGNMENT = 2**21  # bytes of a huge page; the memory before the first one is never touched
 _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
 
