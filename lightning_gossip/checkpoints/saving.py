@@ -11,6 +11,7 @@ from lightning_gossip.checkpoints import files, sharded
 from lightning_gossip.checkpoints.saved_state import CURRENT_STATE, Dumped
 from lightning_gossip.epochs.batches import BatchDistribution
 from lightning_gossip.epochs.checkpoint_requests import BY_ALL
+from lightning_gossip.exchange.outer_state import uncopied
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration import ranks as ranks
 from lightning_gossip.integration import resuming
@@ -183,7 +184,9 @@ class Checkpoints:
             consensus[files.KEY] = self._entry(layout) | common
 
         def replica() -> dict[str, Any]:
-            entry = {"strategy": type(strategy).__name__, "state": strategy.running.state_dict(), "rng": rng_state()}
+            with uncopied():
+                state = strategy.running.state_dict()
+            entry = {"strategy": type(strategy).__name__, "state": state, "rng": rng_state()}
             return own | {files.KEY: entry | common | own.get(files.KEY, {})}
 
         disk = files.PluginDisk(strategy.checkpoint_io, storage_options)

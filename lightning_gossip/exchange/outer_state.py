@@ -5,7 +5,9 @@ It takes the host memory of two copies of the exchanged parameters, or one witho
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -14,6 +16,18 @@ from torch import Tensor
 from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, host_empty
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.outer import OuterStep
+
+_copies = ContextVar("copies", default=True)
+
+
+@contextmanager
+def uncopied() -> Iterator[None]:
+    """Let states of this thread share the memory of the outer step, for a save that is written before the next step."""
+    token = _copies.set(False)
+    try:
+        yield
+    finally:
+        _copies.reset(token)
 
 
 class OuterState:
@@ -53,9 +67,10 @@ class OuterState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum."""
+        copy = host_copy if _copies.get() else Tensor.detach
         return {
-            "starts": {name: host_copy(start) for name, start in self.global_parameters.items()},
-            "velocities": {name: host_copy(velocity) for name, velocity in self.velocities.items()},
+            "starts": {name: copy(start) for name, start in self.global_parameters.items()},
+            "velocities": {name: copy(velocity) for name, velocity in self.velocities.items()},
         }
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from lightning_gossip.exchange.outer_state import uncopied
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.membership.plain_data import REFUSED, UNREADABLE, pack
 from lightning_gossip.replica.consensus.model import Consensus
@@ -57,7 +58,8 @@ class LoopCheckpoints:
         entry = {"class": self._kind, "replica_size": run.membership.replica_size, "step": run.exchange.step}
 
         def replica() -> dict[str, Any]:
-            own = {"state": run.state_dict(), "rng": rng_state()}
+            with uncopied():
+                own = {"state": run.state_dict(), "rng": rng_state()}
             return {"module": self._module.state_dict(), "state": values, KEY: own}
 
         self.saves.save(os.path.join(folder, CHECKPOINT), {"module": mean, "state": values, KEY: entry}, replica)
