@@ -54,7 +54,8 @@ class Connections:
             deletes: whether to delete the keys of the runs before this one, which all ranks have left by now.
         """
         left = self._left
-        with suppress(DistNetworkError):  # a store that has ended has no keys
+        # a store that has ended has no keys, and not every kind of store can list them
+        with suppress(DistNetworkError, NotImplementedError):
             while deletes and left.prefixes and hasattr(self._store, "list_keys"):  # torch 2.9 cannot list keys
                 ended = PrefixStore(left.prefixes.pop(), self._store)
                 for key in ended.list_keys():

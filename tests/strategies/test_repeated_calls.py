@@ -11,9 +11,12 @@ import pytest
 import torch.distributed as dist
 from forked import Linear, regression
 from processes import run_processes
+from torch.distributed import Store
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
+from lightning_gossip.membership import connections
+from lightning_gossip.membership.connections import Connections
 from lightning_gossip.membership.store_watch import tcp_store_of
 
 pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
@@ -99,3 +102,13 @@ def test_epochs_leave_no_keys(tmp_path, strategy):
 
     for waits in run_processes(tmp_path, 2, body):
         assert waits[-1] <= waits[1], waits
+
+
+def test_a_store_that_cannot_list_its_keys_keeps_them() -> None:
+    class Unlisted(Store):
+        pass
+
+    store = Unlisted()
+    for prefix in ("first", "second"):
+        Connections(store, prefix).release(deletes=True)
+    assert connections._left[store].prefixes[-1] == "second"
