@@ -1,6 +1,6 @@
 """The same loss: how much sooner do two machines fine-tune a pretrained model to it than the faster one alone?
 
-    sudo python -m benchmarks.second_machine.loss     # three seeds, three learning rates
+    sudo python -m benchmarks.second_machine.loss     # three seeds, four learning rates
     python -m benchmarks.second_machine.loss --table  # print existing results, and draw them
 
 Each training has its own cosine schedule. One machine alone trains for several lengths, between which its time to a
@@ -27,6 +27,7 @@ from transformers import AutoTokenizer
 from benchmarks import RESULTS
 from benchmarks.finetune.text import keep_tokens
 from benchmarks.second_machine.machines import Paced, on_machines, timed_fit
+from benchmarks.second_machine.ratios import alone, best, sooner
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
@@ -51,12 +52,16 @@ class PacedFineTuning(Paced, FineTuned):
 
 
 def prepare(name: str) -> tuple[Any, Labelled, Labelled]:
-    """Return the model with only the tokens of the text, the training windows, and the held-out ones."""
-    sets = windows(AutoTokenizer.from_pretrained(name), CONTEXT, None, 2**20, HELD_OUT)
-    used = torch.cat([part for labelled in sets for part in labelled]).unique()
+    """Return the model with only the tokens of the text, the training windows, and the held-out ones.
+
+    Both are drawn from the same files: on other files, the loss soon stops falling, and tells no lengths apart.
+    """
+    text, _ = windows(AutoTokenizer.from_pretrained(name), CONTEXT, None, 2**19 + 2**17, 1)
+    used = torch.cat(text).unique()
     keep_tokens(model := load(name), used)
-    train, held_out = (Labelled(*(torch.searchsorted(used, part.contiguous()) for part in each)) for each in sets)
-    return model, train, held_out
+    text = Labelled(*(torch.searchsorted(used, part.contiguous()) for part in text))
+    order = torch.randperm(len(text.labels), generator=torch.Generator().manual_seed(0))
+    return model, text.part(order[HELD_OUT:]), text.part(order[:HELD_OUT])
 
 
 def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], seconds: float) -> dict[str, Any]:
@@ -68,7 +73,7 @@ def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], 
     data = TensorDataset(*train.part(torch.randperm(len(train.labels))[: batches * BATCH]))
     module = PacedFineTuning(copy.deepcopy(model), lr, beta=0.9)
     module.seconds = seconds
-    trainer = pl.Trainer(max_epochs=1, enable_checkpointing=False, **options)
+    trainer = pl.Trainer(max_epochs=1, enable_checkpointing=False, gradient_clip_val=1.0, **options)
     seconds = timed_fit(trainer, module, DataLoader(data, BATCH, shuffle=True))
     with torch.no_grad():
         losses = [float(loss(logits(module.network, x), y)) for x, y in TensorLoader(held_out, 32)]
@@ -95,31 +100,6 @@ def measure(args: argparse.Namespace) -> None:
                 print(row, flush=True)
 
 
-def best(rows: list[Row], **where: Any) -> list[Row]:
-    """Return a row for each seed, at the learning rate with the lowest mean loss among those with the most seeds."""
-    found = find(rows, where)
-    by_rate = [find(found, {"lr": lr}) for lr in {row["lr"] for row in found}]
-    return min(by_rate, key=lambda some: (-len(some), fmean(float(row["loss"]) for row in some)), default=[])
-
-
-def alone(rows: list[Row]) -> tuple[np.ndarray, list[list[Row]]]:
-    """Return the seconds of one machine's trainings, ascending, and the rows of each."""
-    step = median(float(row["seconds"]) / int(row["batches"]) for row in find(rows, {"setup": "clock"}))
-    lengths = sorted({int(row["batches"]) for row in find(rows, {"setup": "alone"})})
-    return step * np.array(lengths), [best(rows, setup="alone", batches=length) for length in lengths]
-
-
-def speedups(rows: list[Row], setup: str) -> list[float]:
-    """Return for each seed how many times longer one machine needs for the loss that ``setup`` has reached.
-
-    The mean loss of one machine is interpolated in the logarithm of its time, and counts as constant outside.
-    """
-    seconds, found = alone(rows)
-    losses = [-fmean(float(row["loss"]) for row in some) for some in found]
-    ends = [(float(row["loss"]), float(row["seconds"])) for row in best(rows, setup=setup)]
-    return [float(np.exp(np.interp(-reached, losses, np.log(seconds)))) / took for reached, took in ends]
-
-
 def figure(rows: list[Row]) -> Figure:
     """Return the final loss against the time of the whole training: means, and the range over seeds."""
     made = new_figure(6.8, 3.6)
@@ -129,7 +109,7 @@ def figure(rows: list[Row]) -> Figure:
     axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
     for (name, (slower, transfer)), colour in zip(PAIRS.items(), COLOURS, strict=False):
         if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
-            took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(speedups(rows, name))
+            took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
             second = "an equal machine" if slower == 1 else f"one {slower} times slower"
             label = f"with {second}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f} times sooner"
             bar = [[reached - min(ends[1])], [max(ends[1]) - reached]]
@@ -146,7 +126,7 @@ def main() -> None:
     add("--model", default="EleutherAI/pythia-14m", help="a causal language model of Hugging Face")
     add("--setups", type=listed(one_of(setups)), default=setups, help="a pair is its second machine and transfer")
     add("--seeds", type=listed(int), default=[0, 1, 2], help="of the choice and order of the windows")
-    add("--lrs", type=listed(float), default=[3e-5, 6e-5, 1.2e-4], help="highest learning rates")
+    add("--lrs", type=listed(float), default=[2.5e-5, 5e-5, 1e-4, 2e-4], help="highest learning rates")
     add("--steps", type=at_least(4), default=400, help="of the first machine of two")
     add("--step", type=float, default=0.1, help="seconds of its step; more than this processor needs")
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
@@ -157,7 +137,7 @@ def main() -> None:
             measure(args)
     rows = read(args.out)
     if find(rows, {"setup": "clock"}) and find(rows, {"setup": "alone"}):
-        cells = [(name, median_and_range(speedups(rows, name))) for name in PAIRS]
+        cells = [(name, median_and_range(sooner(rows, name))) for name in PAIRS]
         show("the same loss", ("second machine : steps of a transfer", "times sooner"), cells)
         draw({args.out.with_suffix(".png"): lambda: figure(rows)})
 

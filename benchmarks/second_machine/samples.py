@@ -20,9 +20,10 @@ from torch.utils.data import DataLoader
 
 from benchmarks import RESULTS
 from benchmarks.second_machine.machines import Paced, bytes_sent, on_machines, timed_fit
+from benchmarks.second_machine.ratios import faster
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
 SETUPS = {"alone": (1,), "equal": (1, 1), "3 times slower": (1, 3), "10 times slower": (1, 10), "three": (1, 1, 1)}
@@ -84,21 +85,16 @@ def fit(args: argparse.Namespace, options: dict[str, Any], seconds: float) -> di
 
 
 def measure(args: argparse.Namespace) -> None:
-    """Append the rows that are missing. One machine alone has no link, and is measured once in each repetition."""
+    """Append the rows that are missing. One machine alone has no link, mostly sleeps, and is measured once."""
     for repetition in range(args.repetitions):
-        for link, setup in [("", "alone"), *((link, setup) for link in args.links for setup in args.setups)]:
+        alone = [] if repetition else [("", "alone")]
+        for link, setup in [*alone, *((link, setup) for link in args.links for setup in args.setups)]:
             if find(read(args.out), key := {"repetition": repetition, "link": link, "setup": setup}):
                 continue
             steps = [args.step * factor for factor in SETUPS[setup]]
             half = 1.5 * args.batches / sum(1 / step for step in steps) if link == "falling" else None
             append(args.out, [row := key | on_machines(partial(fit, args), steps, LINKS.get(link, 0), half)])
             print(row, flush=True)
-
-
-def speedups(rows: list[Row], setup: str, link: str) -> list[float]:
-    """Return how many times as fast as one machine a set-up was, in each repetition."""
-    alone = {row["repetition"]: float(row["seconds"]) for row in find(rows, {"setup": "alone"})}
-    return [alone[row["repetition"]] / float(row["seconds"]) for row in find(rows, {"setup": setup, "link": link})]
 
 
 def main() -> None:
@@ -117,7 +113,7 @@ def main() -> None:
         with exiting():
             measure(args)
     rows = read(args.out)
-    cells = [[setup, *(median_and_range(speedups(rows, setup, link)) for link in LINKS)] for setup in several]
+    cells = [[setup, *(median_and_range(faster(rows, setup, link)) for link in LINKS)] for setup in several]
     show("times as fast as one machine alone", ("other machines", *LINKS), cells)
 
 

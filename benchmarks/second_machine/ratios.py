@@ -1,0 +1,41 @@
+"""The ratios to one machine alone, from the rows of both benchmarks."""
+
+from __future__ import annotations
+
+from statistics import fmean, median
+from typing import Any
+
+import numpy as np
+
+from benchmarks.shared.rows import Row, find
+
+
+def faster(rows: list[Row], setup: str, link: str) -> list[float]:
+    """Return how many times as fast as one machine a set-up was, in each repetition."""
+    own = [float(row["seconds"]) for row in find(rows, {"setup": "alone"})]
+    return [median(own) / float(row["seconds"]) for row in find(rows, {"setup": setup, "link": link})]
+
+
+def best(rows: list[Row], **where: Any) -> list[Row]:
+    """Return a row for each seed, at the learning rate with the lowest mean loss among those with the most seeds."""
+    found = find(rows, where)
+    by_rate = [find(found, {"lr": lr}) for lr in {row["lr"] for row in found}]
+    return min(by_rate, key=lambda some: (-len(some), fmean(float(row["loss"]) for row in some)), default=[])
+
+
+def alone(rows: list[Row]) -> tuple[np.ndarray, list[list[Row]]]:
+    """Return the seconds of one machine's trainings, ascending, and the rows of each."""
+    step = median(float(row["seconds"]) / int(row["batches"]) for row in find(rows, {"setup": "clock"}))
+    lengths = sorted({int(row["batches"]) for row in find(rows, {"setup": "alone"})})
+    return step * np.array(lengths), [best(rows, setup="alone", batches=length) for length in lengths]
+
+
+def sooner(rows: list[Row], setup: str) -> list[float]:
+    """Return for each seed how many times longer one machine needs for the loss that ``setup`` has reached.
+
+    The mean loss of one machine is interpolated in the logarithm of its time, and counts as constant outside.
+    """
+    seconds, found = alone(rows)
+    losses = [-fmean(float(row["loss"]) for row in some) for some in found]
+    ends = [(float(row["loss"]), float(row["seconds"])) for row in best(rows, setup=setup)]
+    return [float(np.exp(np.interp(-reached, losses, np.log(seconds)))) / took for reached, took in ends]
