@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
 
@@ -235,9 +236,14 @@ def mapped(scheme: str, lora: int, ranks: int = 2, steps: int = 100) -> float:
     return 100 * fmean(float(row["loss"]) / ddp[row["seed"]] for row in own)
 
 
-def tuning_time(setup: str) -> float:
-    """Return the step time of a fine-tuning on two machines, relative to no communication."""
-    return _ratio("finetune_machines", setup, "none")
+def faster(setup: str, link: str = "100", which: Any = median) -> float:
+    """Return how many times as fast as one machine several train the same samples."""
+    return float(which(ratios.faster(_file("second_machine_samples"), setup, link)))
+
+
+def sooner(setup: str, which: Any = median) -> float:
+    """Return how many times sooner than one machine two reach the same loss."""
+    return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
 
 
 def fault(run: str, column: str) -> float:
@@ -273,7 +279,7 @@ FUNCTIONS = {
         rounded_consensus,
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
-        tuned, mapped, tuning_time,
+        tuned, mapped, faster, sooner, min, max,
     )
 }  # fmt: skip
 

@@ -31,7 +31,7 @@ class DiLoCoStrategy(ReplicaStrategy):
 
     The replicas can use any optimizer; the paper uses AdamW. If a rank has no batches left, the others discard the
     remaining rounds of the epoch. Besides the send and receive buffers, each rank keeps two copies of the exchanged
-    parameters: the global parameters and the momentum.
+    parameters in host memory: the global parameters and the momentum.
 
     The defaults suit pretrained and random weights: a round every 15 steps, in 4 bits, with a warm-up of 300 steps.
     The paper's algorithm is ``DiLoCoStrategy(period=500, wire_dtype=None, outer_warmup=0)``.

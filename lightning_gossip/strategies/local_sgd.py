@@ -26,8 +26,8 @@ class LocalSGDStrategy(ReplicaStrategy):
     """LocalSGD: replicas train separately for ``period`` steps, then all start the next round from their mean.
 
     The replicas can use any optimizer. If a rank has no batches left, the others discard the remaining rounds of the
-    epoch. Besides the send and receive buffers, each rank keeps one copy of the exchanged parameters: the global
-    parameters.
+    epoch. Besides the send and receive buffers, each rank keeps one copy of the exchanged parameters in host memory:
+    the global parameters.
 
     Args:
         period: steps from one round to the next, at least 1. ``"auto"``: rounds follow the clock and overlap with
