@@ -321,7 +321,10 @@ class Replicas:
 
     @property
     def saves(self) -> Saves:
-        """The mechanism below :meth:`save` and :meth:`load`, for a trainer that has checkpoints of its own."""
+        """The mechanism below :meth:`save` and :meth:`load`, for a trainer that has checkpoints of its own.
+
+        :meta private:
+        """
         return self._checkpoints.saves
 
     def state_dict(self) -> dict[str, Any]:
