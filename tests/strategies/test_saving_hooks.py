@@ -75,7 +75,8 @@ class Seen(Callback):
 def test_hooks_see_the_consensus_and_the_replica_file_gets_the_replica(
     tmp_path: Path, scheme: str, at_epoch_end: bool
 ) -> None:
-    strategy = elastic() if scheme == "elastic" else DownpourStrategy(start_method="fork")
+    # without pulls: one that is still pending at the end of an epoch would be applied at the save
+    strategy = elastic() if scheme == "elastic" else DownpourStrategy(n_pull=10**6, start_method="fork")
     val = None if at_epoch_end else DataLoader(regression(), 8)
     _, saved, replicas = train(
         tmp_path, Sees(), strategy, [Seen(tmp_path)], val=val, at_epoch_end=at_epoch_end, num_sanity_val_steps=0,
