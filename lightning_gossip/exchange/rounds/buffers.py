@@ -88,7 +88,6 @@ class Round:
             replica.
         members: ranks that take part. After a resume, only their number is correct.
         reduction: running all-reduce; None once it is complete.
-        made: whether the outer step is made.
         finite: whether the mean is finite. If not, there is no outer step.
         nonfinite: whether this replica's own pseudo-gradient is the reason for that.
         averaged: names of parameters that start the next round from their mean, without an outer step.
@@ -101,7 +100,6 @@ class Round:
     buffers: RoundBuffers
     members: tuple[int, ...]
     reduction: Reduction | None = None
-    made: bool = False
     finite: bool = True
     nonfinite: bool = False
     averaged: Collection[str] = ()
@@ -124,7 +122,6 @@ class Round:
         self.nonfinite = not self.finite and not is_finite(self.buffers.sent, layout)
         if self.finite:
             self._descend(mean, layout, state)
-        self.made = True
 
     def _descend(self, mean: Tensor, layout: FlatLayout, state: OuterState) -> None:
         outer, moves, device = state.step.at(self.step), self.buffers.pseudo_gradient.views, self.buffers.device
@@ -190,9 +187,7 @@ class Round:
             )
         members = tuple(range(int(saved["ranks"])))
         finite, nonfinite = bool(saved["finite"]), bool(saved["sick"])
-        round_ = cls(
-            int(saved["step"]), int(saved["part"]), parameters, buffers, members, None, True, finite, nonfinite
-        )
+        round_ = cls(int(saved["step"]), int(saved["part"]), parameters, buffers, members, None, finite, nonfinite)
         buffers.pseudo_gradient.storage.copy_(saved["move"] if "move" in saved else saved["drift"])
         if "mean" in saved and finite:
             round_._descend(host_copy(saved["mean"]), layout, state)
