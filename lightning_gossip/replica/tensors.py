@@ -7,6 +7,7 @@ import io
 from collections.abc import Iterator
 from functools import cache
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
@@ -129,14 +130,26 @@ def _bytes(flat: Tensor) -> bytes:
     words = flat.numel() // 8
     if words < _WORDS or flat.storage_offset() % 8:
         return _copied_bytes(flat)
-    sums = []
-    weights = _weights(flat.device)
-    for block in flat[: 8 * words].view(torch.int64).split(_WORDS if flat.device.type == "cpu" else words):
-        for some in block.split(_WORDS):
-            # the shift brings the highest bit down: there, any two changes would cancel, such as signs of float64
-            mixed, odd = (some >> 32).add_(some), weights[: some.numel()]
-            sums.append(torch.dot(mixed, odd) if mixed.is_cpu else mixed.mul_(odd).sum())  # CUDA has no dot of integers
-    return _copied_bytes(torch.stack(sums)) + _copied_bytes(flat[8 * words :])
+    return _sums(flat[: 8 * words].view(torch.int64)) + _copied_bytes(flat[8 * words :])
+
+
+def _sums(words: Tensor) -> bytes:
+    """Return the sum of weight · (word + word >> 32) for each block of ``words`` (1-D, int64).
+
+    The shift brings the highest bit down: there, any two changes would cancel, such as signs of float64.
+    """
+    weights = _weights(words.device)
+    if not words.is_cpu:
+        sums = [(some >> 32).add_(some).mul_(weights[: len(some)]).sum() for some in words.split(_WORDS)]
+        return _copied_bytes(torch.stack(sums))
+    # NumPy computes with these integers three times as fast as torch
+    values, odd, scratch = np.from_dlpack(words), weights.numpy(), np.empty(_WORDS, np.int64)
+    found = []
+    for start in range(0, len(values), _WORDS):
+        block = values[start : start + _WORDS]
+        mixed = np.right_shift(block, 32, out=scratch[: len(block)])
+        found.append(np.einsum("i,i", np.add(mixed, block, out=mixed), odd[: len(block)]))
+    return np.array(found).tobytes()
 
 
 def _copied_bytes(flat: Tensor) -> bytes:

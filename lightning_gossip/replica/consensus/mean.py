@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,6 +16,9 @@ from lightning_gossip.rules.mixing import is_finite
 
 MESSAGE = 2**22
 """Number of elements in a collective; limits the memory on the device."""
+
+_ROW = 512
+"""Number of squares that are summed in float32; a conversion of all of them to float64 would take most of the time."""
 
 
 @torch.no_grad()
@@ -75,9 +79,10 @@ def _sum_offsets(own: Tensor, firsts: Tensor, offsets: Tensor, weights: Sequence
         offsets_of(group_rank(), firsts, own)
         all_reduce_(_real(offsets))
         return
-    # a pair needs only one transfer: the sum of its bytes modulo 256, less a rank's own, is the other's
-    all_reduce_(received)
-    received.sub_(own.view(torch.uint8))
+    # a pair needs only one transfer: the sum of its words, which wraps around, less a rank's own, is the other's
+    word = torch.uint8 if own.nbytes % 8 else torch.int64
+    all_reduce_(received.view(word))
+    received.view(word).sub_(own.view(torch.uint8).view(word))
     if group_rank() == 0:
         offsets_of(1, own, firsts)
         firsts.copy_(own)
@@ -99,8 +104,7 @@ def squares_to(flat: Tensor, consensus: Tensor) -> Tensor:
     """Return ‖x_i − x̃‖² and ‖x̃‖², shape (2,), float64, of ``flat`` and ``consensus``, which have the same shape."""
     squares = torch.zeros(2, dtype=torch.float64)
     for own, mean in _pieces_on_device(flat, consensus):
-        norms = [torch.linalg.vector_norm(_real(x).double()) for x in (_difference(own, mean), mean)]
-        squares += torch.stack(norms).cpu() ** 2
+        squares += torch.tensor([_square(_difference(own, mean)), _square(mean)], dtype=torch.float64)
     return squares
 
 
@@ -109,13 +113,26 @@ def norm_of(tensor: Tensor) -> float:
     own = elements(tensor)
     if own is None or not has_mean(own):
         return 0.0
-    return float(sum(torch.linalg.vector_norm(_real(x).double()) ** 2 for (x,) in _pieces_on_device(own))) ** 0.5
+    return float(sum(_square(piece) for (piece,) in _pieces_on_device(own)) ** 0.5)
+
+
+def _square(piece: Tensor) -> float:
+    """Return ‖x‖² of a contiguous tensor."""
+    values = _real(piece).view(-1)
+    if len(values) % _ROW == 0:
+        rows = torch.linalg.vector_norm(values.to(wide(values.dtype)).view(-1, _ROW), dim=1)
+        if 1e-20 < (square := float(rows.double().square().sum())) < 1e30:  # else squares may have left float32's range
+            return square
+    return float(torch.linalg.vector_norm(values.double()) ** 2)
 
 
 def same(one: Tensor, other: Tensor) -> bool:
     """Whether two tensors of the same shape and dtype are equal bit for bit, including NaN."""
     word = {1: torch.uint8, 2: torch.int16, 4: torch.int32}.get(one.dtype.itemsize, torch.int64)
-    return all(torch.equal(x.view(word), y.view(word)) for x, y in _pieces_on_device(one, other))
+    pairs = ((x.detach().view(word), y.detach().view(word)) for x, y in _pieces_on_device(one, other))
+    if one.is_cpu:  # twice as fast as torch
+        return all(np.array_equal(np.from_dlpack(x), np.from_dlpack(y)) for x, y in pairs)
+    return all(torch.equal(x, y) for x, y in pairs)
 
 
 def _difference(one: Tensor, other: Tensor, out: Tensor | None = None) -> Tensor:
