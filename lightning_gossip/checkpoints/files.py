@@ -65,7 +65,13 @@ class PluginDisk(Disk):
         self._synchronous.save_checkpoint(contents, path, self._storage_options)
 
     @override
-    def write_checkpoint(self, contents: dict[str, Any], path: str, then: Callable[[], None]) -> None:
+    def write_checkpoint(
+        self, contents: dict[str, Any], path: str, wait: Callable[[], None], then: Callable[[], None]
+    ) -> None:
+        if type(self._plugin) is AtomicCheckpointIO and self._storage_options is None and local_path(path) is not None:
+            super().write_checkpoint(contents, path, wait, then)
+            return
+        wait()
         if self.writes_later:  # the plugin clones each tensor where it is
             contents = replaced(contents, {keys: tensor.cpu() for keys, tensor in arrays(contents).items()})
         self._plugin.save_checkpoint(contents, path, storage_options=self._storage_options)

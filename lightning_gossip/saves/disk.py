@@ -7,8 +7,10 @@ import os
 import pickle
 import re
 import shutil
+import threading
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any
 
@@ -26,6 +28,11 @@ SAVE_ID = "[0-9a-f]{16}"
 
 _PICKLED_ID = re.compile(rb"(?:X\x10\x00\x00\x00|\x8c\x10)(%b)" % SAVE_ID.encode())
 """A string of 16 such characters, in any protocol of pickle."""
+
+_LARGE = 2**27  # bytes
+
+_FLUSH = 0.02
+"""Seconds between two requests to the disk while a file is written."""
 
 
 class ReplicaFileError(RuntimeError):
@@ -46,9 +53,14 @@ class Disk:
         """Write a replica file, which is complete when this returns."""
         write_atomically(contents, _local(path))
 
-    def write_checkpoint(self, contents: dict[str, Any], path: str, then: Callable[[], None]) -> None:
-        """Write a checkpoint, and call ``then`` once it is complete, which may be later and in another thread."""
-        self.write(contents, path)
+    def write_checkpoint(
+        self, contents: dict[str, Any], path: str, wait: Callable[[], None], then: Callable[[], None]
+    ) -> None:
+        """Write a checkpoint that appears only after ``wait`` has returned.
+
+        ``then`` is called once it is complete, which may be later and in another thread.
+        """
+        write_atomically(contents, _local(path), wait)
         then()
 
     def read(self, path: str, mapped: bool = False) -> dict[str, Any]:
@@ -91,28 +103,76 @@ def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool 
     return dict(loaded)
 
 
-def write_atomically(contents: dict[str, Any], target: Path) -> None:
-    """Write to a temporary file beside ``target``, and rename it.
+def write_atomically(contents: dict[str, Any], target: Path, wait: Callable[[], None] = lambda: None) -> None:
+    """Write to a temporary file beside ``target``, call ``wait``, and rename the file.
 
     Raises:
         OSError: with the cause, such as a full disk, the path and the size of the file.
     """
     temporary = temporary_of(target)
     try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with temporary.open("wb") as file:
-            _save(contents, file)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, target)
+        with _naming(contents, target):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with temporary.open("wb") as file:
+                with _flushing(file):
+                    _save(contents, file)
+                file.flush()
+                os.fsync(file.fileno())
+        wait()
+        with _naming(contents, target), _freed_later(target):
+            os.replace(temporary, target)
+    finally:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+
+
+@contextlib.contextmanager
+def _freed_later(path: Path) -> Iterator[None]:
+    """Hold a large file open while it is replaced, and close it in a thread: to free gigabytes takes seconds."""
+    held = None
+    with contextlib.suppress(OSError):
+        if os.name == "posix" and path.stat().st_size > _LARGE:
+            held = os.open(path, os.O_RDONLY)
+    try:
+        yield
+    finally:
+        if held is not None:
+            threading.Thread(target=os.close, args=(held,), name="free").start()
+
+
+@contextlib.contextmanager
+def _naming(contents: dict[str, Any], target: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         storages = (tensor.untyped_storage() for tensor in arrays(contents).values())
         size = sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
         cause = f"{error.strerror or error}: cannot write {target}, which needs at least {size:,} bytes"
         raise OSError(error.errno, cause) from error
-    finally:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
+
+
+@contextlib.contextmanager
+def _flushing(file: IO[bytes]) -> Iterator[None]:
+    """Let the disk write while the file is being filled; the system would only begin at the final ``fsync``.
+
+    What is written leaves the page cache, so that the next part reuses its memory and does not push out other data.
+    """
+    ended = threading.Event()
+
+    def flush() -> None:
+        while not ended.wait(_FLUSH):
+            os.fsync(file.fileno())
+            if hasattr(os, "posix_fadvise"):
+                with contextlib.suppress(OSError):  # only advice
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    with ThreadPoolExecutor(1, "flush") as pool:
+        flushed = pool.submit(flush)
+        try:
+            yield
+        finally:
+            ended.set()
+    flushed.result()  # the system reports a failed write only once
 
 
 def _save(contents: dict[str, Any], file: IO[bytes]) -> None:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.membership.collectives import gathered
+from lightning_gossip.replica.consensus.mean import same
 from lightning_gossip.replica.tensors import digest, sample
 from lightning_gossip.saves.trees import Keys, arrays, place
 
@@ -74,7 +75,10 @@ class Duplicates:
         counts = Counter(mark for theirs in gathered(list(marks.values())) for mark in theirs)
         moved: dict[Reference, Reference] = {}
         if len(counts) < counts.total():
-            names = {keys: mark + digest(self._tensors[keys].cpu()) for keys, mark in marks.items() if counts[mark] > 1}
+            similar = {keys: self._places[keys] for keys, mark in marks.items() if counts[mark] > 1}
+            one_of_each = {where: self._tensors[keys] for keys, where in similar.items()}
+            digests = {where: digest(tensor.cpu()) for where, tensor in one_of_each.items()}
+            names = {keys: marks[keys] + digests[where] for keys, where in similar.items()}
             firsts: dict[bytes, Reference] = {}
             for theirs in gathered({name: self._places[keys] for keys, name in names.items()}):
                 for name, where in theirs.items():
@@ -118,7 +122,7 @@ def _hashed(data: bytes) -> bytes:
 
 def _equal(one: Tensor, other: Tensor) -> bool:
     """Whether two tensors of one dtype and shape are equal bit for bit."""
-    return place(one) == place(other) or torch.equal(_bytes(one.cpu()), _bytes(other.cpu()))
+    return place(one) == place(other) or same(one.cpu(), other.cpu())
 
 
 def _bytes(tensor: Tensor) -> Tensor:

@@ -19,6 +19,10 @@ from lightning_gossip.saves.trees import Keys, replaced
 _TORCH_FILES = Disk()
 
 
+class _MembersChanged(Exception):
+    """Ends an attempt to save before its checkpoint appears."""
+
+
 class Saves:
     """Saves and loads checkpoints with a replica file for each rank.
 
@@ -40,7 +44,7 @@ class Saves:
         known: Mapping[Keys, Reference] | None = None,
         own_paths: bool = False,
     ) -> tuple[str, str]:
-        """Write every rank's replica file, then the checkpoint; a collective. If a rank is lost, the rest begin again.
+        """Write replica files and a checkpoint, which appears last; a collective. If a rank is lost, all begin again.
 
         Args:
             path: of the checkpoint; the first rank's counts.
@@ -86,21 +90,31 @@ class Saves:
             return None
         folder = f"{replica_folder(path)}/{save_id}"
         writes = handed_over = False
+
+        def wait() -> None:
+            nonlocal writes
+            if replica is not None:
+                ranks.wait("replica files are complete")
+                if ranks.members() != members:  # other files may refer to that of the lost rank
+                    raise _MembersChanged
+                self._find_duty(folder)
+            writes = is_first
+
         try:
             if replica is not None:
                 plain = {keys: tuple(where) for keys, where in references.items()}
                 stored = replaced(own, dict.fromkeys(references))
                 entry = stored.get(KEY, {}) | {"save_id": save_id, "rank": ranks.rank(), "references": plain}
                 disk.write(stored | {KEY: entry}, replica_path(folder, ranks.rank()))
-                ranks.wait("replica files are complete")
-                if ranks.members() != members:  # other files may refer to that of the lost rank
-                    return None
-                self._find_duty(folder)
                 saved = {"save_id": save_id, "world_size": len(members), "ranks": list(members), "path": followed(path)}
                 checkpoint = checkpoint | {KEY: checkpoint.get(KEY, {}) | saved}
-            if writes := is_first:
-                disk.write_checkpoint(checkpoint, path, partial(self._written, disk, path, save_id))
+            if is_first:  # it writes while the others, whose replica files are larger, still do
+                disk.write_checkpoint(checkpoint, path, wait, partial(self._written, disk, path, save_id))
                 handed_over = True
+            else:
+                wait()
+        except _MembersChanged:
+            return None
         finally:
             if not handed_over:
                 self._removal.end(path, save_id, written=False, is_writer=writes)

@@ -50,8 +50,8 @@ def test_a_path_in_a_checkpoint_leads_to_no_other_file_system(tmp_path):
 
 def test_a_checkpoint_that_is_a_folder_keeps_its_latest_save(tmp_path):
     class Folders(Disk):
-        def write_checkpoint(self, contents, path, then):
-            super().write_checkpoint(contents, f"{path}/contents.pt", then)
+        def write_checkpoint(self, contents, path, wait, then):
+            super().write_checkpoint(contents, f"{path}/contents.pt", wait, then)
 
     def body(rank):
         saves = saves_of(0, 1)
@@ -59,6 +59,23 @@ def test_a_checkpoint_that_is_a_folder_keeps_its_latest_save(tmp_path):
 
     [(_, second)] = run_processes(tmp_path, 1, body)
     assert os.listdir(tmp_path / "last.replicas") == [second]
+
+
+def test_a_checkpoint_appears_only_after_the_wait_for_replica_files(tmp_path, monkeypatch):
+    monkeypatch.setattr("lightning_gossip.saves.disk._LARGE", 0)
+    path, seen = tmp_path / "last.ckpt", []
+
+    def wait():
+        seen.append(torch.load(path)["step"])
+        if len(seen) == 1:
+            raise TimeoutError("of a barrier")
+
+    Disk().write({"step": 1}, str(path))
+    with pytest.raises(TimeoutError, match=r"^of a barrier$"):
+        Disk().write_checkpoint({"step": 2}, str(path), wait, lambda: seen.append("then"))
+    assert list(tmp_path.iterdir()) == [path]
+    Disk().write_checkpoint({"step": 3}, str(path), wait, lambda: seen.append(torch.load(path)["step"]))
+    assert seen == [1, 1, 3]
 
 
 def test_the_home_folder_is_resolved_and_a_url_refused(tmp_path, monkeypatch):
