@@ -29,9 +29,11 @@ from benchmarks.shared.replicas import endless
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
+from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 
-SCHEMES = {"local-sgd": LocalSGD, "diloco": DiLoCo, "gossip": Gossip}
+SCHEMES = {"local-sgd": LocalSGD, "diloco": DiLoCo, "gossip": Gossip, "auto": LocalSGD}
+"""The last one has ``period="auto"``, and makes the round at rest that precedes a validation under Lightning."""
 RATES = {"pretrained": 2e-4, "random": 1e-3}
 """The peak learning rate, by the weights at the start."""
 PERIOD, VALIDATIONS, BATCH = 15, 3, 2
@@ -52,7 +54,8 @@ def train(task: Text, case: dict[str, Any], out: Path) -> None:
     )
     sampler = make_sampler("fixed", task._train.labels, rank, case["ranks"], case["seed"])
     batches, rows = endless(TensorLoader(task._train, BATCH, sampler), sampler), []
-    with SCHEMES[case["scheme"]](network, period=PERIOD, wire_dtype="int4") as replicas:
+    period = "auto" if case["scheme"] == "auto" else PERIOD
+    with SCHEMES[case["scheme"]](network, period=period, wire_dtype="int4") as replicas:
         for step, batch in zip(range(1, steps + 1), batches, strict=False):
             with replicas.step():
                 optimizer.zero_grad()
@@ -74,16 +77,21 @@ def validate(task: Text, network: torch.nn.Module, replicas: Any) -> dict[str, A
         return task.measure(network)["loss"] if dist.get_rank() == 0 else None
 
     replicas.wait_for_all()
-    exact = Consensus(network)
+    run, exact = replicas._run, Consensus(network)
+    run.settle("the exact mean")
+    exact.averaging = Averaging(run.exchange.consensus_weight)
     exact.build()
     exact.enter()
     found = {"exact": loss()}
     exact.leave()
+    sent = -replicas.stats.bytes_sent
+    run.meet("a validation")
+    sent += replicas.stats.bytes_sent
     with patch.object(dist, "all_gather", wraps=dist.all_gather) as gathers:
         with patch.object(dist, "all_reduce", wraps=dist.all_reduce) as sums, replicas.consensus():
             found["rounded"] = loss()
     parts = 1 if dist.get_world_size() == 2 else dist.get_world_size()  # more ranks gather one part each
-    sent = parts * sum(call.args[1].nbytes for call in gathers.mock_calls)
+    sent += parts * sum(call.args[1].nbytes for call in gathers.mock_calls)
     sent += sum(call.args[0].nbytes for call in sums.mock_calls)
     return found | {"models": sent / sum(p.nbytes for p in network.parameters())}
 

@@ -133,7 +133,8 @@ class Checkpoints:
                 if not (kept := context.kept):
                     stack.enter_context(context.saving())
                 with context.replica():
-                    self._replica_state = self._copied(self._strategy.module.state_dict(), context.changed_storages())
+                    state = self._strategy.module.state_dict()
+                    self._replica_state = self._copied(state, context.changed_storages(), context)
                 self._dumped = {}
                 if kept:
                     stack.enter_context(context.saving())
@@ -141,11 +142,16 @@ class Checkpoints:
         finally:
             self._replica_state = None
 
-    def _copied(self, state: Mapping[str, Any], changed_storages: Collection[int]) -> dict[str, Any]:
-        """Copy to the host, unless a hook may combine entries of the checkpoint with tensors on the device."""
+    def _copied(
+        self, state: Mapping[str, Any], changed_storages: Collection[int], context: ConsensusContext | None = None
+    ) -> dict[str, Any]:
+        """Copy to the host, unless a hook may combine entries of the checkpoint with tensors on the device.
+
+        The result shares memory with ``context``, so it is only for writing to files.
+        """
         trainer = self._strategy.trainer
         has_hook = trainer is not None and hooks.has_hook(trainer, "on_save_checkpoint")
-        return copied(state, changed_storages, to_host=not has_hook)
+        return copied(state, changed_storages, not has_hook, () if context is None else context.copies())
 
     def module_state(self) -> dict[str, Any]:
         """Return the state of the module during a save: the consensus model's, or its own if replicas are evaluated."""
@@ -155,7 +161,8 @@ class Checkpoints:
         with context.replica() if context is not None and self._replica_state is None else nullcontext():
             # without a consensus context, nothing is replaced before the copy in `_parted`
             changed_storages = frozenset() if context is None else context.changed_storages()
-            self._dumped = self._copied(self._strategy.module.state_dict(), changed_storages)
+            shared = None if self._replica_state is None else context
+            self._dumped = self._copied(self._strategy.module.state_dict(), changed_storages, shared)
         return dict(self._dumped)
 
     def save(

@@ -34,13 +34,11 @@ class Footprint:
     Attributes:
         device: on a GPU, over gloo.
         training: in host memory, all the time.
-        validation: in host memory, while the consensus model is in the module.
-        checkpoint: in host memory, while a replica on a GPU is saved with the two moments of AdamW.
+        checkpoint: in host memory, while a replica on a GPU is saved; a validation needs no more.
     """
 
     device: float
     training: float
-    validation: float
     checkpoint: float
 
 
@@ -57,20 +55,20 @@ def footprint(arguments: Mapping[str, Any], itemsize: int = 4) -> Footprint:
     width = itemsize if wire_dtype is None else wire_dtype.itemsize if bits is None else bits / 8 + 4 / BLOCK
     wire, wide = min(1.0, width / itemsize), max(1.0, 4 / itemsize)
     momentum, delays = arguments.get("outer_momentum", 0) > 0, arguments.get("delay", 0) > 0
-    device = passing = paused = 0.0
+    device = passing = lent = 0.0
     if "n_push" in arguments:
-        kept, saved = 2.0, 1.0
+        kept, saved = 2.0, 2.0
     elif "fragments" in arguments:
         outer = wide * (1 + momentum)
         is_sent_apart = wire < 1 or arguments.get("period") == "auto"
-        kept, saved = outer + 1 + wire * (1 + is_sent_apart), outer + (delays or arguments.get("period") == "auto")
+        kept, saved = outer + 1 + wire * (1 + is_sent_apart), float(delays)
+        lent = 0 if delays or arguments["fragments"] > 1 else 1 + (wire == 1)  # idle buffers of a round
     else:
         outer = 1 + momentum if momentum or arguments.get("outer_lr", 1) != 1 else 0
-        device, kept, saved = wire, 2 * wire + (bits == 4) + outer + (outer and wire < 1), outer + 2 * wire * delays
+        device, kept, saved = wire, 2 * wire + (bits == 4) + outer + (outer and wire < 1), 2 * wire * delays
         passing = 2 * wide if outer and bits else 0  # both snapshots are converted before they are mixed
-        paused = (bits == 4) + wire * delays  # the next anchor, and a copy of a received snapshot
-    # a validation sets the replica aside; a checkpoint also copies the weights and the optimizer's state
-    return Footprint(device, kept + passing, kept + 1 + paused, kept + 1 + saved + 3)
+    # the host holds the consensus model and the replica
+    return Footprint(device, kept + passing, kept + max(passing, 2 - lent + saved))
 
 
 def check_host_memory(scheme: Scheme, replica: Replica, place: Place) -> None:
@@ -79,10 +77,10 @@ def check_host_memory(scheme: Scheme, replica: Replica, place: Place) -> None:
     for p in replica.parameters().values():
         trained[p.dtype.itemsize] += ranks * p.nbytes * p.requires_grad
     factors = [(footprint(scheme.as_json(), itemsize), nbytes) for itemsize, nbytes in trained.items()]
-    # on the CPU, gradients and two moments are still to come, and a checkpoint does not copy the moments
+    # on the CPU, gradients and two moments are still to come
     on_cpu = replica.device.type == "cpu"
     training = sum((each.training + 3 * on_cpu) * nbytes for each, nbytes in factors)
-    checkpoint = sum((each.checkpoint + on_cpu) * nbytes for each, nbytes in factors)
+    checkpoint = sum((each.checkpoint + 3 * on_cpu) * nbytes for each, nbytes in factors)
     if checkpoint > (available := available_bytes()):
         log.warning(
             "This machine has %.1f GB of memory available, but its %d rank(s) need about %.1f GB to train and %.1f GB"

@@ -131,6 +131,13 @@ class Exchange(ABC):
         """
         return {}, None
 
+    def lend(self, nbytes: int) -> Tensor | None:
+        """Return idle host memory (1-D, uint8) for a consensus model, if there is some; called after :meth:`pause`."""
+        return None
+
+    def post_at_rest(self) -> None:  # noqa: B027
+        """Post a round that the next barrier completes, if rounds follow the clock; called on all ranks."""
+
     def consensus_after(self) -> Consensus | None:
         """Return the builder of the consensus model after :meth:`close`; None for the mean of the replicas."""
         return None

@@ -30,6 +30,7 @@ from lightning_gossip.exchange.identity import Identity, check_settings, in_word
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
+from lightning_gossip.membership.collectives import gathered
 from lightning_gossip.membership.connections import Connections
 from lightning_gossip.membership.membership import Membership
 from lightning_gossip.membership.stop import RunStopped
@@ -128,7 +129,7 @@ class Run:
         if self.ranks is not None and not self.membership.sharded:
             self._shared = SharedReplica(exchange, replica, self.ranks, self.membership)
         reference = (self._shared or exchange).reference
-        self._averaging = Averaging(exchange.consensus_weight, self._replica_number, reference, keeps=True)
+        self._averaging = Averaging(exchange.consensus_weight, self._replica_number, reference, True, exchange.lend)
         self.closing.callback(self._averaging.reset)
         self.consensus = self.make_consensus()
         self._first_step = FirstStep(replica.module)
@@ -267,6 +268,15 @@ class Run:
         if self.scheme.by_the_clock:
             self.membership.barrier(f"rounds before {reason}")
             self.finish()
+
+    def meet(self, reason: str) -> None:
+        """Do what :meth:`settle` does; then make a round in place of the transfer of a consensus model, if possible."""
+        self.settle(reason)
+        has_trained = partial(gathered, self.exchange.consensus_weight() > 0)
+        if self.scheme.by_the_clock and any(self.membership.collective(f"samples before {reason}", has_trained)):
+            self._averaging.kept = None
+            self.exchange.post_at_rest()
+            self.settle(reason)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that this rank needs to continue, beside those of its module and optimizers."""

@@ -53,7 +53,7 @@ class LoopCheckpoints:
         for name, value in values.items():
             _check_loads(name, value)
         with holding() as consensus:
-            mean = copied(self._module.state_dict(), consensus.changed_storages())
+            mean = copied(self._module.state_dict(), consensus.changed_storages(), earlier=consensus.copies())
         run = self._run
         entry = {"class": self._kind, "replica_size": run.membership.replica_size, "step": run.exchange.step}
 

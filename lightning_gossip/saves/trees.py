@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
 
+from lightning_gossip.replica.consensus.mean import same
 from lightning_gossip.replica.sharding import is_distributed, local, with_shard
-from lightning_gossip.replica.snapshots.pieces import host_copy
+from lightning_gossip.replica.snapshots.pieces import alone_in_storage, host_copy
 from lightning_gossip.replica.tensors import elements, is_plain
 
 Keys = tuple[str | int, ...]
@@ -62,27 +63,41 @@ def place(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.device, tensor.data_ptr(), tensor.shape, tensor.dtype, tensor.stride()
 
 
-def copied(state: Mapping[str, Any], changed_storages: Collection[int], to_host: bool = True) -> dict[str, Any]:
+def copied(
+    state: Mapping[str, Any],
+    changed_storages: Collection[int],
+    to_host: bool = True,
+    earlier: Iterable[tuple[Tensor, Tensor]] = (),
+) -> dict[str, Any]:
     """Return a module's ``state`` with copies of the tensors in ``changed_storages``, by default on the host.
 
-    Shards are copied on their device, where a ``DTensor`` must have them.
+    Shards are copied on their device, where a ``DTensor`` must have them. ``earlier`` has tensors, each with a copy
+    on the host that never changes; such a copy is taken if it is still equal.
     """
     copies: dict[tuple[Any, ...], Tensor] = {}
+    candidates = defaultdict(list)
+    for tensor, on_host in earlier:
+        candidates[place(tensor)].append(on_host)
 
     def copy_of(value: Tensor) -> Tensor:
         own = local(value)
         if elements(own) is None:
             return with_shard(value, own.clone())
         if place(own) not in copies:  # tied weights stay tied, so that a file has them once
-            copies[place(own)] = _on_host(own) if to_host and not is_distributed(value) else own.clone()
+            stays = not to_host or is_distributed(value)
+            copies[place(own)] = own.clone() if stays else _on_host(own, candidates[place(own)])
         return with_shard(value, copies[place(own)].detach())
 
     return {name: copy_of(v) if _lies_in(local(v), changed_storages) else v for name, v in state.items()}
 
 
-def _on_host(tensor: Tensor) -> Tensor:
-    is_plain = type(tensor) is Tensor and tensor.is_contiguous() and not tensor.is_quantized
-    return host_copy(tensor) if is_plain else tensor.to("cpu", copy=True)
+def _on_host(tensor: Tensor, candidates: Iterable[Tensor]) -> Tensor:
+    if type(tensor) is not Tensor or not tensor.is_contiguous() or tensor.is_quantized:
+        return tensor.to("cpu", copy=True)
+    for other in candidates:
+        if tensor.numel() and (other.shape, other.dtype) == (tensor.shape, tensor.dtype) and same(tensor, other):
+            return alone_in_storage(other)
+    return host_copy(tensor)
 
 
 def _lies_in(value: Any, changed_storages: Collection[int]) -> bool:

@@ -257,8 +257,8 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resume(trainer)
         if exchange.read_by_partners:
             hooks.before_optimizers_update(self, exchange.before_update)
-        settle = partial(run.settle, "a validation") if self.scheme.by_the_clock else exchange.pause
-        hooks.before_validations(trainer, settle)
+        settle = partial(run.settle if run.context is None else run.meet, "a validation")
+        hooks.before_validations(trainer, settle if self.scheme.by_the_clock else exchange.pause)
         hooks.before_training_ends(trainer, self._finish)
         hooks.run_steps_between(trainer, run.begin_step, run.end_step)
         self._measure(trainer, run)

@@ -45,6 +45,7 @@ class ConsensusEvaluation:
         if self._evaluate == "consensus" and self.consensus is not None:
             run, gather = self._run, self._run.membership.gather
             swaps = any(gather(hooks.may_swap_in_validation(trainer)))
+            self.consensus.may_be_equal = run.scheme.by_the_clock and not swaps  # a swap is found by the copies
             run.context = ConsensusContext(self.consensus, Consensus(self._module), run.build, gather, swaps)
             hooks.open_in_validation(trainer, run.context)
 

@@ -12,11 +12,12 @@ from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.replica.snapshots.flat import FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, host_copy
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, Reserve, alone_in_storage, host_copy
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.saves.trees import copied
 from lightning_gossip.transport.all_reduce import AllReduce
 from lightning_gossip.transport.link_transport import LinkTransport
 
@@ -105,8 +106,35 @@ def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
     state.follow(model)
     model["p"] -= 2
     buffers = RoundBuffers(FlatLayout(model, wire_dtype), 1, HOST)
-    buffers.fill(state.global_parameters, model, weight=3.0)
+    buffers.fill(state.global_parameters, model, sends=False)
+    buffers.weigh(3.0)
     assert buffers.rounded.views["p"].tolist() == [6, 6, 6]
-    Round(1, 0, model, buffers, (0,), scale=0.5).make_step(buffers.sent, state)
-    buffers.add_to(model)
+    round_ = Round(1, 0, model, buffers, (0,), scale=0.5)
+    round_.make_step(buffers.sent, state)
+    round_.apply(state.global_parameters)
     assert model["p"].tolist() == state.global_parameters["p"].tolist() == [5, 5, 5]
+
+
+@pytest.mark.parametrize("nbytes", [64, 2**23])
+def test_a_loan_lasts_as_long_as_any_tensor_in_it(nbytes):
+    memory = torch.ones(nbytes, dtype=torch.uint8)
+    reserve = Reserve(memory)
+    assert reserve.lend(nbytes + 1) is None
+    part = alone_in_storage(reserve.lend(nbytes).fill_(7).view(torch.int32)[2:6].view(2, 2))
+    assert (part.data_ptr(), part.untyped_storage().nbytes()) == (memory.data_ptr() + 8, 16)
+    assert memory.eq(7).all()
+    assert reserve.is_lent
+    assert reserve.lend(8) is None
+    del part
+    assert reserve.lend(8).data_ptr() == memory.data_ptr()
+
+
+def test_a_copy_for_a_file_takes_an_earlier_one_only_if_it_is_equal():
+    state = {"kept": torch.randn(4, 4), "changed": torch.randn(4, 4)}
+    earlier = FlatBuffer.packed(state).views
+    state["changed"][3, 3] += 1
+    storages = {tensor.data_ptr() for tensor in state.values()}
+    copies = copied(state, storages, earlier=[(state[name], earlier[name]) for name in state])
+    torch.testing.assert_close(copies, state, rtol=0, atol=0)
+    assert copies["kept"].data_ptr() == earlier["kept"].data_ptr()
+    assert copies["changed"].data_ptr() not in {earlier["changed"].data_ptr(), *storages}

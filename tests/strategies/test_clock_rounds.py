@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from forked import Linear, fit, recorded, regression
+from lightning.pytorch.callbacks import ModelCheckpoint
 from ports import free_port
 from processes import fork, run_processes
 from torch.utils.data import DataLoader, TensorDataset
@@ -55,7 +57,7 @@ def replay(ranks: list[dict[str, Any]], lr: float = 1, momentum: float = 0, warm
 
     def mean(since: list[int]) -> Any:
         samples = [sum(map(len, rank["batches"][since[k] : made[k]])) for k, rank in enumerate(ranks)]
-        return samples, np.average(thetas, axis=0, weights=np.sqrt(samples))
+        return samples, np.average(thetas, axis=0, weights=np.sqrt(samples) if any(samples) else None)
 
     since = [0] * len(ranks)
     for entries in zip(*(rank["record"] for rank in ranks), strict=True):
@@ -125,6 +127,44 @@ def test_a_fit_at_unequal_speeds_equals_its_replay(tmp_path: Path) -> None:
     check(ranks)
     assert sorted(row for rank in ranks for rows in rank["batches"] for row in rows) == sorted(2 * list(range(ROWS)))
     assert len(ranks[0]["batches"]) > len(ranks[1]["batches"])
+
+
+class Watched(Paced):
+    """Records the replica after each epoch, and whether a validation has set it aside."""
+
+    def validation_step(self, *args: Any) -> Any:
+        recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.context.copies()))
+
+    def on_train_epoch_end(self) -> None:
+        recorded(self).setdefault("ends", []).append(flat(self.layer))
+
+
+def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model(tmp_path: Path) -> None:
+    saving = ModelCheckpoint(tmp_path, "saved", enable_version_counter=False)
+    options = {"callbacks": [saving], "enable_checkpointing": True}
+    ranks = train(tmp_path, Watched(0.003, 0.01), LocalSGDStrategy(**OPTIONS, wire_dtype="int4"), **options)
+    state = torch.load(tmp_path / "saved.ckpt")["state_dict"]
+    for rank in ranks:
+        np.testing.assert_array_equal(rank["ends"], ranks[0]["ends"])
+        np.testing.assert_array_equal(rank["ends"][-1], rank["global"])
+        np.testing.assert_array_equal(rank["ends"][-1], torch.cat([state["layer.weight"][0], state["layer.bias"]]))
+        assert rank["record"][-1]["posted"] == rank["record"][-1]["applied"] == len(rank["batches"])
+        assert set(rank["copies"]) == {0}
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [partial(LocalSGDStrategy, evaluate="replica"), partial(DiLoCoStrategy, **OUTER)],
+    ids=["replicas are evaluated", "an outer step"],
+)
+def test_other_validations_leave_the_replicas_apart(tmp_path: Path, strategy: Any) -> None:
+    class Ends(Paced):
+        on_train_epoch_end = Watched.on_train_epoch_end
+
+    few = {"max_epochs": 1, "train": DataLoader(NUMBERED, ROWS // 8)}
+    first, second = train(tmp_path, Ends(0.0, 0.0), strategy(**OPTIONS), **few)
+    assert first["record"] == second["record"] == []
+    assert not np.array_equal(first["ends"], second["ends"])
 
 
 @pytest.mark.parametrize("elastic", [{}, pytest.param({"min_replicas": 1}, marks=pytest.mark.long)], ids=str)
@@ -215,6 +255,24 @@ def test_a_plain_loop_on_demand_equals_its_replay(tmp_path: Path, scheme: Any) -
     first, second = ([row for _, rows in half for row in rows] for half in (in_order[:120], in_order[120:]))
     assert first != second
     assert sorted(first) == sorted(second) == list(range(ROWS))
+
+
+def test_a_consensus_model_borrows_the_buffers_of_rounds(tmp_path: Path) -> None:
+    def body(rank: int) -> tuple[bool, bool, int]:
+        module = Linear()
+        optimizer = torch.optim.SGD(module.parameters(), LR)
+        with LocalSGD(module, period=1) as replicas:
+            seen = []
+            for _ in range(2):
+                with replicas.step():
+                    module.training_step(NUMBERED[rank::2][:2], 0).backward()
+                    optimizer.step()
+                seen.append(replicas._run.exchange._buffers[0])
+                with torch.inference_mode(), replicas.consensus():
+                    lent = [reserve.is_lent for reserve in seen[-1]._reserves]
+            return all(lent), seen[0] is seen[1], replicas.stats.exchanges
+
+    assert run_processes(tmp_path, 2, body) == [(True, True, 2)] * 2
 
 
 @pytest.mark.parametrize("strategy", [LocalSGDStrategy, DiLoCoStrategy])

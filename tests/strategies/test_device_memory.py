@@ -39,7 +39,7 @@ def test_the_footprints_are_the_measured_ones():
             scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
             predicted = footprint.footprint(scheme.as_json(), DTYPES[row["dtype"]].itemsize)
             assert float(row["device"]) == pytest.approx(4 + predicted.device, abs=0.05), row
-            for phase in ("training", "validation", "checkpoint") if "restarts" not in arguments else ():
+            for phase in ("training", "checkpoint") if "restarts" not in arguments else ():
                 assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.2, abs=0.5), row
 
 
@@ -47,7 +47,7 @@ def test_the_footprints_are_the_measured_ones():
 def test_host_memory_that_will_not_suffice_is_reported_at_the_start(tmp_path, monkeypatch, caplog):
     def start(rank):
         found = []
-        for available in (10**9, 2 * 10**7):  # 9 times the 4 MB of the model are needed
+        for available in (10**9, 2 * 10**7):  # 6 times the 4 MB of the model are needed
             monkeypatch.setattr(footprint, "available_bytes", lambda available=available: available)
             with caplog.at_level(logging.WARNING), LocalSGD(nn.Linear(1000, 1000), period=2):
                 found.append("of memory available" in caplog.text)

@@ -20,7 +20,15 @@ from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.replica.snapshots import blocks
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, Segment
 from lightning_gossip.replica.snapshots.flat_mixing import is_finite
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, beside_training, empty_bytes, host_copy
+from lightning_gossip.replica.snapshots.pieces import (
+    HOST,
+    Pieces,
+    Reserve,
+    beside_training,
+    empty_bytes,
+    host_copy,
+    ranges,
+)
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
 from lightning_gossip.rules.mixing import CHUNK
@@ -44,6 +52,21 @@ class RoundBuffers:
         self.pseudo_gradient = FlatBuffer.empty(layout.unrounded, HOST)
         self.rounded = FlatBuffer.empty(layout, HOST) if layout.narrows else self.pseudo_gradient
         self.received = empty_bytes(buffer_bytes(layout.nbytes, world_size, layout.unit), HOST)
+        self._reserves = Reserve(self.pseudo_gradient.storage), Reserve(self.received)
+
+    def lend(self, nbytes: int) -> Tensor | None:
+        """Return memory that is idle between two rounds; see :meth:`Reserve.lend`."""
+        return next((loan for reserve in self._reserves if (loan := reserve.lend(nbytes)) is not None), None)
+
+    @property
+    def is_lent(self) -> bool:
+        """Whether a loan still lasts, so that a round needs other buffers."""
+        return any(reserve.is_lent for reserve in self._reserves)
+
+    def claim(self) -> None:
+        """Prepare the buffers for a round."""
+        for reserve in self._reserves:
+            reserve.claim()
 
     @property
     def sent(self) -> Tensor:
@@ -52,28 +75,28 @@ class RoundBuffers:
 
     @torch.no_grad()
     def fill(
-        self, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor], weight: float = 1.0
+        self, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor], sends: bool = True
     ) -> None:
-        """Write the pseudo-gradient, ``global_parameters - parameters``; what is sent is multiplied by ``weight``."""
-        if weight != 1 and self.rounded is self.pseudo_gradient:
+        """Write the pseudo-gradient, ``global_parameters - parameters``; without ``sends``, :meth:`weigh` follows."""
+        self.claim()
+        if not sends and self.rounded is self.pseudo_gradient:
             self.rounded = FlatBuffer.empty(self.layout, HOST)
-        kept = None if self.rounded is self.pseudo_gradient else self.pseudo_gradient.views
-        for name, where, sent in self.rounded.filling(self.device):
+        target = self.rounded if sends else self.pseudo_gradient
+        kept = None if target is self.pseudo_gradient else self.pseudo_gradient.views
+        for name, where, sent in target.filling(self.device):
             with Pieces(self.device) as pieces:
                 theta = pieces.read(parameters[name], where)
                 start = pieces.read(global_parameters[name], where).to(theta.dtype)
                 change = torch.sub(start, theta, out=sent if kept is None else pieces.overwritten(kept[name], where))
-                if weight != 1:
-                    torch.mul(change, weight, out=sent)
-                elif kept is not None:
+                if kept is not None:
                     sent.copy_(change)
 
     @torch.no_grad()
-    def add_to(self, parameters: Mapping[str, Tensor]) -> None:
-        """Add the change that :meth:`Round.make_step` has left to this replica's ``parameters``."""
-        for name, where, move in self.pseudo_gradient.pieces(self.device):
-            with Pieces(self.device) as pieces:
-                pieces.changed(parameters[name], where).add_(move)
+    def weigh(self, weight: float) -> None:
+        """Write the data to send: the pseudo-gradient times ``weight``."""
+        changes = self.pseudo_gradient.views
+        for name, where, sent in self.rounded.filling(self.device):
+            torch.mul(Pieces(self.device).read(changes[name], where), weight, out=sent)
 
 
 @dataclass
@@ -91,7 +114,9 @@ class Round:
         finite: whether the mean is finite. If not, there is no outer step.
         nonfinite: whether this replica's own pseudo-gradient is the reason for that.
         averaged: names of parameters that start the next round from their mean, without an outer step.
+        weight: factor of this replica's pseudo-gradient, with which a helper thread rounds it; None if it is rounded.
         scale: factor of the mean.
+        at_rest: whether no replica trains until it is applied.
     """
 
     step: int
@@ -103,7 +128,26 @@ class Round:
     finite: bool = True
     nonfinite: bool = False
     averaged: Collection[str] = ()
+    weight: float | None = None
     scale: float = 1.0
+    at_rest: bool = False
+
+    @torch.no_grad()
+    def apply(self, global_parameters: Mapping[str, Tensor]) -> None:
+        """Add the change that :meth:`make_step` has left to this replica.
+
+        Replicas at rest copy the global parameters instead: the sum would differ from them in the last bit.
+        """
+        device = self.buffers.device
+        if self.at_rest:
+            for name, parameter in self.parameters.items():
+                for where in ranges(parameter.numel(), device):
+                    with Pieces(device) as pieces:
+                        pieces.overwritten(parameter, where).copy_(pieces.read(global_parameters[name], where))
+            return
+        for name, where, move in self.buffers.pseudo_gradient.pieces(device):
+            with Pieces(device) as pieces:
+                pieces.changed(self.parameters[name], where).add_(move)
 
     @torch.no_grad()
     def make_step(self, mean: Tensor, state: OuterState) -> None:
@@ -188,6 +232,7 @@ class Round:
         members = tuple(range(int(saved["ranks"])))
         finite, nonfinite = bool(saved["finite"]), bool(saved["sick"])
         round_ = cls(int(saved["step"]), int(saved["part"]), parameters, buffers, members, None, finite, nonfinite)
+        buffers.claim()
         buffers.pseudo_gradient.storage.copy_(saved["move"] if "move" in saved else saved["drift"])
         if "mean" in saved and finite:
             round_._descend(host_copy(saved["mean"]), layout, state)
@@ -206,7 +251,10 @@ class BackgroundStep(Staged):
         self._round, self._state = round_, state
 
     def ready(self) -> None:
-        """Do nothing: the sent data is on the host already."""
+        """Write the data to send, if that was left to this thread."""
+        if self._round.weight is not None:
+            with beside_training(self._round.buffers.device):
+                self._round.buffers.weigh(self._round.weight)
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
         """See :meth:`Staged.copy_to_device`."""

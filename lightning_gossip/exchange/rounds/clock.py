@@ -3,11 +3,14 @@
 1. When a round is due (:mod:`~lightning_gossip.rules.clock`), a replica takes its pseudo-gradient, reports its samples
    and times (:mod:`~lightning_gossip.membership.rendezvous`), and trains on. It does so before the step that would end
    too late, so that a slow replica does not delay the others.
-2. When all have reported, helper threads make the all-reduce and the outer step. All replicas read the same reports,
-   so they use the same weights, and expect the next round at the same moment.
+2. When all have reported, helper threads round the pseudo-gradients, and make the all-reduce and the outer step. All
+   replicas read the same reports, so they use the same weights, and expect the next round at the same moment.
 3. At the end of the step in which the result arrives, the replica applies it. Its steps since 1 are kept.
 
 A round that has not reached 2 at a barrier is cancelled: nothing has changed, and it is due again.
+
+Before a validation, the mean of the replicas has to cross the link anyway. Without an outer step it does so as a round
+*at rest*, from which all replicas continue. Then the consensus model costs nothing, and a checkpoint has it once.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class Timer:
         idle = 0.0 if self._interrupted is None else now - self._interrupted
         if self._began is not None:
             self._durations.append(max(0.0, now - self._began - idle - own))
-        self._met += idle
+        self._met += min(idle, max(0.0, now - self._met))  # a round at rest begins within the pause
         self._began, self._interrupted = now, None
 
     def interrupt(self, now: float) -> None:
@@ -169,6 +172,16 @@ class ClockRounds(Rounds):
         self._apply(before=math.inf)
 
     @override
+    def post_at_rest(self) -> None:
+        self._follow(tensors := self.trained.among(self._parameters()))
+        if tensors and self._state.step.is_plain:
+            self._arrive(tensors, at_rest=True)
+
+    @override
+    def lend(self, nbytes: int) -> Tensor | None:
+        return None if self._posted else super().lend(nbytes)
+
+    @override
     def discard(self) -> None:
         super().discard()
         self._samples, self._entry = 0, None
@@ -206,11 +219,13 @@ class ClockRounds(Rounds):
 
     # -- a round ------------------------------------------------------------------------------------------------------
 
-    def _arrive(self, tensors: dict[str, Tensor]) -> None:
+    def _arrive(self, tensors: dict[str, Tensor], at_rest: bool = False) -> None:
         """Post a round. Parameters that were added to the training get common global values in one of their own."""
         start = time.perf_counter()
         new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
         round_ = None if new else self._prepare(0, tensors, weight_of(self._samples))
+        if round_ is not None:
+            round_.at_rest = at_rest
         content = zlib.crc32(repr((list(tensors), list(new), round_ and sorted(round_.averaged))).encode())
         report = self._timer.report() | {"samples": self._samples, "at": self.step, "content": content}
         self._posted = self._rendezvous.arrive(report, partial(self._begin, round_, new)), round_
@@ -229,7 +244,8 @@ class ClockRounds(Rounds):
             self._new.make_common(new, step, number, members)
         else:
             round_.step = step
-            round_.scale = len(reports) / sum(weight_of(report["samples"]) for report in reports.values())
+            # the weights are all 0 if the only ranks that had trained were lost before a round at rest
+            round_.scale = len(reports) / (sum(weight_of(report["samples"]) for report in reports.values()) or 1)
             self._send(round_, members, number)
 
     def _read_decision(self) -> None:

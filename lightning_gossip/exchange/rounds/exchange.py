@@ -148,6 +148,10 @@ class Rounds(SynchronousExchange):
         """Return the global parameters and the wire dtype."""
         return self._state.global_parameters, self._wire_dtype
 
+    def lend(self, nbytes: int) -> Tensor | None:
+        """Return the memory of a round's buffers, unless one is in flight."""
+        return None if self.in_flight or 0 not in self._buffers else self._buffers[0].lend(nbytes)
+
     def begin_step(self) -> None:
         """Begin a step: increment the step counter, and post the pseudo-gradient of every part whose round is due."""
         self.step += 1
@@ -276,6 +280,8 @@ class Rounds(SynchronousExchange):
             if known:
                 self._new.names |= new.keys()
             self._state.follow(new)
+            if not known and self._fragments == 1:
+                self._buffers_of(0, exchanged)  # ready for the first round
 
     def _post(self, part: int, tensors: dict[str, Tensor], members: tuple[int, ...]) -> None:
         # after parameters were unfrozen, a parameter may belong to another part than in its round in flight
@@ -290,17 +296,19 @@ class Rounds(SynchronousExchange):
             self._in_flight.append(round_)
             self.stats.mix_seconds += time.perf_counter() - start
 
-    def _prepare(self, part: int, tensors: dict[str, Tensor], weight: float = 1.0) -> Round:
+    def _prepare(self, part: int, tensors: dict[str, Tensor], weight: float | None = None) -> Round:
         """Return a round with this replica's current pseudo-gradient."""
         buffers = self._buffers_of(part, tensors)
-        buffers.fill(self._state.global_parameters, tensors, weight)
-        return Round(self.step, part, tensors, buffers, (), averaged=self.trained.without_optimizer(tensors))
+        buffers.fill(self._state.global_parameters, tensors, sends=weight is None)
+        averaged = self.trained.without_optimizer(tensors)
+        return Round(self.step, part, tensors, buffers, (), averaged=averaged, weight=weight)
 
     def _send(self, round_: Round, members: Members, number: int) -> None:
         """Start the all-reduce of a round, after which the outer step is made."""
         buffers, layout, round_.members = round_.buffers, round_.buffers.layout, tuple(members)
         background = BackgroundStep(round_, self._state)
         if round_.members == (self.rank,):
+            background.ready()
             background.copy_to_device(1, buffers.received[: layout.nbytes].copy_(buffers.sent))
             return
         # ranks that disagree about this would get different global parameters
@@ -316,12 +324,12 @@ class Rounds(SynchronousExchange):
             self._receive(round_)
 
     def _buffers_of(self, part: int, tensors: Mapping[str, Tensor]) -> RoundBuffers:
-        """Return the buffers of a part; create new ones only if names, shapes, dtypes or the device changed."""
+        """Return the buffers of a part; create new ones if they are lent, or the tensors or the device changed."""
         layout = FlatLayout(tensors, self._wire_dtype)
         device = next(iter(tensors.values())).device
         kept = self._buffers.get(part)
         same = kept is not None and list(kept.layout.shapes) == list(tensors) and kept.device == device
-        if kept is None or not same or kept.layout.fingerprint != layout.fingerprint:
+        if kept is None or not same or kept.layout.fingerprint != layout.fingerprint or kept.is_lent:
             kept = self._buffers[part] = RoundBuffers(layout, self.world_size, device)
         return kept
 
@@ -379,7 +387,7 @@ class Rounds(SynchronousExchange):
     def _move(self, round_: Round) -> None:
         """Apply the outer step to this replica: add a' − θ(t)."""
         start = time.perf_counter()
-        round_.buffers.add_to(round_.parameters)
+        round_.apply(self._state.global_parameters)
         if len(round_.members) > 1:
             self.stats.exchanges += 1
         self.stats.mix_seconds += time.perf_counter() - start

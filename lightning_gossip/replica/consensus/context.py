@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_gossip.replica.consensus.model import Consensus
 
@@ -66,6 +66,10 @@ class ConsensusContext:
     def changed_storages(self) -> frozenset[int]:
         """Return the addresses of the storages that the context changes; see :meth:`Consensus.changed_storages`."""
         return self._consensus.changed_storages() | self._mean.changed_storages()
+
+    def copies(self) -> list[tuple[Tensor, Tensor]]:
+        """Return the copies of parameters that the context holds; see :meth:`Consensus.copies`."""
+        return self._consensus.copies() + self._mean.copies()
 
     @property
     def swapped(self) -> bool:

@@ -49,6 +49,8 @@ from lightning_gossip.replica.updates import moving
 _ROUNDING = 16
 """Tolerance for unchanged parameters: norm of the difference, in units of the dtype's epsilon."""
 
+_Memory = Callable[[Mapping[str, Tensor]], FlatBuffer]
+
 
 class Consensus:
     """Builds the consensus model on all ranks, and loads it into the module of this rank.
@@ -69,6 +71,8 @@ class Consensus:
         """Knows the tensors that this rank has changed by itself; by default none, so that all are averaged."""
         self.averaging = Averaging()
         """Knows weights, reference and the last result; by default it computes the exact mean each time."""
+        self.may_be_equal = False
+        """Whether trained parameters are treated like frozen ones: compared first, and left alone if they are equal."""
         self._built: _Copy | None = None
         self._replica: _Copy | None = None
         self._square_of_alike = 0.0  # ‖·‖² of the parameters that are equal on all ranks
@@ -123,7 +127,7 @@ class Consensus:
         """Load the consensus model into the module until :meth:`leave`; the saved replica gets rank 0's buffers."""
         self._consensus = self._take_built()
         with self._modes.training():
-            self._replica = self._consensus.now()
+            self._replica = self._consensus.now(memory_for=self.averaging.memory_for)
             self._replica.others.storage.copy_(self._consensus.others.storage)
             self._load(self._consensus)
         self.untrained.note(self._consensus.others.views)
@@ -185,8 +189,7 @@ class Consensus:
         with self._modes.training():
             changed = set(filter(self._consensus.is_parameter, self._consensus.changed()))
             if changed and unless_replaced:
-                layers = {name: self._module.get_submodule(name.rpartition(".")[0]) for name in changed}
-                replaced = {name for name, layer in layers.items() if getattr(layer, "max_norm", None) is None}
+                replaced = _without_max_norm(self._module, changed)
                 if self._replica.parameters_unlike(self._consensus) <= replaced:
                     return set()
             if changed:
@@ -224,6 +227,10 @@ class Consensus:
         copy = self._built or self._consensus
         return frozenset() if copy is None else copy.addresses()
 
+    def copies(self) -> list[tuple[Tensor, Tensor]]:
+        """Return parameters of the module, each with a copy in host memory: the replica's or the consensus model's."""
+        return [pair for copy in (self._replica, self._consensus) if copy is not None for pair in copy.pairs()]
+
     def forget(self) -> None:
         """Release the memory of the consensus model after the context has ended."""
         if self._replica is None:
@@ -246,7 +253,8 @@ class Consensus:
         statistics = averaged_buffers(self._module)
         tensors: dict[str, Tensor] = {**parameters, **buffers}
         changing = {name for name, p in parameters.items() if p.requires_grad or name in self._modes.merged}
-        agreement = agree(tensors, changing, self._flag())
+        compared = _without_max_norm(self._module, changing - set(self._modes.merged)) if self.may_be_equal else set()
+        agreement = agree(tensors, changing - compared, self._flag())
         report_mismatches(agreement, parameters)
         self._flagged = agreement.flagged
         own = {name: data for name in agreement.differing if (data := elements(tensors[name])) is not None}
@@ -254,10 +262,12 @@ class Consensus:
         with along(self._module, "member"):
             if sharded_layers(self._module) and group_rank() > 0:  # the first rank counts those that all have
                 alike = {name: p for name, p in alike.items() if isinstance(p, LocalShard)}
+        if not own and not sharded_layers(self._module):  # the distance is 0
+            alike = {}
         self._square_of_alike = sum(self._norm_of(name, p, agreement.contents[name]) ** 2 for name, p in alike.items())
         may_average = parameters.keys() | statistics
         with_mean = {name: tensors[name] for name, data in own.items() if has_mean(data) and name in may_average}
-        of_rank_zero = self.untrained.of_rank_zero(with_mean, agreement.contents)
+        of_rank_zero = self.untrained.of_rank_zero(with_mean, {**agreement.contents, **dict.fromkeys(compared, b"")})
         averaged = [name for name in with_mean if name not in of_rank_zero]
         return _Shared(
             self._module,
@@ -282,7 +292,7 @@ class Consensus:
         averaged = self.averaging.kept if found.is_kept else None
         if averaged is None:
             self.averaging.kept = None  # before its successor takes memory
-            parameters = _on_host(own)
+            parameters = self.averaging.memory_for(own)
             averaged = Averaged(parameters, self._build(own, found, parameters), found.key)
             self.averaging.kept = averaged if self.averaging.keeps else None
         # buffers are small, and a validation changes some of them
@@ -336,15 +346,16 @@ class _Copy:
     key: bytes = b""  # of a consensus model's comparison
 
     @classmethod
-    def of(cls, shared: _Shared, only: Collection[str] | None = None) -> _Copy:
+    def of(cls, shared: _Shared, only: Collection[str] | None = None, memory_for: _Memory | None = None) -> _Copy:
         """Return copies of the current contents of the shared tensors, or of some of them."""
         groups = [{name: t for name, t in group.items() if only is None or name in only} for group in shared.groups()]
-        parameters, statistics, others = (FlatBuffer.packed(group, HOST) for group in groups)
-        return cls(shared, parameters, statistics, others)
+        parameters = (memory_for or _on_host)(groups[0])
+        parameters.pack(groups[0])
+        return cls(shared, parameters, FlatBuffer.packed(groups[1], HOST), FlatBuffer.packed(groups[2], HOST))
 
-    def now(self, only: Collection[str] | None = None) -> _Copy:
+    def now(self, only: Collection[str] | None = None, memory_for: _Memory | None = None) -> _Copy:
         """Return new copies of the same tensors, or of some of them."""
-        return _Copy.of(self._shared, only)
+        return _Copy.of(self._shared, only, memory_for)
 
     @torch.no_grad()
     def restore(self, except_for: Collection[str] = ()) -> None:
@@ -362,6 +373,10 @@ class _Copy:
     @property
     def names(self) -> set[str]:
         return {name for name, _ in self._views()}
+
+    def pairs(self) -> list[tuple[Tensor, Tensor]]:
+        present = self._shared.present()
+        return [(present[name], copied) for name, copied in self.parameters.views.items() if name in present]
 
     def addresses(self) -> frozenset[int]:
         return frozenset(own.untyped_storage().data_ptr() for own in self._shared.present().values())
@@ -421,6 +436,13 @@ def average_state(state: Mapping[str, Any], averaged: Callable[[str], bool]) -> 
                 take_first_(copy.copy_(own).view(-1))
             made_alike[name] = with_shard(state[name], copy.expand(tensors[name].shape))
     return {name: made_alike.get(name, value) for name, value in state.items()}
+
+
+def _without_max_norm(module: nn.Module, names: Collection[str]) -> set[str]:
+    """Return the names of parameters, except those of embeddings that change them in each forward pass."""
+    layers = (layer for layer in module.modules() if getattr(layer, "max_norm", None) is not None)
+    renormed = {id(p) for layer in layers for p in layer.parameters(recurse=False)}
+    return set(names) - {name for name, p in module.named_parameters(remove_duplicate=False) if id(p) in renormed}
 
 
 def _fits(one: Tensor, other: Tensor) -> bool:
