@@ -120,7 +120,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--millions", type=at_least(1), default=135, help="parameters of the model, in millions")
-    add("--saves", type=at_least(1), default=3, help="checkpoints of each scheme")
+    add("--saves", type=at_least(1), default=5, help="checkpoints of each scheme")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()

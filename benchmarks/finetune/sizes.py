@@ -140,7 +140,7 @@ def main() -> None:
     add = parser.add_argument
     add("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a causal language model of Hugging Face")
     add("--schemes", nargs="+", choices=tuple(SCHEMES), default=list(SCHEMES), help="rejoin: DiLoCo loses a rank")
-    add("--epochs", type=at_least(1), default=3, help="each has two exchanges, a validation and a checkpoint")
+    add("--epochs", type=at_least(1), default=2, help="each has two exchanges, a validation and a checkpoint")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
