@@ -31,7 +31,7 @@ test-quick: $(INSTALLED)
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
 test-long: $(INSTALLED)
-	$(BIN)/python -m pytest --long -m long
+	$(BIN)/python -m pytest --long -m long -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
 
 # The oldest versions that are supported, without torchvision and so without the examples.
 test-oldest: $(OLDEST)/.installed
