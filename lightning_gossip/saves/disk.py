@@ -11,6 +11,7 @@ import threading
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -18,6 +19,7 @@ import torch
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from lightning_gossip.membership.helper_thread import HelperThread
 from lightning_gossip.membership.plain_data import REFUSED
 from lightning_gossip.saves.trees import arrays
 
@@ -127,17 +129,31 @@ def write_atomically(contents: dict[str, Any], target: Path, wait: Callable[[], 
 
 
 @contextlib.contextmanager
-def _freed_later(path: Path) -> Iterator[None]:
-    """Hold a large file open while it is replaced, and close it in a thread: to free gigabytes takes seconds."""
-    held = None
-    with contextlib.suppress(OSError):
-        if os.name == "posix" and path.stat().st_size > _LARGE:
-            held = os.open(path, os.O_RDONLY)
+def _freed_later(*files: Path) -> Iterator[None]:
+    """Hold large files open while they lose their names, and close them in threads: to free gigabytes takes seconds."""
+    held = []
+    for file in files:
+        with contextlib.suppress(OSError):
+            if os.name == "posix" and file.stat().st_size > _LARGE:
+                held.append(os.open(file, os.O_RDONLY))
     try:
         yield
-    finally:
-        if held is not None:
-            threading.Thread(target=os.close, args=(held,), name="free").start()
+    except BaseException:
+        for descriptor in held:
+            os.close(descriptor)
+        raise
+    for descriptor in held:  # a thread for each, so that none stays open for a loader's workers to inherit
+        HelperThread(partial(os.close, descriptor), "free", lambda: None)
+
+
+def remove_save(disk: Disk, folder: str) -> None:
+    """Remove the folder of a save, without waiting until the system has freed its space."""
+    local = local_path(folder)
+    try:
+        with _freed_later(*(() if local is None else local.glob("*.pt"))):
+            disk.remove(folder)
+    except OSError:  # NFS keeps a hidden name for a file that is open, so the folder was not empty
+        disk.remove(folder)
 
 
 @contextlib.contextmanager

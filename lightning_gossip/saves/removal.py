@@ -20,6 +20,7 @@ from lightning_gossip.saves.disk import (
     Disk,
     local_path,
     names_in,
+    remove_save,
     replica_folder,
     save_ids_in,
     temporary_of,
@@ -107,7 +108,7 @@ class Removal:
                 unused = [each for each in save_ids if each not in users and self._may_remove(name, each)]
                 for save_id in unused:
                     with contextlib.suppress(FileNotFoundError):
-                        disk.remove(f"{replica_folder(name)}/{save_id}")
+                        remove_save(disk, f"{replica_folder(name)}/{save_id}")
                 if unused and name not in self._pending.values() and (local := local_path(name)) is not None:
                     with contextlib.suppress(OSError):  # fails unless the folder is empty
                         os.rmdir(replica_folder(local))

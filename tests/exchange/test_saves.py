@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from pathlib import Path
 
 import pytest
 import torch
 from processes import run_processes
+from waiting import until
 
 from lightning_gossip.saves.disk import KEY, Disk
 from lightning_gossip.saves.loading import Ranks
@@ -76,6 +79,34 @@ def test_a_checkpoint_appears_only_after_the_wait_for_replica_files(tmp_path, mo
     assert list(tmp_path.iterdir()) == [path]
     Disk().write_checkpoint({"step": 3}, str(path), wait, lambda: seen.append(torch.load(path)["step"]))
     assert seen == [1, 1, 3]
+
+
+@pytest.mark.parametrize("nfs", [False, True], ids=["local", "open files keep a name"])
+@pytest.mark.one_in(1)
+def test_large_files_of_earlier_saves_are_gone_on_return_and_then_closed(tmp_path, monkeypatch, nfs):
+    monkeypatch.setattr("lightning_gossip.saves.disk._LARGE", 0)
+
+    def held():
+        return [path for path in Path("/proc/self/fd").iterdir() if str(tmp_path / "last") in os.path.realpath(path)]
+
+    class Watched(Disk):
+        def remove(self, path):
+            attempts.append(bool(held()))
+            if nfs and held():
+                raise OSError(errno.ENOTEMPTY, "Directory not empty")
+            super().remove(path)
+
+    def body(rank):
+        saves = saves_of(0, 1)
+        saves.save(tmp_path / "last0", {}, lambda: {"step": 1}, Watched())
+        (tmp_path / "last0").unlink()
+        _, save_id = saves.save(tmp_path / "last1", {}, lambda: {"step": 2}, Watched())
+        assert [path.name for path in tmp_path.glob("*.replicas/*")] == [save_id]
+        until(lambda: not held())
+        return attempts
+
+    attempts = []
+    assert run_processes(tmp_path, 1, body) == [[True, False] if nfs else [True]]
 
 
 def test_the_home_folder_is_resolved_and_a_url_refused(tmp_path, monkeypatch):
