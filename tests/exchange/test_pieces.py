@@ -13,7 +13,8 @@ from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, Reserve, alone_in_storage, host_copy
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, alone_in_storage, host_copy
+from lightning_gossip.replica.snapshots.reserve import Reserve
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule

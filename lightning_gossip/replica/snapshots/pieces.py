@@ -12,12 +12,10 @@ The CPU takes the same path. There a piece is a view, and small enough to stay i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from math import prod
-from threading import Thread
-from weakref import ref
 
 import numpy as np
 import torch
@@ -143,42 +141,6 @@ def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
     memory = np.empty(nbytes + _ALIGNMENT, dtype=np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT
     return torch.from_numpy(memory[start : start + nbytes])
-
-
-class Reserve:
-    """Host memory that its owner needs now and then. The first write to new memory takes as long as many copies.
-
-    So a thread makes that write beside the training, and others may borrow the memory in between. A loan lasts until
-    the last tensor in it is released; until then the owner must not use the memory.
-
-    Args:
-        memory: 1-D, uint8.
-    """
-
-    def __init__(self, memory: Tensor) -> None:
-        self._memory = memory
-        self._loan: Callable[[], object] = lambda: None
-        self._touching = Thread(target=memory.zero_, name="reserve")
-        if len(memory) >= _LARGE:
-            self._touching.start()
-
-    def claim(self) -> None:
-        """Wait for the first write; called before the memory is used."""
-        if self._touching.is_alive():
-            self._touching.join()
-
-    @property
-    def is_lent(self) -> bool:
-        """Whether a tensor of the last loan still exists."""
-        return self._loan() is not None
-
-    def lend(self, nbytes: int) -> Tensor | None:
-        """Return ``nbytes`` of the memory (1-D, uint8); None if it is lent or too small."""
-        if self.is_lent or not 0 < nbytes <= len(self._memory):
-            return None
-        self.claim()
-        self._loan = ref(loan := self._memory[:nbytes].numpy())
-        return torch.from_numpy(loan)
 
 
 def alone_in_storage(tensor: Tensor) -> Tensor:
