@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -176,6 +177,10 @@ class BatchDistribution:
         """End the epoch early if another rank has finished it; called before every training batch."""
         if self._decisions is not None:
             self._decisions.before_batch()
+
+    def until_validation(self) -> float:
+        """Return how many batches remain until the next validation, of this rank or of all; ``inf`` if unknown."""
+        return math.inf if self._decisions is None else self._decisions.until_validation()
 
     def before_collective(self, reason: str) -> None:
         """Give every rank the same number of batches if a training step contains a collective."""

@@ -15,6 +15,7 @@ counters. From there on they decide together, and one rank that is due is enough
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
@@ -231,6 +232,15 @@ class EpochDecisions:
         else:
             over = self._dealing.parts(interval) > self._parts
         return over or counts.is_last_batch(self._trainer)
+
+    def until_validation(self) -> float:
+        """Return how many batches remain until the next validation, of this rank or of all; ``inf`` if unknown."""
+        if not counts.validates_in_epoch(self._trainer):
+            return math.inf
+        if self._dealing is None or not self._validates_by_parts:
+            return counts.until_validation(self._trainer)
+        begun, total = self._dealing.begun
+        return min(1.0, (self._parts + 1) * float(self._trainer.val_check_interval)) * total - begun
 
     # -- decisions ------------------------------------------------------------------------------------------------
 

@@ -135,8 +135,11 @@ class Exchange(ABC):
         """Return idle host memory (1-D, uint8) for a consensus model, if there is some; called after :meth:`pause`."""
         return None
 
+    def expect_rest(self, batches: float) -> None:  # noqa: B027
+        """Note how many batches remain until :meth:`post_at_rest`: of this replica or of all, but always the same."""
+
     def post_at_rest(self) -> None:  # noqa: B027
-        """Post a round that the next barrier completes, if rounds follow the clock; called on all ranks."""
+        """Post a round that the next barrier completes; called on all ranks, if the scheme has such rounds."""
 
     def consensus_after(self) -> Consensus | None:
         """Return the builder of the consensus model after :meth:`close`; None for the mean of the replicas."""
@@ -195,6 +198,10 @@ class Scheme(Protocol):
     @property
     def by_the_clock(self) -> bool:
         """Whether rounds follow the clock, so that ranks apply them at different steps."""
+
+    @property
+    def has_rounds_at_rest(self) -> bool:
+        """Whether a round can take the place of the transfer of a consensus model, which is then its result."""
 
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
         """Return why replicas cannot train on ``device`` or over ``backend``, and a remedy; empty if they can."""

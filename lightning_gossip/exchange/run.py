@@ -270,10 +270,10 @@ class Run:
             self.finish()
 
     def meet(self, reason: str) -> None:
-        """Do what :meth:`settle` does; then make a round in place of the transfer of a consensus model, if possible."""
+        """Do what :meth:`settle` does; then make a round at rest, for a scheme that has them."""
         self.settle(reason)
         has_trained = partial(gathered, self.exchange.consensus_weight() > 0)
-        if self.scheme.by_the_clock and any(self.membership.collective(f"samples before {reason}", has_trained)):
+        if any(self.membership.collective(f"samples before {reason}", has_trained)):
             self._averaging.kept = None
             self.exchange.post_at_rest()
             self.settle(reason)

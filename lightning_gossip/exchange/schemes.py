@@ -56,7 +56,7 @@ class PairwiseGossip:
         ValueError: if an argument is invalid.
     """
 
-    by_the_clock = False
+    by_the_clock = has_rounds_at_rest = False
 
     def __init__(
         self,
@@ -218,6 +218,11 @@ class PeriodicAveraging:
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         self.outer = outer or OuterStep()
         self._arguments = {} if outer is None else _arguments_of(outer)
+
+    @property
+    def has_rounds_at_rest(self) -> bool:
+        """Whether rounds follow the clock, and end at the mean of the replicas."""
+        return self.by_the_clock and self.outer.is_plain
 
     @property
     def _steps(self) -> int:

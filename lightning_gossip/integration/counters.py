@@ -88,6 +88,19 @@ def is_last_step(trainer: pl.Trainer) -> bool:
     return trainer.max_steps != -1 and trainer.global_step >= trainer.max_steps
 
 
+def validates_in_epoch(trainer: pl.Trainer) -> bool:
+    """Whether the current epoch has validations."""
+    return trainer.fit_loop.epoch_loop._should_check_val_epoch()
+
+
+def until_validation(trainer: pl.Trainer) -> float:
+    """Return the number of this rank's batches between the current one and a validation; ``inf`` if unknown."""
+    loop, every = trainer.fit_loop.epoch_loop, trainer.val_check_batch
+    if not every or every == float("inf"):
+        return float("inf")
+    return -(1 + (loop.total_batch_idx if trainer.check_val_every_n_epoch is None else loop.batch_idx)) % every
+
+
 def run_validation(trainer: pl.Trainer) -> None:
     """Run a validation as Lightning does after a training batch."""
     loop = trainer.fit_loop.epoch_loop

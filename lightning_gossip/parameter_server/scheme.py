@@ -32,7 +32,7 @@ class Downpour:
         ValueError: if an argument is invalid.
     """
 
-    synchronous = by_the_clock = False
+    synchronous = by_the_clock = has_rounds_at_rest = False
 
     def __init__(
         self,

@@ -34,6 +34,11 @@ def seconds_between_rounds(step_seconds: Sequence[float], transfer_seconds: floa
     return max(LEAST_STEPS * min(step_seconds), max(step_seconds), TRANSFERS * transfer_seconds, own_seconds / OWN_WORK)
 
 
+def seconds_before_rest(transfer_seconds: float) -> float:
+    """Return the seconds before a round at rest in which no other round begins: it would have to wait for that one."""
+    return TRANSFERS / 2 * transfer_seconds
+
+
 def weight_of(samples: float) -> float:
     """Return the weight of a replica that has trained this number of samples since its last round."""
     return math.sqrt(samples)

@@ -73,7 +73,7 @@ from lightning_gossip.membership.stop import DeclaredLost, RunStopped
 from lightning_gossip.replica.models import check_models_agree
 from lightning_gossip.strategies import joining
 from lightning_gossip.strategies.evaluation import ConsensusEvaluation
-from lightning_gossip.strategies.gain import CHECKPOINTS, VALIDATIONS, WAITING, Gain, samples_in
+from lightning_gossip.strategies.gain import Gain, samples_in
 from lightning_gossip.strategies.start import START_TIMEOUT, join_elastic_run, join_run, make_launcher
 from lightning_gossip.transport.link import reason_of
 from lightning_gossip.transport.replica_group import ReplicaGroup, ranks_per_replica
@@ -257,11 +257,14 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
         self.checkpoints.resume(trainer)
         if exchange.read_by_partners:
             hooks.before_optimizers_update(self, exchange.before_update)
-        settle = partial(run.settle if run.context is None else run.meet, "a validation")
+        rests = self.scheme.has_rounds_at_rest and run.context is not None
+        settle = partial(run.meet if rests else run.settle, "a validation")
         hooks.before_validations(trainer, settle if self.scheme.by_the_clock else exchange.pause)
         hooks.before_training_ends(trainer, self._finish)
         hooks.run_steps_between(trainer, run.begin_step, run.end_step)
-        self._measure(trainer, run)
+        self._gain = Gain(trainer, run, self.node_rank).install() if self.num_nodes > 1 else None
+        if self._gain is not None or self.scheme.by_the_clock:
+            patches.patch(self, "on_train_batch_start", partial(self._count, self.on_train_batch_start, rests))
         if run.ranks is None:
             hooks.allow_skipped_steps(trainer)
         hooks.share_monitored_metrics(trainer, self.broadcast)
@@ -273,24 +276,14 @@ class ReplicaStrategy(RunStrategy, metaclass=StrategyClass):
             )
             batches.begin_fit(partial(membership.after_batch, exchange), run.begin_first_step)
 
-    def _measure(self, trainer: pl.Trainer, run: Run) -> None:
-        """Count samples if rounds follow the clock, and times too on several machines."""
-        self._gain = gain = Gain(trainer, run, self.node_rank) if self.num_nodes > 1 else None
-        if gain is not None:
-            counters.run_batches_by(trainer, gain.run_batch)
-            run.membership.waiting = partial(gain.spending, WAITING)
-            hooks.spend(trainer, partial(gain.spending, VALIDATIONS), partial(gain.spending, CHECKPOINTS))
-
-        own = self.on_train_batch_start
-
-        def count(batch: Any, *rest: Any) -> None:
-            own(batch, *rest)
-            run.exchange.count(samples := samples_in(batch))
-            if gain is not None:
-                gain.count(samples)
-
-        if gain is not None or self.scheme.by_the_clock:
-            patches.patch(self, "on_train_batch_start", count)
+    def _count(self, own: Callable[..., None], rests: bool, batch: Any, *others: Any) -> None:
+        """Call the ``own`` hook for the start of a batch; count its samples, and the batches until a round at rest."""
+        own(batch, *others)
+        self.running_exchange.count(samples := samples_in(batch))
+        if self._gain is not None:
+            self._gain.count(samples)
+        if rests and self.batches is not None:
+            self.running_exchange.expect_rest(self.batches.until_validation())
 
     @override
     def _setup_model(self, model: nn.Module) -> DistributedDataParallel:

@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -18,6 +19,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_gossip.exchange.interface import Scheme
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.integration import counters as counters
 from lightning_gossip.integration import hooks as hooks
 from lightning_gossip.integration.names import pl, rank_zero_info
 from lightning_gossip.membership.store import set_once
@@ -95,6 +97,13 @@ class Gain:
         self._first: tuple[int, Sheet] | None = None  # the exchanges and the sheet at the first exchange
         self._has_published = False
         self._counted = 0.0  # seconds of the current step's exchange that were part of a wait
+
+    def install(self) -> Gain:
+        """Measure the Trainer's batches, waits, validations and checkpoints from now on; return this object."""
+        counters.run_batches_by(self._trainer, self.run_batch)
+        self._run.membership.waiting = partial(self.spending, WAITING)
+        hooks.spend(self._trainer, partial(self.spending, VALIDATIONS), partial(self.spending, CHECKPOINTS))
+        return self
 
     def count(self, samples: int) -> None:
         """Note the samples of a batch."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from datetime import timedelta
 from itertools import pairwise
@@ -74,6 +75,18 @@ def test_a_validation_is_not_training() -> None:
     assert timer.report()["step"] == 1
     assert not timer.is_due(106.0)
     assert timer.is_due(107.0)
+
+
+@pytest.mark.parametrize("batches_per_step", [1, 4])
+@pytest.mark.one_in(1)
+def test_no_round_is_due_within_two_transfers_before_a_round_at_rest(batches_per_step: int) -> None:
+    timer, due = Timer(), []
+    timer.met(-100.0, [{"step": 0.5, "transfer": 3.25, "own": 0}], {"step": 1.0})
+    for now, steps_left in enumerate([math.inf, math.inf, 9, 8, 7, 6, 5, 0, 20, 19, math.inf]):
+        timer.to_rest = steps_left * batches_per_step
+        timer.begin_step(now, 0.0)
+        due.append(timer.is_due(now))
+    assert due == [*5 * [True], *3 * [False], *3 * [True]]
 
 
 def rendezvous_of(rank: Rank, expected: Any = None) -> Rendezvous:

@@ -153,6 +153,34 @@ def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model
 
 
 @pytest.mark.parametrize(
+    ("strategy", "options", "rests"),
+    [
+        (LocalSGDStrategy, {}, 2),
+        (LocalSGDStrategy, {"val_check_interval": 0.5}, 4),
+        (partial(LocalSGDStrategy, dealt=False), {"val_check_interval": 20}, 6),
+        (LocalSGDStrategy, {"limit_val_batches": 0}, 0),
+        (partial(LocalSGDStrategy, evaluate="replica"), {}, 0),
+        (partial(DiLoCoStrategy, **OUTER), {}, 0),
+    ],
+    ids=["epochs", "parts", "fixed shares", "no validation", "replicas are evaluated", "an outer step"],
+)
+@pytest.mark.one_in(2)
+def test_rounds_are_left_out_only_for_a_round_at_rest(tmp_path, monkeypatch, strategy, options, rests) -> None:
+    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.seconds_before_rest", lambda transfer: 1e9)
+
+    class Counted(Paced):
+        def on_validation_start(self) -> None:
+            recorded(self).setdefault("validations", []).append(len(recorded(self).get("batches", ())))
+
+    ranks = train(tmp_path, Counted(0.005, 0.005), strategy(**OPTIONS), **options)
+    for rank in ranks:
+        between = [entry for entry in rank["record"] if entry["posted"] not in rank.get("validations", ())]
+        # no transfer is measured before the first round, so that one is never left out
+        assert len(between) <= 1 if rests else len(between) > 1
+        assert not rests or len(rank["record"]) - len(between) == rests
+
+
+@pytest.mark.parametrize(
     "strategy",
     [partial(LocalSGDStrategy, evaluate="replica"), partial(DiLoCoStrategy, **OUTER)],
     ids=["replicas are evaluated", "an outer step"],

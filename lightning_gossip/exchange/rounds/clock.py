@@ -11,6 +11,7 @@ A round that has not reached 2 at a barrier is cancelled: nothing has changed, a
 
 Before a validation, the mean of the replicas has to cross the link anyway. Without an outer step it does so as a round
 *at rest*, from which all replicas continue. Then the consensus model costs nothing, and a checkpoint has it once.
+A round that would be due shortly before it is left out.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.barrier import Barrier
 from lightning_gossip.membership.rendezvous import Arrival, Rendezvous, Reports, Silent
-from lightning_gossip.rules.clock import LEAST_STEPS, seconds_between_rounds, weight_of
+from lightning_gossip.rules.clock import LEAST_STEPS, seconds_before_rest, seconds_between_rounds, weight_of
 from lightning_gossip.transport.blame import Blame
 
 log = logging.getLogger(__name__)
@@ -45,11 +46,14 @@ class Timer:
     Attributes:
         steps: number of steps since the last round.
         transfer, own: duration of the last transfer, and of this replica's own work for the last round.
+        to_rest: number of batches until a round at rest is expected.
     """
 
     def __init__(self) -> None:
         self.steps = 0
         self.transfer = self.own = 0.0
+        self.to_rest = math.inf
+        self._countdown: deque[float] = deque(maxlen=LEAST_STEPS)  # `to_rest` at the last steps
         self._durations: deque[float] = deque(maxlen=LEAST_STEPS)
         self._began: float | None = None  # of the last step
         self._interrupted: float | None = None
@@ -64,6 +68,9 @@ class Timer:
             self._durations.append(max(0.0, now - self._began - idle - own))
         self._met += min(idle, max(0.0, now - self._met))  # a round at rest begins within the pause
         self._began, self._interrupted = now, None
+        if self._countdown and not self.to_rest <= self._countdown[-1] < math.inf:
+            self._countdown.clear()
+        self._countdown.append(self.to_rest)
 
     def interrupt(self, now: float) -> None:
         """Do not count the time until the next step, in which all ranks validate or save."""
@@ -88,8 +95,17 @@ class Timer:
         if not self._reports or (self._is_fastest and self.steps < LEAST_STEPS):
             return self.steps >= LEAST_STEPS
         steps, transfers, owns = ([report[name] for report in self._reports] for name in ("step", "transfer", "own"))
-        seconds = seconds_between_rounds(steps, max(transfers) or self.transfer, max(owns) or self.own)
-        return now + statistics.median(self._durations or [0.0]) > self._met + seconds
+        step, transfer = statistics.median(self._durations or [0.0]), max(transfers) or self.transfer
+        if self._rests_within(seconds_before_rest(max(transfer, self.transfer)), step):
+            return False
+        return now + step > self._met + seconds_between_rounds(steps, transfer, max(owns) or self.own)
+
+    def _rests_within(self, seconds: float, step: float) -> bool:
+        """Whether a round at rest comes this soon, if batches are trained as fast as in the last steps."""
+        if len(self._countdown) < 2:
+            return False
+        per_step = (self._countdown[0] - self._countdown[-1]) / (len(self._countdown) - 1)
+        return self._countdown[-1] * step < seconds * per_step
 
 
 class ClockRounds(Rounds):
@@ -172,9 +188,13 @@ class ClockRounds(Rounds):
         self._apply(before=math.inf)
 
     @override
+    def expect_rest(self, batches: float) -> None:
+        self._timer.to_rest = batches
+
+    @override
     def post_at_rest(self) -> None:
         self._follow(tensors := self.trained.among(self._parameters()))
-        if tensors and self._state.step.is_plain:
+        if tensors:
             self._arrive(tensors, at_rest=True)
 
     @override
