@@ -76,11 +76,15 @@ class Program:
         return Ended(out, max(node.code for node in nodes), "\n".join(node.printed for node in nodes))
 
     def _run(self, out: Path, launcher: tuple[str, ...]) -> Ended:
-        (out / "tmp").mkdir(parents=True, exist_ok=True)
+        out.mkdir(parents=True, exist_ok=True)
         as_a_user = self.as_a_user or bool(launcher)
-        environment = {**(ENVIRONMENT if as_a_user else LEAN), "TMPDIR": str(out / "tmp")}
         arguments = [str(out), *map(str, self.arguments)]
-        with tempfile.NamedTemporaryFile("r", dir=out, prefix="printed_") as printed:
+        # not within `out`: the path of a fork server's socket must be shorter than 108 bytes
+        with (
+            tempfile.TemporaryDirectory() as tmp,
+            tempfile.NamedTemporaryFile("r", dir=out, prefix="printed_") as printed,
+        ):
+            environment = {**(ENVIRONMENT if as_a_user else LEAN), "TMPDIR": tmp}
             process: Process
             if as_a_user:
                 command = [*launcher, str(PROGRAMS / "train.py"), *arguments]
@@ -91,7 +95,7 @@ class Program:
                 if self.after is not None:
                     self.after(process, out)
                 code = process.wait(150)
-                assert_nothing_is_left(process.pid, out, self.linger, printed.read())
+                assert_nothing_is_left(process.pid, out, Path(tmp), self.linger, printed.read())
             finally:
                 kill(members(process.pid))
                 process.wait(10)
@@ -173,14 +177,14 @@ class Forked:
 Process = Executed | Forked
 
 
-def assert_nothing_is_left(session: int, out: Path, linger: float, printed: str) -> None:
+def assert_nothing_is_left(session: int, out: Path, tmp: Path, linger: float, printed: str) -> None:
     deadline = time.monotonic() + linger
     while (left := members(session)) and time.monotonic() < deadline:
         time.sleep(0.1)
     assert not left, f"processes left: {left}\n{printed[-3000:]}"
     # torch does not delete the folder of torchrun's agent, nor Python that of a fork server if its user is killed
     theirs = ("torchelastic_", "pymp-")
-    temporary = [path.name for path in (out / "tmp").iterdir() if not path.name.startswith(theirs)]
+    temporary = [path.name for path in tmp.iterdir() if not path.name.startswith(theirs)]
     assert not temporary, f"temporary files left: {temporary}"
     assert not list(out.rglob("*.tmp")), "a save was left half done"
     for path in out.rglob("*.ckpt"):
