@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import pickle
 import re
@@ -252,10 +253,16 @@ def find_save(save_id: str, *paths: str) -> str:
     for given in paths:
         with contextlib.suppress(Exception):  # a place that this machine cannot list; reading reports the cause
             own = f"{replica_folder(path := followed(given))}/{save_id}"
-            beside = () if (local := local_path(path)) is None else local.parent.glob(f"*.replicas/{save_id}")
+            beside = () if (local := local_path(path)) is None else _beside(local, save_id)
             if found := own if names_in(own) else next(iter(beside), None):
                 return str(found)
     return f"{replica_folder(followed(paths[0]))}/{save_id}"
+
+
+def _beside(checkpoint: Path, save_id: str) -> Iterator[Path]:
+    """Yield the folders of a save whose checkpoint, or the folder of that, has been renamed or copied."""
+    yield from checkpoint.parent.glob(f"*.replicas/{save_id}")
+    yield from checkpoint.parent.parent.glob(f"*/{glob.escape(checkpoint.name)}.replicas/{save_id}")
 
 
 def save_ids_in(file: Path) -> frozenset[str] | None:

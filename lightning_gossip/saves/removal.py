@@ -105,7 +105,8 @@ class Removal:
             saves = {name: [each for each in names_in(replica_folder(name)) if _is_id(each)] for name in names}
             users = self._users(saves, {*files, *self._loaded}) if any(saves.values()) else {}
             for name, save_ids in saves.items():
-                unused = [each for each in save_ids if each not in users and self._may_remove(name, each)]
+                unneeded = (each for each in save_ids if not _is_needed(name, each, users.get(each, ())))
+                unused = [each for each in unneeded if self._may_remove(name, each)]
                 for save_id in unused:
                     with contextlib.suppress(FileNotFoundError):
                         remove_save(disk, f"{replica_folder(name)}/{save_id}")
@@ -158,6 +159,23 @@ class Removal:
             newest = max(file.stat().st_mtime for file in (folder, *folder.iterdir()))
             return newest < self._began and not temporary_of(Path(name)).exists()
         return False
+
+
+def _is_needed(name: str, save_id: str, users: Collection[str]) -> bool:
+    """Whether a checkpoint needs a save of the path ``name``; one that was copied with its replica files does not."""
+    here = Path(replica_folder(name), save_id)
+
+    def has_copy(user: str) -> bool:
+        with contextlib.suppress(OSError):
+            there = Path(replica_folder(user), save_id)
+            return bool(user) and not there.samefile(here) and _sizes(here).items() <= _sizes(there).items()
+        return False
+
+    return not all(map(has_copy, users))
+
+
+def _sizes(folder: Path) -> dict[str, int]:
+    return {file.name: file.lstat().st_size for file in folder.iterdir()}
 
 
 def _name(path: str) -> str:

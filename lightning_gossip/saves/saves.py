@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from lightning_gossip.membership.collectives import first_ranks
-from lightning_gossip.saves.disk import KEY, Disk, followed, names_in, replica_folder, replica_path
+from lightning_gossip.saves.disk import KEY, Disk, followed, local_path, names_in, replica_folder, replica_path
 from lightning_gossip.saves.loading import Loaded, Loading, Ranks
 from lightning_gossip.saves.references import Duplicates, Reference
 from lightning_gossip.saves.removal import Removal, Users
@@ -146,6 +146,12 @@ class Saves:
         if told is not None and self._tidies_for_first:
             self._removal.learn(first, told)
             self._removal.tidy(disk, paths)
+
+    def keep_for_copies(self, path: str | os.PathLike[str]) -> None:
+        """Keep the saves of files with the name of ``path`` in sibling folders, for a checkpoint that is a folder."""
+        if (local := local_path(path)) is not None:
+            for file in local.parent.parent.glob(f"*/{local.name}"):
+                self._removal.note_loaded(str(file))
 
     def forget(self, path: str | os.PathLike[str], disk: Disk = _TORCH_FILES) -> None:
         """Remove this machine's replica files of a checkpoint that the first rank has removed, unless it has a copy."""

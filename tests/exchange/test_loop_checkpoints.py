@@ -38,7 +38,7 @@ def train(rank, scheme, until, resume=False, saves=(4,)):
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01)
     torch.manual_seed(rank)
     with SCHEMES[scheme](model) as replicas, warnings.catch_warnings(record=True) as warned:
-        first = replicas.load("saved", optimizer=optimizer)["step"] if resume else 0
+        first = replicas.load("saved" if resume is True else resume, optimizer=optimizer)["step"] if resume else 0
         assert replicas.steps == first
         begun = {name: value.clone() for name, value in model.state_dict().items()}
         for step in range(first + 1, until + 1):
@@ -77,6 +77,16 @@ def test_a_resumed_loop_equals_an_unbroken_one(tmp_path, scheme, saved_on, resum
     unbroken = on_disks(tmp_path, saved_on, scheme, 9, saves=(2, 4))
     assert_same_ends(on_disks(tmp_path, resumed_on, scheme, 9, resume=True), unbroken)
     assert {len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in saved_on} == {1}
+
+
+@pytest.mark.one_in(2)
+@pytest.mark.parametrize(("disks", "kept"), [("ab", [1, 2]), ("aa", [1, 1])])
+def test_a_folder_that_is_copied_on_the_first_machine_resumes_exactly(tmp_path, disks, kept):
+    unbroken = on_disks(tmp_path, disks, "DiLoCo", 9)
+    shutil.copytree(tmp_path / "a/saved", tmp_path / "a/best")
+    on_disks(tmp_path, disks, "DiLoCo", 6, resume=True, saves=(6,))
+    assert [len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in disks] == kept
+    assert_same_ends(on_disks(tmp_path, disks, "DiLoCo", 9, resume="best"), unbroken)
 
 
 def test_no_tensor_is_stored_twice(tmp_path):
