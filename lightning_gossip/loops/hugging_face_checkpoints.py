@@ -21,11 +21,11 @@ import torch
 from transformers import Trainer
 from transformers.trainer import TRAINER_STATE_NAME
 
-from lightning_gossip.loops.hugging_face_settings import knows, tell
+from lightning_gossip.loops.hugging_face_settings import changed, knows, tell
 from lightning_gossip.loops.replicas import Replicas
 from lightning_gossip.membership.collectives import gathered
 from lightning_gossip.replica.models import take
-from lightning_gossip.saves.disk import KEY, replica_folder
+from lightning_gossip.saves.disk import KEY, names_in, replica_folder, save_ids_in
 from lightning_gossip.saves.random_state import restore_rng_state, rng_state
 from lightning_gossip.saves.transfer import broadcast_tree
 
@@ -59,7 +59,7 @@ class Checkpoints:
 
     def choose_writers(self) -> None:
         """Under ``save_on_each_node``, let the first member on each disk write; a collective."""
-        if not (self._independent and self._trainer.args.save_on_each_node):
+        if not (self._independent and any(self._replicas.gather(self._trainer.args.save_on_each_node))):
             return
         folder = Path(str(self._trainer.args.output_dir))
         folder.mkdir(parents=True, exist_ok=True)
@@ -98,19 +98,43 @@ class Checkpoints:
             }
 
         self.choose_writers()
+        Path(folder, TRAINER_STATE_NAME).unlink(missing_ok=True)  # the Trainer overwrites an earlier save in place
         if not self._trainer.args.save_only_model:
             index = {KEY: {"class": type(self._replicas).__name__}}
+            self._replicas.saves.keep_for_copies(Path(folder, _INDEX))
             self._replicas.saves.save(Path(folder, _INDEX), index, replica, own_paths=True)
 
     def remove_rotated(self) -> None:
         """Remove this disk's parts of the checkpoints that ``save_total_limit`` has removed elsewhere; a collective."""
-        if not self._trainer.args.save_total_limit:
-            return
-        here = self._folders()
-        kept = set().union(*self._replicas.gather({path.name for path in here if (path / TRAINER_STATE_NAME).exists()}))
-        for folder in here:
-            if folder.name not in kept and Path(replica_folder(folder / _INDEX)).exists():
+        args = self._trainer.args
+        complete = [state.parent for state in Path(str(args.output_dir)).glob(f"*/{TRAINER_STATE_NAME}")]
+        # a folder that was renamed or copied still has its save id
+        own = {name for folder in complete for name in (folder.name, *(save_ids_in(folder / _INDEX) or ()))}
+        limits, names = zip(*self._replicas.gather((args.save_total_limit, own)), strict=True)
+        kept = set().union(*names)
+        for folder in self._folders() if any(limits) else ():
+            if (saves := names_in(replica_folder(folder / _INDEX))) and kept.isdisjoint({folder.name, *saves}):
                 shutil.rmtree(folder, ignore_errors=True)  # as the Trainer does; processes on one disk may both try
+
+    def adopt_best(self) -> bool:
+        """Give all processes the best model, if the Trainer of one has loaded it; return whether. A collective."""
+        trainer, members = self._trainer, self._replicas.members
+        if not trainer.args.load_best_model_at_end:
+            return False
+        best = trainer.state.best_model_checkpoint
+        found = self._replicas.gather(best is not None and _find(Path(best)) is not None)
+        if not any(found):
+            if best is not None:
+                warnings.warn(f"Ending with the consensus model: no process has the best one, {best}.", stacklevel=1)
+            return False
+        if not found[0]:  # it was written while another member was the first
+            with TemporaryDirectory() as temporary, changed(trainer.state, best_model_checkpoint=temporary):
+                is_first = self._rank == members[0]
+                self._copy(members[found.index(True)], Path(best or ""), Path(temporary) if is_first else None)
+                if is_first:
+                    trainer._load_best_model()
+        self._replicas.adopt_first()
+        return True
 
     def _folders(self) -> list[Path]:
         found = Path(str(self._trainer.args.output_dir)).glob("checkpoint-*")
@@ -132,6 +156,9 @@ class Checkpoints:
         self._own = self._read(folder)
         here = _find(folder)
         wrote = bool(self._own) and not self._own["progress"]
+        writers = [has for is_writer, has in self._replicas.gather((wrote, here is not None)) if is_writer]
+        if len(writers) > 1 and not all(writers):  # the files of another writer have its own optimizer
+            self._own, wrote = _without_replicas(folder, "it is incomplete on one of the machines"), False
         has_files = here is not None and (wrote or here.state == found.state)
         # a replica file has all but the frozen parameters, and these come from the first member
         needs_files = not has_files and (wrote or not self._own or self._replicas.members[0] == self._rank)
@@ -140,7 +167,9 @@ class Checkpoints:
                 self._copy(source, folder, Path(temporary) if needs_files else None)
             if not has_files:
                 (folder := Path(temporary)).joinpath(TRAINER_STATE_NAME).write_text(found.state)
-            if has_files or needs_files:
+            # in a process group, transformers 5 writes the weights only on rank 0, also under `save_on_each_node`
+            has_weights = any(any(folder.rglob(name)) for name in ("*.safetensors", "*model*.bin"))
+            if has_weights or self._replicas.members[0] == self._rank:
                 self._trainer._load_from_checkpoint(str(folder))
             self._replicas.adopt_first()
             yield str(folder)
@@ -170,22 +199,39 @@ class Checkpoints:
     def _choose(self, request: str | Path | bool | None) -> tuple[int, _Found, Path] | None:
         """Return the rank whose checkpoint counts, that checkpoint, and its place on this disk.
 
-        It is the one that the first member names, or else the newest: a later member writes once the first is lost.
+        It is the first member's. With ``min_replicas`` it is the newest, unless the first member names one: a later
+        member writes once the first is lost.
         """
         named = Path(request) if request and request is not True else None
         folders = [named] if named else self._folders() if request else []
-        own = max(filter(None, map(_find, folders)), default=None)
-        answers = self._replicas.gather((bool(request), named is not None, own))
-        if not any(asks for asks, _, _ in answers):
+        states = {folder.name: _find(folder) for folder in folders}
+        # each machine's optimizer is only in its own files
+        torn = {name for name in states if not states[name]} if self._trainer.args.save_on_each_node else set()
+        answers = self._replicas.gather((bool(request), named is not None, list(filter(None, states.values())), torn))
+        asks, names, complete, torns = zip(*answers, strict=True)
+        if not any(asks):
             return None
-        having = {rank: found for rank, (_, _, found) in zip(self._replicas.members, answers, strict=True) if found}
+        torn = set().union(*torns)
+        having = {
+            rank: max(found, key=lambda each: (each.name not in torn, each))
+            for rank, found in zip(self._replicas.members, complete, strict=True)
+            if found
+        }
         if not having:
             raise ValueError(
                 f"No process has a complete checkpoint in {named or self._trainer.args.output_dir}. To begin anew,"
                 " leave out `resume_from_checkpoint`."
             )
-        first = self._replicas.members[0]
-        source = first if answers[0][1] and first in having else max(having, key=lambda rank: having[rank].step)
+        first, own = self._replicas.members[0], having.get(self._rank)
+        source = max(having, key=lambda rank: (having[rank].name not in torn, having[rank].step))
+        if first in having and (names[0] or not self._membership.elastic):
+            if not names[0] and source == self._rank and having[source].step > having[first].step:
+                warnings.warn(
+                    f"Resuming from {having[first].name} of rank {first}, not from {having[source].name} of rank"
+                    f" {source}. To take that one, pass its path as `resume_from_checkpoint`.",
+                    stacklevel=1,
+                )
+            source = first
         found, parent = having[source], named.parent if named else Path(str(self._trainer.args.output_dir))
         return source, found, named if named and own and own.step == found.step else parent / found.name
 
@@ -204,9 +250,7 @@ class Checkpoints:
             complete = all(self._replicas.gather(file.exists()))
             own = torch.load(file, map_location="cpu", weights_only=True) if complete else None
             problem = "it lacks replica files"
-        if own is None:
-            warnings.warn(f"Resuming from the consensus model in {folder}, not from replicas: {problem}.", stacklevel=1)
-        return own or {}
+        return own or _without_replicas(folder, problem)
 
     def _copy(self, source: int, folder: Path, target: Path | None) -> None:
         """Send the Trainer's files from the ``folder`` of rank ``source`` to each rank's ``target``; a collective."""
@@ -224,6 +268,11 @@ class Checkpoints:
                 raise RuntimeError(f"rank {source} sent the file {name!r}, which lies outside its checkpoint")
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(data.numpy().data)
+
+
+def _without_replicas(folder: Path, problem: str) -> dict[str, Any]:
+    warnings.warn(f"Resuming from the consensus model in {folder}, not from replicas: {problem}.", stacklevel=1)
+    return {}
 
 
 def _is_of_replicas(path: Path) -> bool:

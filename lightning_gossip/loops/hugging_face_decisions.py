@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import signal
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -85,8 +85,21 @@ class Decisions:
             self._jit = False
             vars(self._trainer.control).update(dict.fromkeys(_SAVE_AND_STOP, True))
 
+    def deferring(self) -> AbstractContextManager[None]:
+        """Return a context in which requests of ``on_log`` and ``on_evaluate`` wait for :meth:`after`."""
+
+        def deferred(event: Callable[..., TrainerControl], *args: Any, **kwargs: Any) -> TrainerControl:
+            lowered = {flag for flag in _ONCE if not getattr(self._trainer.control, flag)}
+            control = event(*args, **kwargs)
+            self._requests |= {flag for flag in lowered if getattr(control, flag)}
+            vars(control).update(dict.fromkeys(lowered, False))
+            return control
+
+        handler, events = self._trainer.callback_handler, ("on_log", "on_evaluate") if self._independent else ()
+        return changed(handler, **{name: partial(deferred, getattr(handler, name)) for name in events})
+
     def after(self) -> bool:
-        """Settle a stop that callbacks have asked for since; return whether another process wants more at this step."""
+        """Settle what callbacks have asked for since; return whether there is more to do at this step."""
         return self._independent and self._settle(_STOPS, TrainerControl(), False)
 
     def leave_if_terminated(self) -> None:

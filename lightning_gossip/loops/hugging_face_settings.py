@@ -28,7 +28,7 @@ ALONE = {"num_processes": 1, "distributed_type": DistributedType.NO}
 
 _COMMON = (
     *("gradient_accumulation_steps", "max_steps", "num_train_epochs", "dataloader_drop_last"),
-    *("eval_strategy", "eval_steps", "save_strategy", "save_steps"),
+    *("eval_strategy", "eval_steps", "save_strategy", "save_steps", "load_best_model_at_end"),
 )
 
 
@@ -86,7 +86,8 @@ def needs_equal_shares(trainer: Trainer) -> str:
 def common_settings(trainer: Trainer) -> dict[str, str]:
     """Return the settings that decide on which steps epochs, evaluations, saves and the end fall, as text."""
     streams = isinstance(trainer.train_dataset, IterableDataset)  # each worker reads other rows, and pads its own end
-    names = [*_COMMON, *["dataloader_num_workers"] * streams]
+    saves = _text(trainer.args.save_strategy) != "no"
+    names = [*_COMMON, *["dataloader_num_workers"] * streams, *["save_only_model"] * saves]
     values = {name: getattr(trainer.args, name) for name in names}
     if has_length(trainer.train_dataset) and (values["max_steps"] <= 0 or "epoch" in values.values()):
         values["len(train_dataset)"] = len(trainer.train_dataset)

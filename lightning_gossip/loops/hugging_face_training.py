@@ -145,7 +145,7 @@ class Training:
             self._decisions.before(self._scheduled)
         again = True
         while again:
-            with ExitStack() as saving, changed(self, _saving=saving):
+            with ExitStack() as saving, changed(self, _saving=saving), self._decisions.deferring():
                 method()
             again = self._scheduled is not None and self._decisions.after()
         self._decisions.leave_if_terminated()
@@ -181,10 +181,7 @@ class Training:
 
     def end(self) -> None:
         """Give all processes the consensus model, or the best model if the Trainer has loaded it."""
-        has_best = self._trainer.args.load_best_model_at_end and self._trainer.state.best_model_checkpoint is not None
-        if self.replicas.gather(has_best)[0]:
-            self.replicas.adopt_first()
-        else:
+        if not self._checkpoints.adopt_best():
             self.replicas.adopt_consensus()
         self._checkpoints.follow_first()
         self._checkpoints.choose_writers()  # for `save_model` after the training

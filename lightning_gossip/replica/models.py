@@ -256,7 +256,8 @@ def _firsts(tensors: Mapping[str, Tensor], module: nn.Module) -> dict[str, Tenso
 @torch.no_grad()
 def take(module: nn.Module, values: Mapping[str, Tensor]) -> None:
     """Write ``values`` into the module's parameters and buffers of these names."""
-    tensors: dict[str, Tensor] = {**shared_parameters(module), **shared_buffers(module)}
+    tensors: dict[str, Tensor] = {**dict(module.named_parameters()), **dict(module.named_buffers())}
+    tensors |= {**shared_parameters(module), **shared_buffers(module)}
     for name, value in values.items():
         data = elements(tensors[name])
         if data is not None:

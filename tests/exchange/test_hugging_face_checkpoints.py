@@ -1,7 +1,9 @@
 """Checkpoints of Hugging Face's Trainer. A folder for each process stands for a disk of its own."""
 
 import os
+import shutil
 import zipfile
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -98,6 +100,91 @@ def test_save_on_each_node_with_a_store_has_one_writer_on_each_disk(tmp_path):
 
     assert fork(become, 3, 120) == [0, 0, 0]
     assert names_in(tmp_path / "two") == ["checkpoint-5", "checkpoint-9"]
+
+
+def steps_of(folder, resume=True, **settings):
+    """Return the model at the end of a training that resumes, and the step from which it does."""
+    began = []
+    note = on(on_train_begin=lambda state, *_: began.append(state.global_step))
+    return trained(folder, resume, note, **settings), began[0]
+
+
+def test_a_writer_that_was_killed_never_gets_the_optimizer_of_another(tmp_path):
+    settings = {"options": {"independent": True}, "save_on_each_node": True, "save_steps": 5}
+
+    def body(rank):
+        unbroken = trained(disk := tmp_path / str(rank), **settings)
+        if rank == 1:
+            (disk / "checkpoint-9" / "trainer_state.json").unlink()
+        with pytest.warns(UserWarning, match="not from replicas: it is incomplete on one of the machines"):
+            trained(disk, str(disk / "checkpoint-9"), **settings, save_strategy="no", max_steps=10)
+        resumed, step = steps_of(disk, **settings)
+        assert step == 5
+        assert_equal(resumed, unbroken)
+
+    run_ranks(tmp_path, body)
+
+
+def test_rank_0_decides_on_the_checkpoint_and_its_limit_and_may_rename_it(tmp_path):
+    def body(rank):
+        disk, limit = tmp_path / str(rank), (2, None)[rank]
+        unbroken = trained(disk, save_total_limit=limit)
+        assert names_in(disk) == ["checkpoint-8", "checkpoint-9"]
+        if rank == 0:
+            (disk / "checkpoint-8").rename(disk / "keep")
+        for _ in range(2):
+            assert_equal(trained(disk, str(disk / "keep"), save_total_limit=limit), unbroken)
+        if rank == 1:  # of an earlier training
+            shutil.copytree(tmp_path / "0" / "checkpoint-9", disk / "checkpoint-1000")
+            (disk / "checkpoint-1000" / "trainer_state.json").write_text('{"global_step": 1000}')
+        with pytest.warns(UserWarning, match="not from checkpoint-1000 of rank 1") if rank else nullcontext():
+            assert steps_of(disk, max_steps=10, save_strategy="no")[1] == 9
+
+    run_ranks(tmp_path, body)
+
+
+@pytest.mark.long
+def test_a_checkpoint_is_incomplete_while_it_is_overwritten_and_keeps_tensors_of_one_rank(tmp_path):
+    def body(rank):
+        complete, ends = [], []
+        for resume in (None, str(tmp_path / "checkpoint-2")):
+            model = made()
+            model._ddp_params_and_buffers_to_ignore = ["transformer.ln_f.bias"]
+            trainer = trainer_of(tmp_path, ReplicaCallback(LocalSGD, period=3), model=model, max_steps=4, save_steps=2)
+
+            def save_optimizer(folder, own=trainer._save_optimizer_and_scheduler):
+                complete.append(Path(folder, "trainer_state.json").exists())
+                dist.barrier()
+                own(folder)
+
+            trainer._save_optimizer_and_scheduler = save_optimizer
+            trainer.train(resume_from_checkpoint=resume)
+            ends.append(state_of(model))
+        assert complete == [False] * 3
+        assert_equal(*ends)
+
+    run_ranks(tmp_path, body)
+
+
+@pytest.mark.long
+def test_the_best_model_comes_from_the_disk_that_has_it(tmp_path):
+    """As if rank 1 had written it while rank 0 was lost."""
+
+    def body(rank):
+        def move(state, control, model):
+            if rank == 0 and state.global_step == 6:
+                for file in filter(Path.is_file, Path(state.best_model_checkpoint).iterdir()):
+                    file.rename(tmp_path / "1" / file.parent.name / file.name)
+            dist.barrier()
+
+        settings = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "max_steps": 6}
+        settings |= {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+        trainer = trainer_of(tmp_path / str(rank), ReplicaCallback(LocalSGD, period=3), on(on_save=move), **settings)
+        trainer.train()
+        assert trainer.state.best_global_step == 2
+        assert loss_of(trainer.model) == pytest.approx(trainer.state.best_metric, rel=1e-6)
+
+    run_ranks(tmp_path, body)
 
 
 @pytest.mark.skipif(transformers.__version__ < "5", reason="transformers 4 weighs the loss of these rows differently")

@@ -4,6 +4,8 @@ import os
 import signal
 import sys
 from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
 
 import pytest
 import torch
@@ -256,6 +258,30 @@ def test_sigterm_saves_one_checkpoint_that_resumes_exactly(tmp_path):
             assert_equal(state_of(resumed.model), state_of(unbroken.model))
 
     run_ranks(tmp_path, body)
+
+
+def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_steps(tmp_path):
+    """Both ask after the evaluation at step 3, and rank 1 alone after its log at step 4."""
+
+    def body(rank):
+        saved = []
+
+        def ask(step, ranks, state, control, model):
+            control.should_save |= state.global_step == step and rank in ranks
+
+        def note(state, control, model):
+            saved.append(state.global_step)
+            control.should_training_stop = len(saved) == 2
+
+        events = on(on_evaluate=partial(ask, 3, (0, 1)), on_log=partial(ask, 4, (1,)), on_save=note)
+        settings = {"save_strategy": "no", "eval_strategy": "steps", "eval_steps": 3, "logging_steps": 1}
+        callback = ReplicaCallback(LocalSGD, period=4, independent=True, timeout=timedelta(seconds=60))
+        trainer_of(tmp_path, callback, events, max_steps=100_000, **settings).train()
+        return saved
+
+    saved, same = run_ranks(tmp_path, body)
+    assert saved == same
+    assert saved[0] == 3 < saved[1]
 
 
 @has_jit
