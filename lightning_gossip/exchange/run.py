@@ -135,6 +135,7 @@ class Run:
         self._first_step = FirstStep(replica.module)
         self.closing.callback(self._first_step.close)
         self.membership.actions[FROM_DATA] = self._take_first_state
+        self.membership.before_barrier = self._take_postponed_state
         self._watch()
 
     def start(self) -> None:
@@ -214,6 +215,11 @@ class Run:
             raise self._refused(why)
         with self._copies.following(self.exchange.step), self._untrained.ignoring():
             yield
+
+    def _take_postponed_state(self) -> None:
+        """Meet the ranks that have waited for this one's warm-up: a barrier ends it, and their first step follows."""
+        if self._first_step is not None and self._first_step.is_postponed:
+            self._take_first_state()
 
     def _take_first_state(self) -> None:
         """Continue from the state that rank 0's module created from its first batch."""
@@ -305,8 +311,11 @@ class Run:
     def _leave(self) -> None:
         membership, connections = self.membership, self.membership.place.connect
         membership.close()
-        # after an error, a connection may be shut down or in the middle of a request
-        if isinstance(connections, Connections) and not (membership.failed or membership.coordinator.stopped):
+        if not isinstance(connections, Connections):
+            return
+        if membership.failed or membership.coordinator.stopped:  # a connection may be shut down or within a request
+            connections.abandon()
+        else:
             # a restarted process of an elastic run repeats the script's calls, and reads there that they are over
             connections.release(deletes=membership.place.rank == 0 and not membership.elastic)
 

@@ -47,6 +47,10 @@ class Connections:
         self._used.append(connection)
         return PrefixStore(self._prefix, connection)
 
+    def abandon(self) -> None:
+        """Let the connections close with their users; call it after an error. A rank that rejoins gets new ones."""
+        self._used = []
+
     def release(self, deletes: bool) -> None:
         """Let later runs use the connections; call it after the last barrier of a run that ended without an error.
 

@@ -84,6 +84,7 @@ class Membership:
         held: keeps tensors that a joining process has already out of the state that is sent to it.
         actions: functions that a rank may request on all ranks at the end of a step (:meth:`after_batch`), by reason.
         wants_to_end: returns whether this rank wants all to end training.
+        before_barrier: called before this rank enters a barrier; it may enter one that it has put off.
         after_barrier: called after every barrier, while ``members`` are still those of the barrier before.
         waiting: returns a context for every wait at a barrier.
         failed: whether this rank ends on an exception; it must not wait for others then.
@@ -111,6 +112,7 @@ class Membership:
         self.held: Holds | None = None
         self.actions: dict[str, Callable[[], None]] = {}
         self.wants_to_end: Callable[[], bool] = lambda: False
+        self.before_barrier: Callable[[], None] = lambda: None
         self.after_barrier: Callable[[Barrier], None] = lambda barrier: None
         self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext
         self.failed = False
@@ -235,6 +237,7 @@ class Membership:
         return collective() if reason == GATHER and not self.joining else self.agree(reason, collective, [value])
 
     def _wait(self, reason: str) -> Barrier:
+        self.before_barrier()
         with self.waiting():
             self._pause()
             return self._resume(self.coordinator.barrier(reason, self.wants_to_end(), self._follow))

@@ -72,6 +72,11 @@ class FirstStep:
         return True
 
     @property
+    def is_postponed(self) -> bool:
+        """Whether the module has changed by itself, and :meth:`end` has not returned that yet."""
+        return self._is_due
+
+    @property
     def is_over(self) -> bool:
         """Whether the check is complete and its result was returned."""
         return self._unhook is None and not self._is_due
