@@ -125,8 +125,12 @@ class Wide(Network):
 @pytest.mark.parametrize("wire_dtype", ["int4", "int8"])
 @pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay"])
 def test_each_rank_sends_its_share_in_few_bits(tmp_path, scheme, wire_dtype):
-    ours, ddp = (train(tmp_path, Wide(shards), scheme, {"wire_dtype": wire_dtype}) for shards in (True, False))
-    assert_alike(ours, ddp, 1e-8)
+    """The consensus model is rounded once between two shards, and twice among the four ranks without shards."""
+    arguments = {"wire_dtype": wire_dtype}
+    ours, ddp = (train(tmp_path, Wide(shards), scheme, arguments, limit_val_batches=0) for shards in (True, False))
+    assert_alike(ours, ddp, 1e-8, ["steps"])
+    final, other, start = (state["layer.2.weight"] for state in (ours[0]["state"], ddp[0]["state"], ddp[0]["steps"][0]))
+    assert (final - other).norm() <= {"int4": 0.15, "int8": 0.01}[wire_dtype] * (other - start).norm()
     assert [rank["bytes"] for rank in ours] == pytest.approx([ddp[0]["bytes"] / 2] * 4, rel=0.1)
 
 

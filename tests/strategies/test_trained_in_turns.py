@@ -63,8 +63,9 @@ class Adversaries(Linear):
             optimizer.zero_grad()
 
     def on_train_epoch_end(self) -> None:
-        stats = getattr(self.trainer.strategy, "exchange", None)
-        recorded(self)["sent"] = None if stats is None else stats.stats.bytes_sent / stats.stats.exchanges
+        stats = self.trainer.strategy.exchange.stats
+        if hasattr(stats, "exchanges"):  # Downpour counts pushes
+            recorded(self)["sent"] = stats.bytes_sent / stats.exchanges
 
     def configure_optimizers(self) -> Any:
         return [torch.optim.SGD(part.parameters(), lr=0.1) for part in (self.critic, self.layer)]
