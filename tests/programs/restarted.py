@@ -41,14 +41,19 @@ class StopAfterRejoin(Callback):
             time.sleep(0.1)
 
 
-class Pace(Callback):
-    """Makes each batch take a number of seconds."""
+class AwaitRestart(Callback):
+    """Keeps the first process of a rank from ending its training before torchrun restarts it."""
 
-    def __init__(self, seconds: float) -> None:
-        self.seconds = seconds
+    def __init__(self, out: Path) -> None:
+        mark = out / f"started_{os.environ['RANK']}"
+        self.is_first = not mark.exists()
+        mark.touch()
 
-    def on_train_batch_start(self, *args: Any) -> None:
-        time.sleep(self.seconds)
+    def on_train_epoch_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        deadline = time.monotonic() + 100
+        while self.is_first and trainer.current_epoch == 3 and not trainer.received_sigterm:
+            assert time.monotonic() < deadline, "torchrun has not restarted this rank"
+            time.sleep(0.05)
 
 
 def main() -> None:
@@ -59,7 +64,7 @@ def main() -> None:
     parser.add_argument("--fault", default="none:0:0", help="in the first attempt; kind:rank:batch, see train.py")
     parser.add_argument("--fail-after-fit", action="store_true", help="in the first attempt")
     parser.add_argument("--await-return", action="store_true")
-    parser.add_argument("--pace", type=float, default=0.0, help="seconds per batch")
+    parser.add_argument("--await-restart", action="store_true")
     parser.add_argument("--log", action="store_true")
     args = parser.parse_args()
 
@@ -79,7 +84,7 @@ def main() -> None:
         callbacks=[
             ModelCheckpoint(args.out / "checkpoints", save_last=True),
             Fault(kind, int(rank), int(batch), args.out),
-            Pace(args.pace),
+            *([AwaitRestart(args.out)] if args.await_restart else []),
             *([StopAfterRejoin(args.out, attempt)] if args.await_return else []),
         ],
     )

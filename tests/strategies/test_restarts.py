@@ -46,7 +46,7 @@ def test_every_strategy_finishes_after_a_restart(tmp_path: Path, strategy: str, 
 @pytest.mark.long
 @pytest.mark.parametrize(
     "options",
-    [(), ("--min-replicas", 1, "--pace", 0.1)],  # slow: else the other rank ends before torchrun restarts it
+    [(), ("--min-replicas", 1, "--await-restart")],
     ids=["all", "min_replicas"],
 )
 def test_nodes_that_count_their_restarts_differently(tmp_path: Path, options: tuple[Any, ...]) -> None:
