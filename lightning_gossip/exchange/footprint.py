@@ -75,7 +75,7 @@ def check_host_memory(scheme: Scheme, replica: Replica, place: Place) -> None:
     """Warn if the ranks on this machine will probably need more host memory than is available."""
     trained, ranks = Counter[int](), _ranks_here(place)  # bytes, by the size of an element
     for p in replica.parameters().values():
-        trained[p.dtype.itemsize] += ranks * p.nbytes * p.requires_grad
+        trained[p.dtype.itemsize] += ranks * p.numel() * p.dtype.itemsize * p.requires_grad
     factors = [(footprint(scheme.as_json(), itemsize), nbytes) for itemsize, nbytes in trained.items()]
     # on the CPU, gradients and two moments are still to come
     on_cpu = replica.device.type == "cpu"
