@@ -51,7 +51,7 @@ class Profiled(Callback):
         if isinstance(strategy, (ElasticGossipStrategy, GossipStrategy)):
             make_links(strategy)
             for name, method in ((BEGIN, "begin_step"), (END, "end_step")):
-                setattr(strategy, method, _recorded(name, getattr(strategy, method)))
+                setattr(strategy.exchange, method, _recorded(name, getattr(strategy.exchange, method)))
 
     def on_train_batch_start(
         self, trainer: pl.Trainer, pl_module: pl.LightningModule, batch: Any, batch_idx: int

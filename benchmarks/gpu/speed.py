@@ -83,16 +83,15 @@ class _StatsMeter(Meter):
         """See :meth:`Meter.start`."""
         self._waited = self._mixed = 0.0
         if trainer is not None and isinstance(trainer.strategy, (ElasticGossipStrategy, GossipStrategy)):
-            self._strategy = trainer.strategy
-            end_step = trainer.strategy.end_step
+            exchange = trainer.strategy.running_exchange
+            end_step = exchange.end_step
 
             def end_and_count() -> None:
                 end_step()
-                if (exchange := self._strategy.exchange) is not None:
-                    self._waited += exchange.stats.wait_seconds
-                    self._mixed += exchange.stats.mix_seconds
+                self._waited += exchange.stats.wait_seconds
+                self._mixed += exchange.stats.mix_seconds
 
-            trainer.strategy.end_step = end_and_count  # type: ignore[method-assign]
+            exchange.end_step = end_and_count  # type: ignore[method-assign]
 
     def begin(self) -> None:
         """See :meth:`Meter.begin`."""
