@@ -30,8 +30,10 @@ test: $(INSTALLED)
 test-quick: $(INSTALLED)
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
+# The soak tests take an hour each, where network namespaces can be made; `MINUTES=10` shortens them.
 test-long: $(INSTALLED)
-	$(BIN)/python -m pytest --long -m long -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
+	$(BIN)/python -m pytest --long -m "long and not soak" -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
+	$(BIN)/python -m pytest --long -m soak
 
 # The oldest versions that are supported, without torchvision and so without the examples.
 test-oldest: $(OLDEST)/.installed

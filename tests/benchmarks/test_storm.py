@@ -91,6 +91,7 @@ def test_resource_growth_excludes_the_start_of_a_run() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.faults
+@pytest.mark.soak
 @pytest.mark.timeout(5000)
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
 def test_an_hour_of_faults_leaks_no_resources(scheme: str, tmp_path: Path) -> None:

@@ -136,6 +136,7 @@ def test_rows_get_their_times_from_the_measured_steps(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.timeout(750)
 def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:
     line = [
         sys.executable,

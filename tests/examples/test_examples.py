@@ -272,6 +272,7 @@ def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.faults
+@pytest.mark.processes
 def test_killed_ranks_rejoin(tmp_path: Path) -> None:
     """`make demo-faults`."""
     command = [sys.executable, str(EXAMPLES / "faults.py"), "--log-dir", str(tmp_path)]
