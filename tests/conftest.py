@@ -60,7 +60,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "forks: forks ranks, and then also the run's store and shards; sets `processes`")
     config.addinivalue_line("markers", "launches: launches programs (launched.py); sets `processes`")
-    config.addinivalue_line("markers", "soak: keeps the cores busy for an hour, so no other test runs beside it")
     sys.addaudithook(see_process_starts)
     # processes started by `forkserver` then start quickly
     multiprocessing.set_forkserver_preload(["lightning.pytorch", "lightning_gossip.parameter_server"])

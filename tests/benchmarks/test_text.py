@@ -149,7 +149,7 @@ def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:
         "--out",
         str(tmp_path),
     ]
-    line += ["--steps", "100", "--batch", "4", "--context", "16"]
+    line += ["--after", "0", "--steps", "100", "--batch", "4", "--context", "16"]
     for _ in range(2):
         subprocess.run(line, cwd=ROOT, check=True, timeout=300)
     [row] = read(tmp_path / "text.csv")

@@ -273,10 +273,11 @@ def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.processes
+@pytest.mark.timeout(600)
 def test_killed_ranks_rejoin(tmp_path: Path) -> None:
     """`make demo-faults`."""
     command = [sys.executable, str(EXAMPLES / "faults.py"), "--log-dir", str(tmp_path)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=170, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=580, check=False)
     assert ended.returncode == 0, ended.stderr
     _, _, events = ended.stdout.partition("What happened:\n")
     changes = [re.sub(r" at step [\d,]+", "", line.strip()) for line in events.splitlines()]

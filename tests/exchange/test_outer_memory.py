@@ -50,6 +50,8 @@ def copies_of(make: Callable[[Rank, dict[str, nn.Parameter]], Any]) -> float:
         exchange = make(rank, parameters)
         for _ in range(6):
             exchange.begin_step()
+            if isinstance(exchange, Rounds):
+                exchange.pause()  # its helper thread has pieces while it computes
             barrier.wait()
             if rank.rank == 0:
                 seen.append(live_bytes())
