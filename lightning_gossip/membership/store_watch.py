@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -25,6 +26,9 @@ from lightning_gossip.membership.helper_thread import HelperThread
 
 _TICK = 0.5
 """Seconds between two looks. Looks are counted instead of time, so that a pause of this process is no silence."""
+
+_RETRY = 0.05
+"""Seconds between two attempts to reach a store that has not started yet."""
 
 _PATIENCE = 2.0
 """Seconds of silence that remain after a signal, and after the timeout: other waits name a cause more precisely."""
@@ -47,7 +51,25 @@ def client(host: str, port: int, timeout: timedelta) -> Store:
     """
     if not addresses.interface_of(address := addresses.resolve(host, timeout.total_seconds())):
         addresses.refuse_public(address, f"the connection to {host}:{port}")
-    return _in_time(lambda: TCPStore(host, port, None, False, timeout, wait_for_workers=False), host, port, timeout)
+    deadline = time.monotonic() + timeout.total_seconds()
+
+    def connect() -> Store:
+        while _refuses(address, port):  # torch would pause for half a second, and then ever longer
+            if time.monotonic() > deadline:
+                raise DistNetworkError(_no_answer(host, port, timeout.total_seconds()))
+            time.sleep(_RETRY)
+        return TCPStore(host, port, None, False, timeout, wait_for_workers=False)
+
+    return _in_time(connect, host, port, timeout)
+
+
+def _refuses(address: str, port: int) -> bool:
+    """Whether the machine answers that nothing listens at that port."""
+    try:
+        socket.create_connection((address, port), _PATIENCE).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 def clone(store: Store) -> Store:
