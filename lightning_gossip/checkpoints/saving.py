@@ -21,7 +21,7 @@ from lightning_gossip.replica.consensus.context import ConsensusContext, on_devi
 from lightning_gossip.replica.consensus.model import Consensus, average_state
 from lightning_gossip.replica.models import averaged_buffers
 from lightning_gossip.replica.sharding import along
-from lightning_gossip.saves.disk import names_in, replica_folder
+from lightning_gossip.saves.disk import freed_later, local_path, names_in, replica_folder
 from lightning_gossip.saves.loading import Loaded, Ranks
 from lightning_gossip.saves.random_state import restore_rng_state, rng_state
 from lightning_gossip.saves.saves import Saves
@@ -256,7 +256,8 @@ class Checkpoints:
         """Remove a checkpoint, and its replica files unless a copy of it refers to them."""
         io = self._strategy.checkpoint_io
         if self._strategy.is_global_zero:
-            io.remove_checkpoint(filepath)
+            with freed_later(*filter(None, [local_path(filepath)])):
+                io.remove_checkpoint(filepath)
         self.saved.pop(str(filepath), None)
         self._files.forget(filepath, files.PluginDisk(io))
         if self._strategy.is_global_zero and not names_in(folder := replica_folder(filepath)):

@@ -32,7 +32,7 @@ SAVE_ID = "[0-9a-f]{16}"
 _PICKLED_ID = re.compile(rb"(?:X\x10\x00\x00\x00|\x8c\x10)(%b)" % SAVE_ID.encode())
 """A string of 16 such characters, in any protocol of pickle."""
 
-_LARGE = 2**27  # bytes
+_LARGE = 2**24  # bytes
 
 _FLUSH = 0.02
 """Seconds between two requests to the disk while a file is written."""
@@ -122,7 +122,7 @@ def write_atomically(contents: dict[str, Any], target: Path, wait: Callable[[], 
                 file.flush()
                 os.fsync(file.fileno())
         wait()
-        with _naming(contents, target), _freed_later(target):
+        with _naming(contents, target), freed_later(target):
             os.replace(temporary, target)
     finally:
         with contextlib.suppress(OSError):
@@ -130,7 +130,7 @@ def write_atomically(contents: dict[str, Any], target: Path, wait: Callable[[], 
 
 
 @contextlib.contextmanager
-def _freed_later(*files: Path) -> Iterator[None]:
+def freed_later(*files: Path) -> Iterator[None]:
     """Hold large files open while they lose their names, and close them in threads: to free gigabytes takes seconds."""
     held = []
     for file in files:
@@ -151,7 +151,7 @@ def remove_save(disk: Disk, folder: str) -> None:
     """Remove the folder of a save, without waiting until the system has freed its space."""
     local = local_path(folder)
     try:
-        with _freed_later(*(() if local is None else local.glob("*.pt"))):
+        with freed_later(*(() if local is None else local.glob("*.pt"))):
             disk.remove(folder)
     except OSError:  # NFS keeps a hidden name for a file that is open, so the folder was not empty
         disk.remove(folder)
