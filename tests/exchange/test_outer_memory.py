@@ -86,6 +86,19 @@ def all_reduced(outer: OuterStep, wire_dtype: torch.dtype | None) -> float:
     )
 
 
+def test_the_buffers_of_rounds_exist_from_the_first_step() -> None:
+    """So that their first write is made beside the training."""
+
+    def body(rank: Rank) -> None:
+        parameters = {"a": nn.Parameter(torch.zeros(1000))}
+        rounds = Rounds(rank.rank, 2, 5, OuterStep(), AllReduce(rank.links, rank.coordinator), lambda: parameters)
+        rounds.begin_step()
+        assert rounds.lend(4000) is not None
+        rounds.close()
+
+    run_ranks(2, body)
+
+
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 def test_gossip_keeps_two_more_copies_with_an_outer_step(wire_dtype: torch.dtype | None) -> None:
     plain = gossip(None, None)

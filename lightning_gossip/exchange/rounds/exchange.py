@@ -277,10 +277,11 @@ class Rounds(SynchronousExchange):
         if new := self._state.new_among(exchanged):
             if new.keys() & known.keys():  # a round in flight needs the old value of a parameter that was replaced
                 self._settle()
+            is_first = not known
             if known:
                 self._new.names |= new.keys()
             self._state.follow(new)
-            if not known and self._fragments == 1:
+            if is_first and self._fragments == 1:
                 self._buffers_of(0, exchanged)  # ready for the first round
 
     def _post(self, part: int, tensors: dict[str, Tensor], members: tuple[int, ...]) -> None:
