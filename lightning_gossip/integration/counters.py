@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -39,7 +39,8 @@ def counts_of(trainer: pl.Trainer) -> Counts:
 def set_counts(trainer: pl.Trainer, counts: Counts) -> None:
     """Set Lightning's batch and step counters of this rank to ``counts``."""
     loop = trainer.fit_loop.epoch_loop
-    batches, steps, logged = (a - b for a, b in zip(astuple(counts), astuple(counts_of(trainer)), strict=True))
+    own = counts_of(trainer)
+    batches, steps, logged = counts.batches - own.batches, counts.steps - own.steps, counts.logged - own.logged
     trackers: list[Any] = [loop.batch_progress.current, loop.batch_progress.total]
     for batch_tracker in trackers:
         batch_tracker.ready += batches
@@ -274,6 +275,8 @@ def step_schedulers(trainer: pl.Trainer, batches: int, steps: int, plateau: Any 
         steps: value of ``trainer.global_step`` for hooks during the update.
         plateau: configuration of the scheduler to update, if it uses a metric; None for all schedulers without one.
     """
+    if not trainer.lr_scheduler_configs:
+        return
     loop = trainer.fit_loop.epoch_loop
     there = Counts(batches, steps, loop._batches_that_stepped)
     with counting_as(trainer, there, loop.batch_progress.is_last_batch):

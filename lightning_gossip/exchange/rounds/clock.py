@@ -146,11 +146,11 @@ class ClockRounds(Rounds):
         self._timer.begin_step(now, self.stats.mix_seconds)
         self.step, self._in_step = self.step + 1, True
         self.stats.wait_seconds = self.stats.mix_seconds = 0.0
-        tensors = self.trained.among(self._parameters())
-        self._follow(tensors)
-        if self._posted or self._in_flight or not (tensors and self._samples):
-            return
-        if self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()):
+        is_due = bool(self._samples) and not (self._posted or self._in_flight)
+        is_due = is_due and (self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()))
+        # to list the parameters of a large model takes milliseconds; an optimizer's update shows unfrozen ones
+        looks = is_due or not self._timer.steps or not self._state.global_parameters
+        if looks and (tensors := self._followed()) and is_due:
             self._arrive(tensors)
 
     @override
@@ -193,8 +193,7 @@ class ClockRounds(Rounds):
 
     @override
     def post_at_rest(self) -> None:
-        self._follow(tensors := self.trained.among(self._parameters()))
-        if tensors:
+        if tensors := self._followed():
             self._arrive(tensors, at_rest=True)
 
     @override
@@ -212,6 +211,8 @@ class ClockRounds(Rounds):
 
     @override
     def state_dict(self) -> dict[str, Any]:
+        if self._state.global_parameters:
+            self._followed()
         # a fixed period continues from a step that all ranks share, and with DiLoCo's current defaults
         for_fixed = {"common_step": self._common_step, "earlier_defaults": False}
         return super().state_dict() | for_fixed | {"samples": self._samples, "entry": self._entry}
@@ -238,6 +239,11 @@ class ClockRounds(Rounds):
         super().close()
 
     # -- a round ------------------------------------------------------------------------------------------------------
+
+    def _followed(self) -> dict[str, Tensor]:
+        """Return the parameters to exchange, which then all have global values."""
+        self._follow(tensors := self.trained.among(self._parameters()))
+        return tensors
 
     def _arrive(self, tensors: dict[str, Tensor], at_rest: bool = False) -> None:
         """Post a round. Parameters that were added to the training get common global values in one of their own."""
