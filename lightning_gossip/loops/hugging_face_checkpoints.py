@@ -118,7 +118,7 @@ class Checkpoints:
 
     def adopt_best(self) -> bool:
         """Give all processes the best model, if the Trainer of one has loaded it; return whether. A collective."""
-        trainer, members = self._trainer, self._replicas.members
+        trainer = self._trainer
         if not trainer.args.load_best_model_at_end:
             return False
         best = trainer.state.best_model_checkpoint
@@ -129,7 +129,7 @@ class Checkpoints:
             return False
         if not found[0]:  # it was written while another member was the first
             with TemporaryDirectory() as temporary, changed(trainer.state, best_model_checkpoint=temporary):
-                is_first = self._rank == members[0]
+                is_first = self._rank == (members := self._replicas.members)[0]
                 self._copy(members[found.index(True)], Path(best or ""), Path(temporary) if is_first else None)
                 if is_first:
                     trainer._load_best_model()
@@ -156,9 +156,10 @@ class Checkpoints:
         self._own = self._read(folder)
         here = _find(folder)
         wrote = bool(self._own) and not self._own["progress"]
-        writers = [has for is_writer, has in self._replicas.gather((wrote, here is not None)) if is_writer]
+        is_own = here is not None and (folder / f"rng_state_{self._rank}.pth").exists()
+        writers = [has for is_writer, has in self._replicas.gather((wrote, is_own)) if is_writer]
         if len(writers) > 1 and not all(writers):  # the files of another writer have its own optimizer
-            self._own, wrote = _without_replicas(folder, "it is incomplete on one of the machines"), False
+            self._own, wrote = _without_replicas(folder, "a process lacks the optimizer that it has saved"), False
         has_files = here is not None and (wrote or here.state == found.state)
         # a replica file has all but the frozen parameters, and these come from the first member
         needs_files = not has_files and (wrote or not self._own or self._replicas.members[0] == self._rank)

@@ -46,6 +46,7 @@ class Decisions:
         self._independent, self._min_replicas = independent, min_replicas
         self.agreed: dict[int, list[str]] = {}
         self._requests: set[str] = set()
+        self._deferred_at: dict[str, int] = {}  # by flag
         self._jit = False
         self._save_at: float | None = None  # by the monotonic clock, once SIGTERM has come
         self._leaves_at: int | None = None
@@ -91,7 +92,11 @@ class Decisions:
         def deferred(event: Callable[..., TrainerControl], *args: Any, **kwargs: Any) -> TrainerControl:
             lowered = {flag for flag in _ONCE if not getattr(self._trainer.control, flag)}
             control = event(*args, **kwargs)
-            self._requests |= {flag for flag in lowered if getattr(control, flag)}
+            step = self._trainer.state.global_step
+            # once in a step: the evaluation or the save may log again
+            raised = {flag for flag in lowered if getattr(control, flag) and self._deferred_at.get(flag) != step}
+            self._requests |= raised
+            self._deferred_at |= dict.fromkeys(raised, step)
             vars(control).update(dict.fromkeys(lowered, False))
             return control
 

@@ -54,7 +54,7 @@ def client(host: str, port: int, timeout: timedelta) -> Store:
     deadline = time.monotonic() + timeout.total_seconds()
 
     def connect() -> Store:
-        while _refuses(address, port):  # torch would pause for half a second, and then ever longer
+        while _refuses(host, port):  # torch would pause for half a second, and then ever longer
             if time.monotonic() > deadline:
                 raise DistNetworkError(_no_answer(host, port, timeout.total_seconds()))
             time.sleep(_RETRY)
@@ -63,10 +63,10 @@ def client(host: str, port: int, timeout: timedelta) -> Store:
     return _in_time(connect, host, port, timeout)
 
 
-def _refuses(address: str, port: int) -> bool:
-    """Whether the machine answers that nothing listens at that port."""
+def _refuses(host: str, port: int) -> bool:
+    """Whether the machine answers that nothing listens at that port, at any of its addresses."""
     try:
-        socket.create_connection((address, port), _PATIENCE).close()
+        socket.create_connection((host, port), _PATIENCE).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return False

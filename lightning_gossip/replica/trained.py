@@ -56,6 +56,11 @@ class Trained:
             self._unhook = before_updates(self._before_update)
         return {name: p for name, p in parameters.items() if p.requires_grad or name in self.names}
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether updates are compared with the parameters of the last :meth:`among`, which must be current then."""
+        return self._unhook is not None
+
     def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
         """Return the names of the parameters that the program sets itself, such as those of a copy of a network.
 

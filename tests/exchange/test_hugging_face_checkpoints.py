@@ -116,8 +116,9 @@ def test_a_writer_that_was_killed_never_gets_the_optimizer_of_another(tmp_path):
         unbroken = trained(disk := tmp_path / str(rank), **settings)
         if rank == 1:
             (disk / "checkpoint-9" / "trainer_state.json").unlink()
-        with pytest.warns(UserWarning, match="not from replicas: it is incomplete on one of the machines"):
-            trained(disk, str(disk / "checkpoint-9"), **settings, save_strategy="no", max_steps=10)
+        for folder in (disk / "checkpoint-9", tmp_path / str(1 - rank) / "checkpoint-5"):  # then with swapped ranks
+            with pytest.warns(UserWarning, match="not from replicas: a process lacks the optimizer that it has saved"):
+                trained(disk, str(folder), **settings, save_strategy="no", max_steps=10)
         resumed, step = steps_of(disk, **settings)
         assert step == 5
         assert_equal(resumed, unbroken)

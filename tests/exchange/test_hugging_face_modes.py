@@ -264,7 +264,7 @@ def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_
     """Both ask after the evaluation at step 3, and rank 1 alone after its log at step 4."""
 
     def body(rank):
-        saved = []
+        saved, trainers = [], []
 
         def ask(step, ranks, state, control, model):
             control.should_save |= state.global_step == step and rank in ranks
@@ -272,11 +272,14 @@ def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_
         def note(state, control, model):
             saved.append(state.global_step)
             control.should_training_stop = len(saved) == 2
+            trainers[0].log({"saved": 1})
 
         events = on(on_evaluate=partial(ask, 3, (0, 1)), on_log=partial(ask, 4, (1,)), on_save=note)
+        again = on(on_log=partial(ask, 3, (0, 1)))  # also within that save
         settings = {"save_strategy": "no", "eval_strategy": "steps", "eval_steps": 3, "logging_steps": 1}
         callback = ReplicaCallback(LocalSGD, period=4, independent=True, timeout=timedelta(seconds=60))
-        trainer_of(tmp_path, callback, events, max_steps=100_000, **settings).train()
+        trainers.append(trainer_of(tmp_path, callback, events, again, max_steps=100_000, **settings))
+        trainers[0].train()
         return saved
 
     saved, same = run_ranks(tmp_path, body)

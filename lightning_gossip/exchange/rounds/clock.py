@@ -148,8 +148,8 @@ class ClockRounds(Rounds):
         self.stats.wait_seconds = self.stats.mix_seconds = 0.0
         is_due = bool(self._samples) and not (self._posted or self._in_flight)
         is_due = is_due and (self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()))
-        # to list the parameters of a large model takes milliseconds; an optimizer's update shows unfrozen ones
-        looks = is_due or not self._timer.steps or not self._state.global_parameters
+        # to list the parameters of a large model takes milliseconds
+        looks = is_due or self.trained.is_watching or not (self._timer.steps and self._state.global_parameters)
         if looks and (tensors := self._followed()) and is_due:
             self._arrive(tensors)
 
