@@ -160,7 +160,7 @@ class Checkpoints:
         writers = [has for is_writer, has in self._replicas.gather((wrote, is_own)) if is_writer]
         if len(writers) > 1 and not all(writers):  # the files of another writer have its own optimizer
             self._own, wrote = _without_replicas(folder, "a process lacks the optimizer that it has saved"), False
-        has_files = here is not None and (wrote or here.state == found.state)
+        has_files = here is not None and (wrote or (here.state == found.state and _has_weights(folder)))
         # a replica file has all but the frozen parameters, and these come from the first member
         needs_files = not has_files and (wrote or not self._own or self._replicas.members[0] == self._rank)
         with TemporaryDirectory() as temporary:
@@ -168,9 +168,7 @@ class Checkpoints:
                 self._copy(source, folder, Path(temporary) if needs_files else None)
             if not has_files:
                 (folder := Path(temporary)).joinpath(TRAINER_STATE_NAME).write_text(found.state)
-            # in a process group, transformers 5 writes the weights only on rank 0, also under `save_on_each_node`
-            has_weights = any(any(folder.rglob(name)) for name in ("*.safetensors", "*model*.bin"))
-            if has_weights or self._replicas.members[0] == self._rank:
+            if _has_weights(folder) or self._replicas.members[0] == self._rank:
                 self._trainer._load_from_checkpoint(str(folder))
             self._replicas.adopt_first()
             yield str(folder)
@@ -208,7 +206,8 @@ class Checkpoints:
         states = {folder.name: _find(folder) for folder in folders}
         # each machine's optimizer is only in its own files
         torn = {name for name in states if not states[name]} if self._trainer.args.save_on_each_node else set()
-        answers = self._replicas.gather((bool(request), named is not None, list(filter(None, states.values())), torn))
+        usable = [state for folder in folders if (state := states[folder.name]) and _has_weights(folder)]
+        answers = self._replicas.gather((bool(request), named is not None, usable, torn))
         asks, names, complete, torns = zip(*answers, strict=True)
         if not any(asks):
             return None
@@ -223,7 +222,7 @@ class Checkpoints:
                 f"No process has a complete checkpoint in {named or self._trainer.args.output_dir}. To begin anew,"
                 " leave out `resume_from_checkpoint`."
             )
-        first, own = self._replicas.members[0], having.get(self._rank)
+        first, own = self._replicas.members[0], named and states[named.name]
         source = max(having, key=lambda rank: (having[rank].name not in torn, having[rank].step))
         if first in having and (names[0] or not self._membership.elastic):
             if not names[0] and source == self._rank and having[source].step > having[first].step:
@@ -274,6 +273,11 @@ class Checkpoints:
 def _without_replicas(folder: Path, problem: str) -> dict[str, Any]:
     warnings.warn(f"Resuming from the consensus model in {folder}, not from replicas: {problem}.", stacklevel=1)
     return {}
+
+
+def _has_weights(folder: Path) -> bool:
+    """In a process group, transformers 5 writes the weights only on rank 0, also under ``save_on_each_node``."""
+    return any(any(folder.rglob(name)) for name in ("*.safetensors", "*model*.bin"))
 
 
 def _is_of_replicas(path: Path) -> bool:
