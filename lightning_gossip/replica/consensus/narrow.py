@@ -16,8 +16,7 @@ from torch import Tensor
 from lightning_gossip.membership.collectives import all_to_all, collective_device, group_size, start_all_gather
 from lightning_gossip.replica.consensus.mean import average_, squares_to
 from lightning_gossip.replica.consensus.messages import Message, messages
-from lightning_gossip.replica.snapshots.blocks import BITS, BLOCK
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.blocks import BITS, BLOCK, from_blocks, to_blocks
 from lightning_gossip.replica.tensors import sample, wide
 from lightning_gossip.rules.mixing import is_finite
 
@@ -70,8 +69,7 @@ def average_differences(
         values, start = message.read(own, device), message.read(reference, device, wide(message.dtype))
         sent = _rounded(values - start, wire_dtype)
         if ranks > 2:
-            part = _sum(all_to_all(sent), shares, start[: message.size // ranks], wire_dtype)
-            sent = _rounded(part, wire_dtype)
+            sent = _rounded(_sum(all_to_all(sent), shares, start, wire_dtype), wire_dtype)
         wait = start_all_gather(sent)
 
         def receive() -> Tensor:
@@ -97,16 +95,16 @@ def average_differences(
 
 def _rounded(values: Tensor, wire_dtype: torch.dtype) -> Tensor:
     """Return ``values`` (1-D) in the wire dtype, as bytes on the device of collectives."""
-    buffer = FlatBuffer.empty(FlatLayout({"": values}, wire_dtype), values.device)
-    buffer.pack({"": values})
-    return buffer.storage.to(collective_device())
+    rounded = to_blocks(values, wire_dtype) if wire_dtype in BITS else values.to(wire_dtype).view(torch.uint8)
+    return rounded.to(collective_device())
 
 
 def _opened(rounded: Tensor, like: Tensor, wire_dtype: torch.dtype) -> Tensor:
-    """Return the values in a result of :func:`_rounded`, with the size, dtype and device of ``like``."""
-    values = torch.empty_like(like)
-    FlatBuffer(FlatLayout({"": like}, wire_dtype), rounded.to(like.device)).copy_to({"": values})
-    return values
+    """Return the values in a result of :func:`_rounded`, with the dtype and device of ``like``."""
+    rounded = rounded.to(like.device)
+    if wire_dtype in BITS:
+        return from_blocks(rounded, wire_dtype, like.dtype)
+    return rounded.view(wire_dtype).to(like.dtype)
 
 
 def _sum(rows: Iterable[Tensor], weights: Sequence[float], like: Tensor, wire_dtype: torch.dtype) -> Tensor:

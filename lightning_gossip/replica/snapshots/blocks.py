@@ -171,6 +171,21 @@ def scales(blocks: Tensor, wire_dtype: torch.dtype) -> Tensor:
     return blocks.view(-1, group_bytes(wire_dtype))[:, :_SCALES].view(torch.float32)
 
 
+def to_blocks(values: Tensor, wire_dtype: torch.dtype) -> Tensor:
+    """Return the blocks (1-D, uint8) of ``values``, which are whole groups, contiguous, and float32 or wider."""
+    groups = values.view(-1, _GROUP, BLOCK)
+    blocks = values.new_empty(len(groups) * group_bytes(wire_dtype), dtype=torch.uint8)
+    _write(groups, blocks, BITS[wire_dtype], torch.empty_like(groups))
+    return blocks
+
+
+def from_blocks(blocks: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype) -> Tensor:
+    """Return the values (1-D) in ``blocks`` (1-D, uint8)."""
+    groups = blocks.new_empty(len(blocks) // group_bytes(wire_dtype), _GROUP, BLOCK, dtype=dtype)
+    _read(blocks, groups, BITS[wire_dtype])
+    return groups.view(-1)
+
+
 def mean(
     terms: Sequence[Tensor], out: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype, device: torch.device = HOST
 ) -> bool:
