@@ -59,6 +59,8 @@ class PluginDisk(Disk):
             self._synchronous = self._synchronous.checkpoint_io
         self._storage_options, self._weights_only = storage_options, weights_only
         self.writes_later = self._synchronous is not plugin
+        self.takes_loans = type(self._synchronous) in (AtomicCheckpointIO, TorchCheckpointIO)
+        """Whether contents may lie in borrowed memory. Other plugins may fork, and a loan lasts in one process only."""
 
     @override
     def write(self, contents: dict[str, Any], path: str) -> None:

@@ -140,18 +140,19 @@ class Checkpoints:
                     stack.enter_context(context.saving())
                 yield
         finally:
-            self._replica_state = None
+            self._replica_state, self._dumped = None, {}
 
     def _copied(
         self, state: Mapping[str, Any], changed_storages: Collection[int], context: ConsensusContext | None = None
     ) -> dict[str, Any]:
         """Copy to the host, unless a hook may combine entries of the checkpoint with tensors on the device.
 
-        The result shares memory with ``context``, so it is only for writing to files.
+        The result may share memory with ``context``, so it is only for writing to files.
         """
         trainer = self._strategy.trainer
         has_hook = trainer is not None and hooks.has_hook(trainer, "on_save_checkpoint")
-        return copied(state, changed_storages, not has_hook, () if context is None else context.copies())
+        shared = context.copies() if context and files.PluginDisk(self._strategy.checkpoint_io).takes_loans else ()
+        return copied(state, changed_storages, not has_hook, shared)
 
     def module_state(self) -> dict[str, Any]:
         """Return the state of the module during a save: the consensus model's, or its own if replicas are evaluated."""

@@ -111,6 +111,13 @@ class Transport(Connections):
             RunStopped: if some rank stopped.
         """
 
+    def lend(self, nbytes: int) -> Tensor | None:
+        """Return host memory (1-D, uint8) of the last payload, whose exchange is over; None if there is none.
+
+        While a tensor in it exists, :meth:`send_buffer` returns other memory.
+        """
+        return None
+
     @abstractmethod
     def post(
         self,
@@ -148,6 +155,10 @@ class BufferPool:
         if nbytes != self._nbytes:
             self._buffers.clear()
             self._nbytes = nbytes
+
+    def release(self, number: int) -> None:
+        """Leave a buffer to those who still use it."""
+        self._buffers.pop(number, None)
 
     def __getitem__(self, number: int) -> Tensor:
         """Return a buffer (1-D, uint8), created at its first use. Each thread must use its own numbers."""

@@ -25,6 +25,7 @@ from lightning_gossip.transport.channels import GLANCE, Channel, Transfer
 from lightning_gossip.transport.header import Header, LayoutMismatch, LinkError, SendFailed
 from lightning_gossip.transport.interface import BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link import Links, reason_of
+from lightning_gossip.transport.loan import Loan
 from lightning_gossip.transport.shared_memory import (
     AVAILABLE,
     SLOTS,
@@ -64,6 +65,8 @@ class LinkTransport(Transport):
         self._helpers = ThreadPoolExecutor(thread_name_prefix="staging")  # its threads begin with its first job
         self._local_buffer: LocalBuffer | None = None
         self._slot = -1  # of the shared buffer, for the next payload; -1 for none
+        self._payload = torch.empty(0, dtype=torch.uint8)  # the last result of `send_buffer`
+        self._loan, self._lent_slot = Loan(), -1
         self._buffers = BufferPool(torch.device("cpu"), gpu)  # 0: payload to send over links; others: received
         self._channels: dict[int, Channel] = {}
         self._processes: dict[int, int] = {}  # incarnation of every partner so far, as last exchanged with
@@ -74,13 +77,25 @@ class LinkTransport(Transport):
     def send_buffer(self, nbytes: int, at_most: int) -> Tensor:
         """See :meth:`Transport.send_buffer`."""
         self._buffers.resize(nbytes)
+        if self._loan.lasts and self._lent_slot < 0:
+            self._buffers.release(0)
+            self._loan = Loan()
         if self._shares and self._local_buffer is None:
             self._local_buffer = self._make_buffer(at_most)
         if self._local_buffer is None or nbytes > self._local_buffer.address.slot_bytes:
-            self._slot = -1
-            return self._buffers[0]
-        self._slot = self._await_slot(self._local_buffer)
-        return self._local_buffer.slots[self._slot][:nbytes]
+            self._slot, self._payload = -1, self._buffers[0]
+        else:
+            self._slot = self._await_slot(self._local_buffer)
+            self._payload = self._local_buffer.slots[self._slot][:nbytes]
+        return self._payload
+
+    def lend(self, nbytes: int) -> Tensor | None:
+        """See :meth:`Transport.lend`."""
+        if self._local_buffer is not None and self._slot >= 0 and self._local_buffer.readers(self._slot):
+            return None
+        if (loan := self._loan.take(self._payload, nbytes)) is not None:
+            self._lent_slot = self._slot
+        return loan
 
     def _make_buffer(self, nbytes: int) -> LocalBuffer | None:
         local_buffer = LocalBuffer.where_possible(nbytes, self._coordinator.world_size)
@@ -94,18 +109,20 @@ class LinkTransport(Transport):
         return local_buffer
 
     def _await_slot(self, local_buffer: LocalBuffer) -> int:
+        slots = [slot for slot in range(SLOTS) if slot != self._lent_slot or not self._loan.lasts]
+
         def free_slot() -> int | None:
             for reader in {reader for slot in range(SLOTS) for reader in local_buffer.readers(slot)}:
                 if self._coordinator.is_lost(reader, self._processes.get(reader, 0)):
                     local_buffer.forget(reader)
-            return local_buffer.free_slot()
+            return local_buffer.free_slot(slots)
 
-        slot = local_buffer.free_slot()
+        slot = local_buffer.free_slot(slots)
         if slot is None:
             slot = self._coordinator.poll(free_slot, self._coordinator.deadline(), GLANCE)
         if slot is None:
-            if not (readers := local_buffer.readers(0)):
-                return 0  # they have finished meanwhile
+            if not (readers := local_buffer.readers(slots[0])):
+                return slots[0]  # they have finished meanwhile
             reader, when = next(iter(readers.items()))
             limit = self._coordinator.timeout.total_seconds()
             why = f"it did not read this rank's snapshot of that step for {limit:g} s"
@@ -128,9 +145,6 @@ class LinkTransport(Transport):
                 announce()
             else:
                 announced = self._helpers.submit(_announce_staged, staged, announce)
-            payload = self._local_buffer.slots[self._slot][: header.nbytes]
-        else:
-            payload = self._buffers[0]
         transfers = {}
         everybody = {k: self._coordinator.incarnation_at(header.step, k) for k in sorted({*send_to, *receive_from})}
         self._forget_earlier(everybody)
@@ -142,7 +156,7 @@ class LinkTransport(Transport):
             if staged is not None and transfer.receives:
                 transfer.copy_to_device = partial(staged.copy_to_device, number)
             if not channel.on_same_host(header.nbytes):
-                outgoing = payload if transfer.sends else None
+                outgoing = self._payload if transfer.sends else None
                 buffer = partial(self._buffers.__getitem__, number) if transfer.receives else None
                 link = self._links.to(end_of_rank(partner, channel.incarnation))
                 transfer.job = link.submit(
@@ -204,6 +218,7 @@ class LinkTransport(Transport):
         self._links.close()
         self._helpers.shutdown(wait=False, cancel_futures=True)
         self._channels.clear()
+        self._payload = torch.empty(0, dtype=torch.uint8)
         if self._local_buffer is not None:
             self._local_buffer.close()
             self._local_buffer = None  # its mapping has descriptors too

@@ -28,6 +28,7 @@ import mmap
 import os
 import secrets
 import weakref
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 
@@ -191,9 +192,9 @@ class LocalBuffer:
         for acquired in self._acquired:
             acquired.pop(reader, None)
 
-    def free_slot(self) -> int | None:
+    def free_slot(self, among: Iterable[int] = range(SLOTS)) -> int | None:
         """Return the first slot without readers: the first one is the most likely to be in the cache."""
-        return next((slot for slot in range(SLOTS) if not self.readers(slot)), None)
+        return next((slot for slot in among if not self.readers(slot)), None)
 
 
 class RemoteBuffer:

@@ -104,6 +104,15 @@ class PairwiseExchange(GossipExchange):
         """Whether an exchange was posted and is not applied yet."""
         return self._in_flight is not None
 
+    def lend(self, nbytes: int) -> Tensor | None:
+        """Return the memory of the last snapshot, unless its exchange is in flight."""
+        loan = None if self.in_flight else self._transport.lend(nbytes)
+        if loan is not None:
+            self._snapshots.pop(loan.data_ptr(), None)  # the transport may not take this buffer back
+            if self._staging is not None:
+                self._staging.settle()  # in a round without partners, nothing has waited for it
+        return loan
+
     def begin_step(self) -> None:
         """Begin a step: increment the step counter and, in a round with partners, take a snapshot and post it."""
         self.step += 1

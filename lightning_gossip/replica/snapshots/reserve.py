@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from functools import partial
-from weakref import ref
 
-import torch
 from torch import Tensor
 
 from lightning_gossip.membership.helper_thread import HelperThread
+from lightning_gossip.transport.loan import Loan
 
 _PIECE = 2**22  # bytes
 
@@ -21,15 +19,13 @@ _TIMEOUT = 300.0
 class Reserve:
     """The first write to new memory takes as long as many copies, so a thread makes it beside the training.
 
-    A loan lasts until the last tensor in it is released; until then the owner must not use the memory.
-
     Args:
         memory: 1-D, uint8.
     """
 
     def __init__(self, memory: Tensor) -> None:
         self._memory = memory
-        self._loan: Callable[[], object] = lambda: None
+        self._loan = Loan()
         self._claimed = claimed = threading.Event()
         is_large = len(memory) >= _PIECE
         self._touching = HelperThread(partial(_touch, memory, claimed), "reserve", claimed.set) if is_large else None
@@ -46,16 +42,14 @@ class Reserve:
 
     @property
     def is_lent(self) -> bool:
-        """Whether a tensor of the last loan still exists."""
-        return self._loan() is not None
+        """Whether a loan still lasts, so that the owner must not use the memory."""
+        return self._loan.lasts
 
     def lend(self, nbytes: int) -> Tensor | None:
         """Return ``nbytes`` of the memory (1-D, uint8); None if it is lent or too small."""
-        if self.is_lent or not 0 < nbytes <= len(self._memory):
-            return None
-        self.claim()
-        self._loan = ref(loan := self._memory[:nbytes].numpy())
-        return torch.from_numpy(loan)
+        if (loan := self._loan.take(self._memory, nbytes)) is not None:
+            self.claim()
+        return loan
 
 
 def _touch(memory: Tensor, claimed: threading.Event) -> None:

@@ -47,6 +47,11 @@ class Staging:
             self._last.abandon()
             self._last.copied.wait(self._streams.current_stream(self._device))
 
+    def settle(self) -> None:
+        """Wait until the previous snapshot is in its host buffer."""
+        if self._last is not None:
+            self._last.ready()
+
     def stage(self, snapshot: FlatBuffer, buffer: Tensor, summed: int = 0) -> StagedSnapshot:
         """Start to copy ``snapshot``, which the training stream has packed, to ``buffer`` in host memory.
 
