@@ -29,13 +29,14 @@ _COMPARISONS, _OFFSETS = 1000, 2
 
 
 _RETURNS, _EXCHANGES = 3, 50
-"""Number of exchanges in a row that must be undone for an error, and number of exchanges that are looked at."""
+"""Number of exchanges in a row that must be undone for an error, and number of exchanges after which looks end."""
 
 
 class ReturnCheck:
     """Checks that parameters do not return to their values from before an exchange, until the next update begins.
 
-    A parameter is trusted once it has kept an exchange.
+    A parameter is trusted once it has kept an exchange. Some are never moved, such as unused ones. So each look that
+    finds no move doubles the number of exchanges until the next one.
 
     Args:
         parameters: returns the parameters that optimizers train, by name.
@@ -49,7 +50,8 @@ class ReturnCheck:
         self._parameters = parameters
         self._trusted: set[str] = set()
         self._returns: Counter[str] = Counter()
-        self._exchanges = self._thread = 0
+        self._exchanges = self._next_look = self._thread = 0
+        self._gap = 1
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._last: dict[str, Tensor] = {}
@@ -58,12 +60,15 @@ class ReturnCheck:
     def before_exchange(self) -> None:
         """Note elements of the parameters, as the last update left them."""
         if self._unhook is None:
-            self._before, self._thread = self._samples(), threading.get_ident()
-            self._unhook = before_updates(self._before_update)
+            self._exchanges += 1
+            if self._exchanges >= self._next_look:
+                self._before, self._thread = self._samples(), threading.get_ident()
+                self._unhook = before_updates(self._before_update)
 
     def after_exchange(self) -> None:
         """Note the same elements again."""
-        self._after = self._samples()
+        if self._unhook is not None:
+            self._after = self._samples()
 
     def close(self) -> None:
         """Forget the last exchange."""
@@ -78,10 +83,12 @@ class ReturnCheck:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
             self.is_over = True
             return
+        self._gap *= 2
         for name, now in (samples := self._samples()).items():
             before, after = self._before.get(name, now), self._after.get(name, now)
             if before.shape != now.shape or not (moved := after != before).any():
                 continue
+            self._gap = 1
             # limits and masks also bring values back, but to few values, or to the same ones each time
             last, self._last[name] = self._last.get(name), now
             trains = True if last is None or last.shape != now.shape else now != last
@@ -95,8 +102,8 @@ class ReturnCheck:
                     f"Parameter '{name}' is overwritten with its old values after each exchange, so each rank trains it"
                     " alone. Keep its real values in the parameter, and compute derived ones in `forward`."
                 )
-        self._exchanges += 1
-        self.is_over = self._trusted >= samples.keys() or self._exchanges == _EXCHANGES
+        self._next_look = self._exchanges + self._gap
+        self.is_over = self._trusted >= samples.keys() or (self._gap > 1 and self._exchanges >= _EXCHANGES)
 
     def _samples(self) -> dict[str, Tensor]:
         parameters = self._parameters().items()
