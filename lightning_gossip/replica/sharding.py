@@ -75,7 +75,9 @@ def with_shard(like: Tensor, shard: Tensor) -> Tensor:
 def sharded_layers(module: nn.Module) -> list[Any]:
     """Return the parts of a module on which ``fully_shard`` was called."""
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", None)
-    return [] if kind is None else [layer for layer in module.modules() if isinstance(layer, kind)]
+    if kind is None or not kind.__subclasses__():  # `fully_shard` makes one; this spares each step a walk
+        return []
+    return [layer for layer in module.modules() if isinstance(layer, kind)]
 
 
 def local_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
