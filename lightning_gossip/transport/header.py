@@ -6,9 +6,10 @@ it.
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from enum import IntEnum
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -69,9 +70,13 @@ class Header:
     number: int = 0
     extra: int = 0
 
+    def words(self) -> tuple[int, ...]:
+        """Return the attributes in their order; ``astuple`` would make a deep copy of each, for every message."""
+        return self.kind, self.step, self.nbytes, self.layout, self.number, self.extra
+
     def to_tensor(self) -> Tensor:
         """Return the header as the tensor that is sent."""
-        return torch.tensor([_MAGIC, *astuple(self), _MAGIC], dtype=torch.int64)
+        return torch.from_numpy(np.array((_MAGIC, *self.words(), _MAGIC), dtype=np.int64))
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> Header:

@@ -51,7 +51,7 @@ SLOTS = 2
 
 _NAME = "lightning_gossip"
 _TOKEN, _CLOCK, _HEADERS = 0, 1, 2  # indices of integers; there is a header per slot, then one integer per reader
-_HEADER_WORDS = len(astuple(Header(0, 0, 0)))
+_HEADER_WORDS = len(Header(0, 0, 0).words())
 _READERS = _HEADERS + SLOTS * _HEADER_WORDS
 
 
@@ -171,7 +171,7 @@ class LocalBuffer:
         """Publish the snapshot in ``slot`` with its ``header``."""
         words = self._mapped.words
         start = _HEADERS + slot * _HEADER_WORDS
-        words[start : start + _HEADER_WORDS] = astuple(header)
+        words[start : start + _HEADER_WORDS] = header.words()
         self._mapped.synchronize()
         words[_CLOCK] = version(header)
 
