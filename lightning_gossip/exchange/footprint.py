@@ -67,6 +67,7 @@ def footprint(arguments: Mapping[str, Any], itemsize: int = 4) -> Footprint:
         outer = 1 + momentum if momentum or arguments.get("outer_lr", 1) != 1 else 0
         device, kept, saved = wire, 2 * wire + (bits == 4) + outer + (outer and wire < 1), 2 * wire * delays
         passing = 2 * wide if outer and bits else 0  # both snapshots are converted before they are mixed
+        lent = float(wire == 1 and not delays and not arguments.get("asynchronous"))  # the last snapshot
     # the host holds the consensus model and the replica
     return Footprint(device, kept + passing, kept + max(passing, 2 - lent + saved))
 
