@@ -34,11 +34,11 @@ def exchanges(moves_from, undoes):
 
 
 def test_a_parameter_that_is_never_moved_is_looked_at_rarely():
-    assert exchanges(moves_from=1000, undoes=False) == [1, 2, 4, 8, 16, 32, 64]
+    assert exchanges(moves_from=1000, undoes=False) == [1, 2, 3, 5, 9, 17, 33, 65]
 
 
 def test_the_check_ends_when_all_parameters_have_kept_an_exchange():
-    assert exchanges(moves_from=3, undoes=False) == [1, 2, 4]
+    assert exchanges(moves_from=4, undoes=False) == [1, 2, 3, 5]
 
 
 @pytest.mark.one_in(1)
