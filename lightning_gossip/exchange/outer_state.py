@@ -22,7 +22,7 @@ _copies = ContextVar("copies", default=True)
 
 @contextmanager
 def uncopied() -> Iterator[None]:
-    """Let states of this thread share the memory of the outer step, for a save that is written before the next step."""
+    """Let states of this thread share the memory of the outer step, if they are saved or copied at once."""
     token = _copies.set(False)
     try:
         yield

@@ -29,6 +29,7 @@ from lightning_gossip.exchange.footprint import check_host_memory
 from lightning_gossip.exchange.identity import Identity, check_settings, in_words, why_not_join
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import SETTLED, OptimizerCopies
+from lightning_gossip.exchange.outer_state import uncopied
 from lightning_gossip.exchange.shared_replica import NoExchange, SharedReplica
 from lightning_gossip.membership.collectives import gathered
 from lightning_gossip.membership.connections import Connections
@@ -289,8 +290,9 @@ class Run:
         return self.exchange.state_dict() | self._own_state()
 
     def state_to_join(self) -> dict[str, Any]:
-        """Return the state with which a joining rank starts; called on its donor alone."""
-        return self.exchange.state_to_join() | self._own_state()
+        """Return the state with which a joining rank starts; its donor calls this, and copies the result at once."""
+        with uncopied():
+            return self.exchange.state_to_join() | self._own_state()
 
     def _own_state(self) -> dict[str, Any]:
         return {"copies": dict(self._copies.decided), "consensus": self._averaging.loaded.hex()}
