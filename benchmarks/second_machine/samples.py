@@ -85,10 +85,9 @@ def fit(args: argparse.Namespace, options: dict[str, Any], seconds: float) -> di
 
 
 def measure(args: argparse.Namespace) -> None:
-    """Append the rows that are missing. One machine alone has no link, mostly sleeps, and is measured once."""
+    """Append the rows that are missing. One machine alone has no link."""
     for repetition in range(args.repetitions):
-        alone = [] if repetition else [("", "alone")]
-        for link, setup in [*alone, *((link, setup) for link in args.links for setup in args.setups)]:
+        for link, setup in [("", "alone"), *((link, setup) for link in args.links for setup in args.setups)]:
             if find(read(args.out), key := {"repetition": repetition, "link": link, "setup": setup}):
                 continue
             steps = [args.step * factor for factor in SETUPS[setup]]
