@@ -51,7 +51,7 @@ class ReturnCheck:
         self._trusted: set[str] = set()
         self._returns: Counter[str] = Counter()
         self._exchanges = self._next_look = self._thread = 0
-        self._in_vain = 0  # number of looks in a row that have found no move
+        self._empty_looks = 0  # number of looks in a row that have found no move
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._last: dict[str, Tensor] = {}
@@ -83,12 +83,12 @@ class ReturnCheck:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
             self.is_over = True
             return
-        self._in_vain += 1
+        self._empty_looks += 1
         for name, now in (samples := self._samples()).items():
             before, after = self._before.get(name, now), self._after.get(name, now)
             if before.shape != now.shape or not (moved := after != before).any():
                 continue
-            self._in_vain = 0
+            self._empty_looks = 0
             # limits and masks also bring values back, but to few values, or to the same ones each time
             last, self._last[name] = self._last.get(name), now
             trains = True if last is None or last.shape != now.shape else now != last
@@ -102,8 +102,8 @@ class ReturnCheck:
                     f"Parameter '{name}' is overwritten with its old values after each exchange, so each rank trains it"
                     " alone. Keep its real values in the parameter, and compute derived ones in `forward`."
                 )
-        self._next_look = self._exchanges + 2**self._in_vain // 2
-        self.is_over = self._trusted >= samples.keys() or (self._in_vain > 0 and self._exchanges >= _EXCHANGES)
+        self._next_look = self._exchanges + 2**self._empty_looks // 2
+        self.is_over = self._trusted >= samples.keys() or (self._empty_looks > 0 and self._exchanges >= _EXCHANGES)
 
     def _samples(self) -> dict[str, Tensor]:
         parameters = self._parameters().items()
