@@ -42,6 +42,17 @@ def is_wrapper(checkpoint_io: CheckpointIO) -> TypeGuard[_WrappingCheckpointIO]:
     return isinstance(checkpoint_io, _WrappingCheckpointIO)
 
 
+def may_fork(plugin: CheckpointIO) -> bool:
+    """Whether ``plugin`` is unknown, and so may write from a forked child after it has returned."""
+    return type(_synchronous(plugin)) not in (AtomicCheckpointIO, TorchCheckpointIO)
+
+
+def _synchronous(plugin: CheckpointIO) -> CheckpointIO:
+    while isinstance(plugin, AsyncCheckpointIO) and plugin.checkpoint_io is not None:
+        plugin = plugin.checkpoint_io
+    return plugin
+
+
 class PluginDisk(Disk):
     """Files that a ``CheckpointIO`` writes, reads and removes.
 
@@ -54,13 +65,9 @@ class PluginDisk(Disk):
     def __init__(
         self, plugin: CheckpointIO, storage_options: Any | None = None, weights_only: bool | None = None
     ) -> None:
-        self._plugin = self._synchronous = plugin
-        while isinstance(self._synchronous, AsyncCheckpointIO) and self._synchronous.checkpoint_io is not None:
-            self._synchronous = self._synchronous.checkpoint_io
+        self._plugin, self._synchronous = plugin, _synchronous(plugin)
         self._storage_options, self._weights_only = storage_options, weights_only
         self.writes_later = self._synchronous is not plugin
-        self.takes_loans = type(self._synchronous) in (AtomicCheckpointIO, TorchCheckpointIO)
-        """Whether contents may lie in borrowed memory. Other plugins may fork, and a loan lasts in one process only."""
 
     @override
     def write(self, contents: dict[str, Any], path: str) -> None:

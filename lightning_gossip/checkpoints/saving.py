@@ -151,8 +151,13 @@ class Checkpoints:
         """
         trainer = self._strategy.trainer
         has_hook = trainer is not None and hooks.has_hook(trainer, "on_save_checkpoint")
-        shared = context.copies() if context and files.PluginDisk(self._strategy.checkpoint_io).takes_loans else ()
+        shared = context.copies() if context and not self._loan_may_end_early else ()
         return copied(state, changed_storages, not has_hook, shared)
+
+    @property
+    def _loan_may_end_early(self) -> bool:
+        """Whether a forked writer could see later snapshots: a loan lasts only as long as this process uses it."""
+        return self._strategy.running.exchange.lends_shared_memory and files.may_fork(self._strategy.checkpoint_io)
 
     def module_state(self) -> dict[str, Any]:
         """Return the state of the module during a save: the consensus model's, or its own if replicas are evaluated."""

@@ -75,6 +75,9 @@ class Exchange(ABC):
     read_by_partners = False
     """Whether partners may read the parameters during a step, until :meth:`before_update`."""
 
+    lends_shared_memory = False
+    """Whether :meth:`lend` may return shared or page-locked memory, of which a forked child gets no copy of its own."""
+
     trains_alone = False
     """Whether the other ranks have not started to train yet."""
 

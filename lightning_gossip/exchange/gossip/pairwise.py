@@ -64,6 +64,8 @@ class PairwiseExchange(GossipExchange):
         ValueError: if ``delay`` or the world size does not suit the schedule.
     """
 
+    lends_shared_memory = True
+
     def __init__(
         self,
         rank: int,
