@@ -12,6 +12,7 @@ from torch import Tensor
 
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.loan import Loan
 
 
 class PartnerLost(RuntimeError):
@@ -149,20 +150,25 @@ class BufferPool:
         self._gpu = gpu
         self._nbytes = 0
         self._buffers: dict[int, Tensor] = {}
+        self._loans: dict[int, Loan] = {}
 
     def resize(self, nbytes: int) -> None:
         """Set the size of every buffer, in bytes; buffers of another size are released."""
         if nbytes != self._nbytes:
             self._buffers.clear()
+            self._loans.clear()
             self._nbytes = nbytes
 
-    def release(self, number: int) -> None:
-        """Leave a buffer to those who still use it."""
-        self._buffers.pop(number, None)
+    def lend(self, number: int, nbytes: int) -> Tensor | None:
+        """Lend a buffer on the host, if it exists; a new one replaces it if it is needed while the loan lasts."""
+        if number not in self._buffers:
+            return None
+        return self._loans.setdefault(number, Loan()).take(self._buffers[number], nbytes)
 
     def __getitem__(self, number: int) -> Tensor:
         """Return a buffer (1-D, uint8), created at its first use. Each thread must use its own numbers."""
-        if number not in self._buffers:
+        loan = self._loans.pop(number, None)
+        if number not in self._buffers or (loan is not None and loan.lasts):
             with selected(self._gpu or self._device):
                 self._buffers[number] = torch.empty(
                     self._nbytes, dtype=torch.uint8, device=self._device, pin_memory=self._gpu is not None

@@ -25,7 +25,6 @@ from lightning_gossip.transport.channels import GLANCE, Channel, Transfer
 from lightning_gossip.transport.header import Header, LayoutMismatch, LinkError, SendFailed
 from lightning_gossip.transport.interface import BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link import Links, reason_of
-from lightning_gossip.transport.loan import Loan
 from lightning_gossip.transport.shared_memory import (
     AVAILABLE,
     SLOTS,
@@ -66,7 +65,6 @@ class LinkTransport(Transport):
         self._local_buffer: LocalBuffer | None = None
         self._slot = -1  # of the shared buffer, for the next payload; -1 for none
         self._payload = torch.empty(0, dtype=torch.uint8)  # the last result of `send_buffer`
-        self._loan, self._lent_slot = Loan(), -1
         self._buffers = BufferPool(torch.device("cpu"), gpu)  # 0: payload to send over links; others: received
         self._channels: dict[int, Channel] = {}
         self._processes: dict[int, int] = {}  # incarnation of every partner so far, as last exchanged with
@@ -77,9 +75,6 @@ class LinkTransport(Transport):
     def send_buffer(self, nbytes: int, at_most: int) -> Tensor:
         """See :meth:`Transport.send_buffer`."""
         self._buffers.resize(nbytes)
-        if self._loan.lasts and self._lent_slot < 0:
-            self._buffers.release(0)
-            self._loan = Loan()
         if self._shares and self._local_buffer is None:
             self._local_buffer = self._make_buffer(at_most)
         if self._local_buffer is None or nbytes > self._local_buffer.address.slot_bytes:
@@ -91,11 +86,11 @@ class LinkTransport(Transport):
 
     def lend(self, nbytes: int) -> Tensor | None:
         """See :meth:`Transport.lend`."""
-        if self._local_buffer is not None and self._slot >= 0 and self._local_buffer.readers(self._slot):
+        if nbytes > len(self._payload):
             return None
-        if (loan := self._loan.take(self._payload, nbytes)) is not None:
-            self._lent_slot = self._slot
-        return loan
+        if self._local_buffer is not None and self._slot >= 0:
+            return self._local_buffer.lend(self._slot, nbytes)
+        return self._buffers.lend(0, nbytes)
 
     def _make_buffer(self, nbytes: int) -> LocalBuffer | None:
         local_buffer = LocalBuffer.where_possible(nbytes, self._coordinator.world_size)
@@ -109,20 +104,19 @@ class LinkTransport(Transport):
         return local_buffer
 
     def _await_slot(self, local_buffer: LocalBuffer) -> int:
-        slots = [slot for slot in range(SLOTS) if slot != self._lent_slot or not self._loan.lasts]
-
         def free_slot() -> int | None:
             for reader in {reader for slot in range(SLOTS) for reader in local_buffer.readers(slot)}:
                 if self._coordinator.is_lost(reader, self._processes.get(reader, 0)):
                     local_buffer.forget(reader)
-            return local_buffer.free_slot(slots)
+            return local_buffer.free_slot()
 
-        slot = local_buffer.free_slot(slots)
+        slot = local_buffer.free_slot()
         if slot is None:
             slot = self._coordinator.poll(free_slot, self._coordinator.deadline(), GLANCE)
         if slot is None:
-            if not (readers := local_buffer.readers(slots[0])):
-                return slots[0]  # they have finished meanwhile
+            slot = local_buffer.own_slots()[0]
+            if not (readers := local_buffer.readers(slot)):
+                return slot  # they have finished meanwhile
             reader, when = next(iter(readers.items()))
             limit = self._coordinator.timeout.total_seconds()
             why = f"it did not read this rank's snapshot of that step for {limit:g} s"

@@ -28,7 +28,6 @@ import mmap
 import os
 import secrets
 import weakref
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 
@@ -38,6 +37,7 @@ from torch import Tensor
 
 from lightning_gossip.transport.gpu import page_lock, unlock
 from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.loan import Loan
 
 with suppress(ImportError):  # Windows has none, and no such memory either
     import fcntl
@@ -151,6 +151,7 @@ class LocalBuffer:
         self._mapped.words[_TOKEN] = token = secrets.randbits(63)
         self.address = Address(os.getpid(), descriptor, token, slot_bytes)
         self._acquired: list[dict[int, int]] = [{} for _ in range(SLOTS)]
+        self._loans = [Loan() for _ in range(SLOTS)]
         self.pin = self._mapped.pin
 
     @classmethod
@@ -192,9 +193,19 @@ class LocalBuffer:
         for acquired in self._acquired:
             acquired.pop(reader, None)
 
-    def free_slot(self, among: Iterable[int] = range(SLOTS)) -> int | None:
-        """Return the first slot without readers: the first one is the most likely to be in the cache."""
-        return next((slot for slot in among if not self.readers(slot)), None)
+    def lend(self, slot: int, nbytes: int) -> Tensor | None:
+        """Lend a slot that no rank reads; one at a time, so that exchanges keep the other."""
+        if self.readers(slot) or len(self.own_slots()) < SLOTS:
+            return None
+        return self._loans[slot].take(self.slots[slot], nbytes)
+
+    def own_slots(self) -> list[int]:
+        """Return the slots that are not lent; there is at least one."""
+        return [slot for slot, loan in enumerate(self._loans) if not loan.lasts]
+
+    def free_slot(self) -> int | None:
+        """Return the first own slot without readers: the first one is the most likely to be in the cache."""
+        return next((slot for slot in self.own_slots() if not self.readers(slot)), None)
 
 
 class RemoteBuffer:
