@@ -1,6 +1,6 @@
 """Measure the peak memory of each scheme on the device and on the host, for each byte of trained parameters.
 
-    python -m benchmarks.memory            # needs Linux and a C++ compiler; other work may run beside it
+    python -m benchmarks.memory            # needs Linux and a C++ compiler; run only one at a time
     python -m benchmarks.memory --table    # print existing results
 
 The device is a stand-in (``benchmarks/shared/stand_in.py``). A figure is the slope between two sizes of the model, so
