@@ -14,7 +14,10 @@ from test_docs import FENCE, LINKED, ROOT
 
 from lightning_gossip.__main__ import main
 
+pytestmark = pytest.mark.one_in(1)
+
 COMMAND = re.compile(r"^\s*(?:python (-m benchmarks\.\S+|examples/\S+)|(lightning-gossip))\b(.*?)(?: +#.*| *&)?$")
+VARIABLE = re.compile(r"\$\w+")
 
 
 class Accepted(BaseException):
@@ -29,7 +32,8 @@ def commands() -> list[tuple[str, ...]]:
             for command in filter(None, map(COMMAND.match, block["body"].splitlines())):
                 program, own, arguments = command.groups()
                 if "  " not in arguments:  # else a description follows, not arguments
-                    given = shlex.split(arguments.translate({ord("["): "", ord("]"): ""}))
+                    expanded = VARIABLE.sub("1", arguments)  # valid as a number and as a name
+                    given = shlex.split(expanded.translate({ord("["): "", ord("]"): ""}))
                     found[command[0]] = (program or own, *given)
     return list(found.values())
 

@@ -21,6 +21,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import lightning_gossip
 from docs import measured
 
+pytestmark = pytest.mark.one_in(1)
+
 ROOT = Path(__file__).parents[1]
 PAGES = [str(page.relative_to(ROOT)) for page in measured.PAGES]
 LINKED = [

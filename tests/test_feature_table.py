@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.one_in(1)
+
 TESTS = Path(__file__).parent
 PAGE = TESTS.parent / "docs" / "lightning.md"
 
@@ -46,7 +48,7 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (FEATURES, "test_compiled_modules"),
     ],
     "IterableDataset, DataModules, your own samplers": [
-        (FEATURES, "test_several_loaders_and_a_sampler_of_ones_own"),
+        (FEATURES, "test_a_sampler_of_ones_own_is_not_sharded"),
         (FEATURES, "test_unequal_batch_counts"),
     ],
     "different or unknown numbers of batches": [

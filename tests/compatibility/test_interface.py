@@ -13,6 +13,8 @@ from public_interface import EVERY_STRATEGY, FILE, STRATEGIES, commands, constru
 
 import lightning_gossip
 
+pytestmark = pytest.mark.one_in(1)
+
 RECORDED: dict[str, Any] = json.loads(FILE.read_text())
 
 
