@@ -214,6 +214,7 @@ class Mortal:
                 self.coordinator._pause.set()
                 self.coordinator._thread.join()
                 self.run.gone.add(self.process)
+                self.transport._thread.ask_to_end()  # it would keep the whole run in memory, and slow down later ones
                 self.links.close()
 
     def breathe(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import partial
 from typing import Any
 
@@ -176,6 +177,14 @@ def test_a_rejoining_rank_gets_the_global_parameters(period: int, delay: int, fr
     assert (stay.rank, stay.incarnation, stay.donor) == (rank, 1, (1 if rank == 0 else 0, 0))
     late = {members for (step, _), members in stay.life.applied.items() if step > 200}
     assert late == {(0, 1, 2, 3)}, "rounds include all four ranks again"
+
+
+def test_a_killed_rank_leaves_no_thread() -> None:
+    before = set(threading.enumerate())
+    rounds({2: (8, "before posting")}, {2: [(1, "claimed"), None]}, steps=100, barriers=()).checked()
+    for thread in set(threading.enumerate()) - before:
+        thread.join(30)
+        assert not thread.is_alive(), thread.name
 
 
 @pytest.mark.long
