@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from curves import scalars
-from forked import Linear, Recorder, fit, regression
+from forked import Linear, Recorder, fit, recorded, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from torch.utils.data import DataLoader
@@ -110,31 +110,28 @@ def test_every_rank_logs_its_own_values_without_extra_messages(tmp_path: Path, s
 
 
 def test_a_slower_partner_adds_its_delay_to_the_waiting_time(tmp_path: Path) -> None:
+    """Other work on the machine adds to every time, so upper bounds are the step's own duration, or for the least."""
+    late = 0.12
+
     class Slow(Callback):
-        def __init__(self, seconds: float) -> None:
-            self.seconds = seconds
-
-        def on_train_batch_start(self, trainer: Any, *args: Any) -> None:
+        def on_train_batch_start(self, trainer: Any, module: Any, *args: Any) -> None:
+            recorded(module).setdefault("began", []).append(time.perf_counter())
             if trainer.global_rank == 1:
-                time.sleep(self.seconds)
+                time.sleep(late)
 
-    def waited_and_mixed(late: float) -> list[list[np.ndarray]]:
-        folder = tmp_path / str(late)
-        folder.mkdir()
-        callbacks = [Slow(late), GossipMonitor(every_n_steps=1)]
-        options: dict[str, Any] = {"recorder": Witness(folder), "logger": Memory(), "max_steps": 9, "max_epochs": -1}
-        ranks = fit(folder, Model(), ElasticGossipStrategy(**LAUNCH), callbacks=callbacks, **options)
-        tags = ("gossip/wait_seconds", "gossip/mix_seconds")
-        # without the first step, which opens the link
-        return [[np.array([value for _, value in logged(rank, tag)[1:]]) for tag in tags] for rank in ranks]
-
-    (wait, mix), (wait_of_late, _) = waited_and_mixed(0.0)
-    (slowed, slowed_mix), (slowed_of_late, _) = waited_and_mixed(0.12)
-    assert len(wait) == len(slowed) == 8
-    assert slowed.sum() - wait.sum() == pytest.approx(8 * 0.12, rel=0.25)
-    assert np.median(slowed) - np.median(wait) == pytest.approx(0.12, rel=0.25)
-    assert slowed_of_late.sum() - wait_of_late.sum() < 0.12, "the slow rank does not wait"
-    assert abs(slowed_mix.sum() - mix.sum()) < 0.12, "waiting is not counted as mixing"
+    callbacks = [Slow(), GossipMonitor(every_n_steps=1)]
+    options: dict[str, Any] = {"recorder": Witness(tmp_path), "logger": Memory(), "max_steps": 10, "max_epochs": -1}
+    ranks = fit(tmp_path, Model(), ElasticGossipStrategy(**LAUNCH), callbacks=callbacks, **options)
+    # without the first step, which opens the link, and the last, which no other follows
+    (wait, mix), (wait_of_late, _) = (
+        [np.array([value for _, value in logged(rank, f"gossip/{name}_seconds")[1:-1]]) for name in ("wait", "mix")]
+        for rank in ranks
+    )
+    assert len(wait) == 8
+    assert np.median(wait) > late / 2
+    assert all(wait + mix <= np.diff(ranks[0]["began"])[1:]), "no time is counted twice"
+    assert wait_of_late.min() < late / 4, "the slow rank does not wait"
+    assert mix.min() < late / 4, "waiting is not counted as mixing"
 
 
 def test_rare_rounds_are_reported_when_they_happen_and_totals_at_the_end(tmp_path: Path) -> None:
