@@ -61,7 +61,7 @@ class ForkingIO(TorchCheckpointIO):
 
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         super().save_checkpoint(checkpoint, path, storage_options)
-        if str(path).endswith(".ckpt") and not self.child:
+        if Path(path).name == "epoch=0.ckpt":
             wait, self.go = os.pipe()
             self.child = os.fork()
             if not self.child:
