@@ -207,6 +207,7 @@ class SlowStore(HashStore):
 def test_threads_of_unequal_speed_share_several_epochs() -> None:
     store = SlowStore()
     pauses = [0.012, 0.004, 0.004, 0.004]
+    ended: set[int] = set()  # the epochs in which some rank has found no further batch
 
     def body(rank: Rank) -> list[Any]:
         queue_client = QueueClient(lambda: store, rank.coordinator)
@@ -214,16 +215,13 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
         queue_client.shuffle()
         for epoch in range(3):
             queue = queue_client.open(epoch, BatchQueue(100, (0, 1, 2, 3), seed=rank.rank))
-            numbers, waited = [], 0.0
-            while True:
-                begin = time.monotonic()
-                number = queue_client.next()
-                waited += time.monotonic() - begin
-                if number is None:
-                    break
+            numbers, after_the_end = [], 0
+            while (number := queue_client.next()) is not None:
                 numbers.append(number)
+                after_the_end += epoch in ended
                 time.sleep(pauses[rank.rank])
-            epochs.append((numbers, time.monotonic(), queue.seed, waited))
+            ended.add(epoch)
+            epochs.append((numbers, after_the_end, queue.seed))
             rank.coordinator.barrier(f"the end of epoch {epoch}")
         queue_client.close()
         return epochs
@@ -233,16 +231,19 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
         numbers = [result[epoch][0] for result in results]
         assert sorted(itertools.chain(*numbers)) == list(range(100))
         assert len(numbers[0]) < min(map(len, numbers[1:])), "the slow rank gets fewer"
-        ends = [result[epoch][1] for result in results]
-        assert max(ends) - min(ends) < 0.1, "two batches of the slow rank, and a margin for a busy machine"
+        assert max(result[epoch][1] for result in results) <= 1 + AHEAD, "the batch in hand, and those claimed ahead"
         assert len({result[epoch][2] for result in results}) == 1, "all use the seed of the rank that opened the queue"
 
 
 def test_a_rank_that_waits_for_the_store_sees_the_stop_message() -> None:
+    may_answer, answered = threading.Event(), threading.Event()
+    both_stopped = threading.Barrier(2, may_answer.set, timeout=20)
+
     class Silent(HashStore):
         def add(self, key: str, amount: int) -> int:
             if "count" in key:
-                threading.Event().wait(2)
+                may_answer.wait(10)
+                answered.set()
             return super().add(key, amount)
 
     store = Silent()
@@ -253,11 +254,11 @@ def test_a_rank_that_waits_for_the_store_sees_the_stop_message() -> None:
         queue_client.open(0, BatchQueue(10, ()))
         if rank.rank == 0:
             rank.coordinator.stop("error", "enough")
-        begin = time.monotonic()
         try:
             queue_client.next()
         finally:
-            assert time.monotonic() - begin < 1.5
+            assert not answered.is_set()
+            both_stopped.wait()
             queue_client.close()
 
     results = run_ranks(2, body, expect_errors=True)

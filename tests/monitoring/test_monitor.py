@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import multiprocessing
 import time
 import warnings
 from datetime import timedelta
@@ -13,6 +14,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
 from curves import scalars
 from forked import Linear, Recorder, fit, recorded, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
@@ -23,6 +25,7 @@ from witness import Memory, Model, Witness, logged
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy, RankTensorBoardLogger
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.parameter_server.pending_requests import DownpourStats
+from lightning_gossip.transport.link_transport import _PostedOnLinks
 
 pytestmark = pytest.mark.forks
 
@@ -109,29 +112,34 @@ def test_every_rank_logs_its_own_values_without_extra_messages(tmp_path: Path, s
         assert set(seen["metrics"]) == {"loss", "val_loss"}
 
 
-def test_a_slower_partner_adds_its_delay_to_the_waiting_time(tmp_path: Path) -> None:
-    """Other work on the machine adds to every time, so upper bounds are the step's own duration, or for the least."""
-    late = 0.12
+def test_a_slower_partner_adds_its_delay_to_the_waiting_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 1 begins each step a while after rank 0 has begun to wait, so the bounds hold on a busy machine, too."""
+    late, waiting, wait_for_partner = 0.12, multiprocessing.Semaphore(0), _PostedOnLinks.wait
+
+    def announce_and_wait(posted: Any) -> Any:
+        if dist.get_rank() == 0:
+            waiting.release()
+        return wait_for_partner(posted)
 
     class Slow(Callback):
         def on_train_batch_start(self, trainer: Any, module: Any, *args: Any) -> None:
-            recorded(module).setdefault("began", []).append(time.perf_counter())
             if trainer.global_rank == 1:
+                assert waiting.acquire(timeout=20)
                 time.sleep(late)
+            self.began = time.perf_counter()
 
+        def on_train_batch_end(self, trainer: Any, module: Any, *args: Any) -> None:
+            recorded(module).setdefault("lasted", []).append(time.perf_counter() - self.began)
+
+    monkeypatch.setattr(_PostedOnLinks, "wait", announce_and_wait)
     callbacks = [Slow(), GossipMonitor(every_n_steps=1)]
-    options: dict[str, Any] = {"recorder": Witness(tmp_path), "logger": Memory(), "max_steps": 10, "max_epochs": -1}
+    options: dict[str, Any] = {"recorder": Witness(tmp_path), "logger": Memory(), "max_steps": 8, "max_epochs": -1}
     ranks = fit(tmp_path, Model(), ElasticGossipStrategy(**LAUNCH), callbacks=callbacks, **options)
-    # without the first step, which opens the link, and the last, which no other follows
-    (wait, mix), (wait_of_late, _) = (
-        [np.array([value for _, value in logged(rank, f"gossip/{name}_seconds")[1:-1]]) for name in ("wait", "mix")]
-        for rank in ranks
-    )
-    assert len(wait) == 8
-    assert np.median(wait) > late / 2
-    assert all(wait + mix <= np.diff(ranks[0]["began"])[1:]), "no time is counted twice"
-    assert wait_of_late.min() < late / 4, "the slow rank does not wait"
-    assert mix.min() < late / 4, "waiting is not counted as mixing"
+    for rank, least in zip(ranks, (late, 0.0), strict=True):
+        wait, mix = (np.array(logged(rank, f"gossip/{name}_seconds"))[:, 1] for name in ("wait", "mix"))
+        assert len(wait) == 8
+        assert all(wait >= least)
+        assert all(wait + mix <= rank["lasted"]), "neither the own delay counts, nor any time twice"
 
 
 def test_rare_rounds_are_reported_when_they_happen_and_totals_at_the_end(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -181,6 +182,7 @@ class SlowEpochEnd(Linear):
     def __init__(self) -> None:
         super().__init__()
         self.pooled = MeanMetric()
+        self.arrived = multiprocessing.Event()
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         self.pooled.update(float(self.global_rank))
@@ -189,22 +191,21 @@ class SlowEpochEnd(Linear):
 
     def on_train_epoch_end(self) -> None:
         if self.global_rank == 1:
-            time.sleep(4)
+            time.sleep(1)
+            self.arrived.set()
 
 
 def test_a_rank_that_is_slow_is_waited_for_where_torchmetrics_pool(tmp_path: Path, monkeypatch: Any) -> None:
-    """The delay exceeds the timeout of gloo's own collectives; a barrier before them prevents the error."""
-    gather = torchmetrics.metric.gather_all_tensors
+    """A delay may exceed the timeout of gloo's own collectives; a barrier before them prevents the error."""
+    gather, model = torchmetrics.metric.gather_all_tensors, SlowEpochEnd()
 
     def gather_quickly(*args: Any, **kwargs: Any) -> Any:
-        begin = time.monotonic()
-        gathered = gather(*args, **kwargs)
-        assert time.monotonic() - begin < 2, "the first rank to arrive waited in gloo"
-        return gathered
+        assert model.arrived.is_set(), "the first rank to arrive waits in gloo"
+        return gather(*args, **kwargs)
 
     for module in (torchmetrics.metric, metrics):
         monkeypatch.setattr(module, "gather_all_tensors", gather_quickly)
-    ranks = fit(tmp_path, SlowEpochEnd(), elastic(), max_epochs=1)
+    ranks = fit(tmp_path, model, elastic(), max_epochs=1)
     assert [rank["metrics"]["pooled"] for rank in ranks] == [0.5, 0.5]
 
 

@@ -7,7 +7,6 @@ import socket
 import stat
 import sys
 import threading
-import time
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -69,11 +68,10 @@ def test_a_link_is_closed_while_gloo_waits_for_the_other_ends_address() -> None:
     link = Link(store, gloo_device(), "a", "b", LIMIT)
     future = link.submit(lambda: link.receive_header())
     until(lambda: store.check(["link/a/b/0/0"]))
-    start = time.monotonic()
     link.close()
+    assert link.has_ended
     with pytest.raises(LinkError, match="the link between a and b is closed"):
         future.result(5)
-    assert time.monotonic() - start < 2
 
 
 def test_links_leave_no_keys_behind() -> None:
