@@ -28,6 +28,8 @@ from saved import replica_of
 from lightning_gossip.checkpoints import files
 
 PROGRAMS = Path(__file__).parent / "programs"
+HANGS_AFTER = 150
+"""Seconds for a program to start or to end. On a busy machine, the imports of spawned ranks alone take a minute."""
 
 
 @dataclass
@@ -94,7 +96,7 @@ class Program:
             try:
                 if self.after is not None:
                     self.after(process, out)
-                code = process.wait(150)
+                code = process.wait(HANGS_AFTER)
                 assert_nothing_is_left(process.pid, out, Path(tmp), self.linger, printed.read())
             finally:
                 kill(members(process.pid))
@@ -137,7 +139,7 @@ class Forked:
         self._zygote = self._idle.pop() if self._idle else self._start()
         self._pipe = self._zygote[1]
         self._pipe.send((command, environment, printed))
-        self.pid = int(self._receive(60))
+        self.pid = int(self._receive(HANGS_AFTER))
         self._code: int | None = None
 
     def poll(self) -> int | None:
@@ -195,7 +197,7 @@ def assert_nothing_is_left(session: int, out: Path, tmp: Path, linger: float, pr
 
 def wait_for(process: Process | subprocess.Popen[str], path: Path, other_than: str = "") -> str:
     """Wait until a program's rank has written a file whose content is not ``other_than``; return the content."""
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANGS_AFTER
     while (text := path.read_text() if path.exists() else "") in ("", other_than):
         assert process.poll() is None, "the program has ended"
         assert time.monotonic() < deadline, "the program did not start"
