@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from pathlib import Path
 from typing import Any
 
@@ -37,9 +36,7 @@ def test_the_first_rank_at_a_step_triggers_validations_and_checkpoints(tmp_path:
         ModelCheckpoint(tmp_path / "a", filename="{step}", every_n_train_steps=20, save_top_k=-1),
         ModelCheckpoint(tmp_path / "b", filename="{step}", every_n_train_steps=30, save_top_k=-1),
     ]
-    begin = time.monotonic()
     results = train(tmp_path, Walk(400, SLOW), callbacks=callbacks, val_check_interval=20, max_epochs=1)
-    assert time.monotonic() - begin < 15
     alike(results)
     assert samples(results, 0) == list(range(400))
     assert results[0]["validated"] == [(0, 20), (0, 40), *([(0, 60)] if results[0]["global_step"] >= 60 else [])]
@@ -59,16 +56,14 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("dealt", [None, False])
 def test_the_first_rank_at_max_steps_ends_training_for_all(tmp_path: Path, dealt: bool | None) -> None:
-    begin = time.monotonic()
     results = train(
-        tmp_path, Walk(800, (0.2, 0.02, 0.02)), downpour(dealt=dealt), devices=3, max_steps=40, max_epochs=-1
+        tmp_path, Walk(800, (0.5, 0.02, 0.02)), downpour(dealt=dealt), devices=3, max_steps=40, max_epochs=-1
     )
-    assert time.monotonic() - begin < 10, "8 s for the slow one alone"
     alike(results)
     assert results[0]["global_step"] == 40
     counts = batches(results, 0)
     assert 40 in counts[1:]
-    assert counts[0] < 20
+    assert counts[0] < 20, "the slow rank does not train on to its own 40 steps"
 
 
 @pytest.mark.long

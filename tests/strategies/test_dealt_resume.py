@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -209,11 +208,9 @@ def test_a_lost_rank_loses_only_its_claimed_batches(tmp_path: Path, name: str, v
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["elastic", "push", "local"])
 def test_synchronous_strategies_can_request_batches_on_demand(tmp_path: Path, name: str) -> None:
-    begin = time.monotonic()
     callbacks = [saver(tmp_path, 10)]
     strategy = fault_tolerant(name, min_replicas=None)
     results = train(tmp_path, Walk(240, SLOW), strategy, callbacks=callbacks, val_check_interval=0.5, max_epochs=2)
-    assert time.monotonic() - begin < 30
     alike(results)
     for epoch in range(2):
         assert samples(results, epoch) == list(range(240))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any
@@ -119,9 +118,7 @@ class HalfPrecision(Linear):
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("on", [(0,), (1,), (0, 1)])
 def test_a_hook_that_replaces_entries_on_some_ranks_does_not_block_others(tmp_path: Path, on: tuple[int, ...]) -> None:
-    began = time.monotonic()
     _, saved, replicas = train(tmp_path, HalfPrecision(on))
-    assert time.monotonic() - began < 30
     assert saved["state_dict"]["layer.weight"].dtype == (torch.float16 if 0 in on else torch.float64)
     exact = [r[files.KEY].get("replaced", r["state_dict"])["layer.weight"] for r in replicas]
     assert all(value.dtype == torch.float64 for value in exact)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-import time
+import multiprocessing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -228,21 +228,22 @@ def test_no_collective_in_a_step_and_nothing_in_flight_at_any_hook(tmp_path: Pat
 
 
 class SlowRankZero(Linear):
+    """Rank 0 stays in its first step until the two others have begun their last."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.meeting = multiprocessing.Barrier(3, timeout=20)
+
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        if self.global_rank == 0:
-            time.sleep(0.4)
-        else:
-            self.trainer.callbacks[-1].seen.setdefault("begun", []).append(time.time())
-        loss = super().training_step(batch, batch_idx)
-        self.trainer.callbacks[-1].seen.setdefault("ended", []).append(time.time())
-        return loss
+        if batch_idx == (3 if self.global_rank else 0):
+            self.meeting.wait()
+            self.trainer.callbacks[-1].seen["met_at"] = self.global_step
+        return super().training_step(batch, batch_idx)
 
 
 def test_a_slow_rank_0_does_not_hold_up_ranks_that_do_not_exchange_with_it(tmp_path: Path) -> None:
     ranks = fit(tmp_path, SlowRankZero(), elastic(peers=Pairing((1, 2))), max_epochs=1, devices=3)
-    assert len(ranks[1]["ended"]) == len(ranks[0]["ended"]) == 4
-    for rank in ranks[1:]:
-        assert rank["ended"][-1] < ranks[0]["ended"][1], "done while rank 0 is at its second batch of four"
+    assert [rank["met_at"] for rank in ranks] == [0, 3, 3]
 
 
 def test_delayed_exchanges_are_in_flight_between_steps(tmp_path: Path) -> None:
