@@ -232,11 +232,11 @@ class SlowRankZero(Linear):
 
     def __init__(self) -> None:
         super().__init__()
-        self.meeting = multiprocessing.Barrier(3, timeout=20)
+        self.barrier = multiprocessing.Barrier(3, timeout=20)
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         if batch_idx == (3 if self.global_rank else 0):
-            self.meeting.wait()
+            self.barrier.wait()
             self.trainer.callbacks[-1].seen["met_at"] = self.global_step
         return super().training_step(batch, batch_idx)
 
