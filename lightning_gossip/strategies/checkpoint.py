@@ -1,5 +1,0 @@
-"""Old name of :mod:`lightning_gossip.checkpoints.files`, as in version 0.2."""
-
-from lightning_gossip.checkpoints.files import AtomicCheckpointIO
-
-__all__ = ["AtomicCheckpointIO"]
