@@ -15,8 +15,8 @@ PAGE = TESTS.parent / "docs" / "lightning.md"
 
 FEATURES = "strategies/test_features.py"
 STRATEGIES = "strategies/test_strategies.py"
-COUNTING = "strategies/test_counting_ranks.py"
-LAUNCH = "strategies/test_launch.py"
+COUNTING = "trainer/test_counting_ranks.py"
+LAUNCH = "trainer/test_launch.py"
 SHOWN: dict[str, list[tuple[str, str]]] = {
     "`accumulate_grad_batches`, gradient clipping": [
         (STRATEGIES, "test_a_fit_equals_its_replay"),
@@ -29,7 +29,7 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
     "schedulers by step and by epoch": [(FEATURES, "test_learning_rate_schedulers")],
     "`EarlyStopping`, `ModelCheckpoint(monitor=…)`": [
         (FEATURES, "test_early_stopping_of_ranks_that_disagree_is_one_decision"),
-        ("strategies/test_checkpoint.py", "test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file"),
+        ("trainer/test_checkpoint.py", "test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file"),
     ],
     "`self.log` with and without `sync_dist`": [
         (FEATURES, "test_metrics_with_and_without_sync"),
@@ -79,7 +79,7 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (STRATEGIES, "test_registered_names_that_fork_fit_and_test"),
         ("strategies/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
     ],
-    "SLURM's signal": [("strategies/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")],
+    "SLURM's signal": [("trainer/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")],
     "several Trainers in a script": [
         ("strategies/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
         ("parameter_server/test_sources_on_path.py", "test_downpour_from_a_job_that_ships_its_sources"),

@@ -140,20 +140,20 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
 @pytest.mark.parametrize(
     "part",
     [
-        "test_strategies.py::test_a_fit_equals_its_replay",
+        "strategies/test_strategies.py::test_a_fit_equals_its_replay",
         *(
             pytest.param(part, marks=pytest.mark.long)
             for part in (
-                "test_strategies.py",
-                "test_evaluation_window.py",
-                "test_downpour.py",
-                "test_checkpoint.py::test_a_resumed_run_equals_an_unbroken_one_bit_for_bit",
+                "strategies/test_strategies.py",
+                "trainer/test_evaluation_window.py",
+                "strategies/test_downpour.py",
+                "trainer/test_checkpoint.py::test_a_resumed_run_equals_an_unbroken_one_bit_for_bit",
             )
         ),
     ],
 )
 def test_a_part_of_the_suite_passes_with_the_other_distribution(part: str) -> None:
-    command = [sys.executable, "-m", "pytest", "-x", "-p", "other_lightning", str(TESTS / "strategies" / part)]
+    command = [sys.executable, "-m", "pytest", "-x", "-p", "other_lightning", str(TESTS / part)]
     environment = LEAN | {"PYTHONPATH": f"{TESTS}:{LEAN['PYTHONPATH']}"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=550, check=False)
     assert done.returncode == 0, done.stdout[-5000:]
