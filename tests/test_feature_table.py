@@ -77,11 +77,11 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (LAUNCH, "test_gossip_spawn_fits_and_tests"),
         (LAUNCH, "test_torchrun_with_two_nodes_of_two_processes"),
         (STRATEGIES, "test_registered_names_that_fork_fit_and_test"),
-        ("strategies/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
+        ("trainer/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
     ],
     "SLURM's signal": [("trainer/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")],
     "several Trainers in a script": [
-        ("strategies/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
+        ("trainer/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
         ("parameter_server/test_sources_on_path.py", "test_downpour_from_a_job_that_ships_its_sources"),
     ],
 }

@@ -25,15 +25,14 @@ from torch import nn
 from torch.distributed import HashStore
 
 from lightning_gossip import Gossip
-from lightning_gossip.exchange.asynchronous.exchange import Applied
-from lightning_gossip.loops import replicas as common
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.stop import DeclaredLost
+from lightning_gossip.exchange.asynchronous.exchange import Applied
+from lightning_gossip.loops import replicas as common
+from lightning_gossip.membership.state_transfer import Header, Kind, StateTransfer, donor_link
 from lightning_gossip.replica.consensus import model as consensus
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.membership import start as custom_loop
 from lightning_gossip.transport.pairwise import link_transport
-from lightning_gossip.membership.state_transfer import Header, Kind, StateTransfer, donor_link
 
 EVERY = 10
 LR, MOMENTUM, ALPHA = 0.1, 0.9, 0.4

@@ -147,7 +147,7 @@ class ClaimedBatches:
         self._last = -1  # the last ticket of this rank
         self._stride = len(queue.members)  # number of tickets from one of this rank to its next one
         if rank is not None and (draw := queue.draw_of(rank)) is not None:
-            self._take(draw)
+            self._claim_draw(draw)
 
     @property
     def wants(self) -> bool:
@@ -172,7 +172,7 @@ class ClaimedBatches:
     def answer(self, count: int) -> None:
         """Claim the batch for the counter's answer."""
         self.asking = False
-        self._take(self.queue.draw_at(count))
+        self._claim_draw(self.queue.draw_at(count))
 
     def issue(self) -> int | None:
         """Return the number of the next batch; None if there is none. Call it only if :attr:`knows_next`."""
@@ -197,7 +197,7 @@ class ClaimedBatches:
         self._held = deque((draw, number) for draw, number in self._held if draw < self._end)
         self.exhausted = self.exhausted or self._last >= self._end - 1
 
-    def _take(self, draw: int) -> None:
+    def _claim_draw(self, draw: int) -> None:
         self._stride = max(len(self.queue.members), draw - self._last)
         self._last = draw
         number = self.queue.number(draw)

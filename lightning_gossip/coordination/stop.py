@@ -102,8 +102,8 @@ class Stoppable:
                 return False
         return True
 
-    def poll(self, look: Callable[[], T | None], deadline: float, longest: float = LOOK / 10) -> T | None:
-        """Call ``look`` until it returns a value, and return that; None at ``deadline`` (of :func:`time.monotonic`).
+    def poll(self, condition: Callable[[], T | None], deadline: float, longest: float = LOOK / 10) -> T | None:
+        """Call ``condition`` until it returns a value, and return it; None at ``deadline`` (of :func:`time.monotonic`).
 
         The pause between looks grows to ``longest`` seconds.
 
@@ -111,7 +111,7 @@ class Stoppable:
             RunStopped: as :meth:`check`.
         """
         pause = 0.0001
-        while (found := look()) is None:
+        while (found := condition()) is None:
             self.check()
             if time.monotonic() >= deadline:
                 return None

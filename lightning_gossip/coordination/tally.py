@@ -55,7 +55,7 @@ class Tally:
             pace = self._others / self._passed_on if self._passed_on else expected
             return self._others + pace * (self._batches - self._passed_on)
 
-    def look(self, store: Store) -> None:
+    def poll(self, store: Store) -> None:
         """Publish this rank's counts, and read those of others; for the helper thread, with its own connection."""
         with self._lock:
             if not self._keys:

@@ -43,17 +43,17 @@ class OuterState:
         self._widens = widens
         self.global_parameters: dict[str, Tensor] = {}
         self.velocities: dict[str, Tensor] = {}
-        self._followed: dict[str, Tensor] = {}  # the parameters to which the global values belong
+        self._tracked: dict[str, Tensor] = {}  # the parameters to which the global values belong
 
     def new_among(self, exchanged: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters without a global value: new ones, and those that replace one of the same name."""
-        return {name: p for name, p in exchanged.items() if self._followed.get(name) is not p}
+        return {name: p for name, p in exchanged.items() if self._tracked.get(name) is not p}
 
     @torch.no_grad()
-    def follow(self, exchanged: Mapping[str, Tensor]) -> None:
+    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
         """Add new parameters of ``exchanged``, with their current values and zero momentum."""
         for name, parameter in self.new_among(exchanged).items():
-            self._followed[name] = parameter
+            self._tracked[name] = parameter
             dtype = wide(parameter.dtype) if self._widens else parameter.dtype
             self.global_parameters[name] = host_copy(parameter, dtype)
             if self.step.momentum > 0:
@@ -91,8 +91,8 @@ class OuterState:
                     f"the outer step's state does not fit this model: '{name}' had shape {tuple(start.shape)}, and now"
                     f" it is {there}. Resume with the same model."
                 )
-        self.global_parameters, self.velocities, self._followed = {}, {}, {}
-        self.follow({name: parameters[name] for name in global_parameters})
+        self.global_parameters, self.velocities, self._tracked = {}, {}, {}
+        self.track_new({name: parameters[name] for name in global_parameters})
         for kept, saved in ((self.global_parameters, global_parameters), (self.velocities, state["velocities"])):
             for name in kept.keys() & saved.keys():
                 kept[name].copy_(saved[name])

@@ -20,7 +20,7 @@ class Loan:
         """Whether a tensor of the last loan still exists."""
         return self._array() is not None
 
-    def take(self, memory: Tensor, nbytes: int) -> Tensor | None:
+    def lend(self, memory: Tensor, nbytes: int) -> Tensor | None:
         """Return the first ``nbytes`` of ``memory`` (1-D, uint8); None if it is too small, or a loan still lasts."""
         if self.lasts or not 0 < nbytes <= len(memory):
             return None

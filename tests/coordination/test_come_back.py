@@ -15,16 +15,16 @@ from torch import nn
 from torch.distributed import HashStore
 from waiting import until
 
-from lightning_gossip.exchange.asynchronous import peers
-from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.coordination.barrier import tell_clock
 from lightning_gossip.coordination.elastic.claims import claim_rank
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 from lightning_gossip.coordination.elastic.member_log import MemberLog
 from lightning_gossip.coordination.elastic.members import JOINED, JOINING, LOST
+from lightning_gossip.exchange.asynchronous import peers
+from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
+from lightning_gossip.membership import state_transfer
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
-from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank

@@ -70,11 +70,11 @@ def test_a_finished_action_is_not_requested_again() -> None:
     first, late = (ScheduledActions(rank, lambda: (0, 1), lambda: 3) for rank in range(2))
     for actions in (first, late):
         actions.note("a save")
-    first.look(store)
+    first.poll(store)
     assert (first.called, late.called) == ("a save", None)
     for actions in (first, late):
         actions.finish("a save")
-        actions.look(store)
+        actions.poll(store)
         assert actions.called is None
 
 

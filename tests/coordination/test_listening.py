@@ -14,8 +14,8 @@ from waiting import until
 
 from lightning_gossip import Gossip, LocalSGD, ReplicaFabricStrategy
 from lightning_gossip.__main__ import main
-from lightning_gossip.trainer.options import TIMEOUT
 from lightning_gossip.parameter_server.server.process import serve_shard
+from lightning_gossip.trainer.options import TIMEOUT
 
 pytestmark = pytest.mark.forks
 

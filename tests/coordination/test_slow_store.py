@@ -16,10 +16,9 @@ from torch import nn
 from torch.distributed import HashStore
 
 from lightning_gossip.batches import queue_client
-from lightning_gossip.exchange.asynchronous import peers
-from lightning_gossip.coordination import actions
-from lightning_gossip.coordination import coordinator
+from lightning_gossip.coordination import actions, coordinator
 from lightning_gossip.coordination.elastic import member_log
+from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport import listener

@@ -16,8 +16,8 @@ import pytest
 from torch.distributed import HashStore, TCPStore
 
 from lightning_gossip.__main__ import main
-from lightning_gossip.coordination.store import server as run_store
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.store import server as run_store
 from lightning_gossip.coordination.store.server import VARIABLE, connect, value_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults]

@@ -103,13 +103,13 @@ def test_no_rank_waits_for_a_lost_rank(
 
         def attempt(number: int) -> None:
             with group.collective():
-                group.follow(Barrier(0, False, False, number, (0, 1), (0, 0)), store, lambda: loss.seen, LONG)
+                group.update(Barrier(0, False, False, number, (0, 1), (0, 0)), store, lambda: loss.seen, LONG)
                 if rank == 0:
                     dist.all_reduce(torch.ones(1))
 
         if not new_group:
             with group.collective():
-                group.follow(Barrier(0, False, False, 1, (0, 1), (0, 0)), store, lambda: False, LONG)
+                group.update(Barrier(0, False, False, 1, (0, 1), (0, 0)), store, lambda: False, LONG)
                 dist.all_reduce(torch.ones(1))
         if rank == 0:
             moment(group, loss)

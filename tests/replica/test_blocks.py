@@ -9,8 +9,7 @@ from block_rounding import to_blocks
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.blocks import BITS
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, opened
-from lightning_gossip.replica.snapshots.flat import is_finite
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite, opened
 
 SHAPES = {"one": (1,), "partial": (3, 50), "whole": (4, 128), "many groups": (300, 129), "empty": (0,), "scalar": ()}
 WIRE = {8: torch.int8, 4: torch.int4}

@@ -104,7 +104,7 @@ def test_the_device_counts_its_bytes_and_refuses_tensors_of_the_host():
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
     model, state = {"p": torch.full((3,), 8.0)}, OuterState(OuterStep())
-    state.follow(model)
+    state.track_new(model)
     model["p"] -= 2
     buffers = RoundBuffers(FlatLayout(model, wire_dtype), 1, HOST)
     buffers.fill(state.global_parameters, model, sends=False)

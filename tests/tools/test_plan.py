@@ -14,7 +14,6 @@ from torch import nn
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.plan import inputs as plan_inputs
-from lightning_gossip.tools.plan.recommend import Plan, make_plan
 from lightning_gossip.tools.plan.inputs import measure_step, parse_parameters, read_checkpoint
 from lightning_gossip.tools.plan.predict import (
     SCHEMES,
@@ -26,6 +25,7 @@ from lightning_gossip.tools.plan.predict import (
     Scheme,
     Workload,
 )
+from lightning_gossip.tools.plan.recommend import Plan, make_plan
 from lightning_gossip.tools.plan.simulation import TCP_SHARE
 
 LAN = Workload(parameters=5_000_000, ranks=8, mbit=10_000, step_ms=600)

@@ -20,8 +20,8 @@ from torch.utils.tensorboard import SummaryWriter
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools import event_files
-from lightning_gossip.tools.report import curves as report_plots
 from lightning_gossip.tools.event_files import choose_tag, read_run
+from lightning_gossip.tools.report import curves as report_plots
 from lightning_gossip.tools.report.command import as_markdown, final_numbers
 
 START = 1.7e9  # start time of every run here, in seconds since the epoch

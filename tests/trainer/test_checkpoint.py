@@ -28,8 +28,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy
+from lightning_gossip.saves.disk import resolved
 from lightning_gossip.trainer.checkpoints import files
-from lightning_gossip.saves.disk import followed
 
 pytestmark = pytest.mark.forks
 
@@ -461,7 +461,7 @@ def test_checkpoint_paths_are_resolved_as_in_lightning(tmp_path: Path, monkeypat
     assert io.load_checkpoint(path) == {"epoch": 3}
     assert saves(tmp_path) == {"saved"}
     assert saves(tmp_path / "saved") == {"it.ckpt"}
-    assert followed(path) == str(tmp_path / "saved" / "it.ckpt")
+    assert resolved(path) == str(tmp_path / "saved" / "it.ckpt")
 
 
 class SavesOnOwnDisk(Recorder):

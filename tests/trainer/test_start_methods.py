@@ -19,8 +19,7 @@ from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies.launchers import subprocess_script
 
 from lightning_gossip import ElasticGossipStrategy
-from lightning_gossip.trainer.launch import launchers
-from lightning_gossip.trainer.launch import processes
+from lightning_gossip.trainer.launch import launchers, processes
 from lightning_gossip.trainer.launch.launchers import ReplicaSubprocessLauncher
 
 pytestmark = pytest.mark.processes  # not `forks`: a forked store cannot share the tensors of started ranks

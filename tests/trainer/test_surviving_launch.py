@@ -16,8 +16,8 @@ from launched import PROGRAMS, Ended, Process, Program, wait_for
 from ports import free_port
 from running import members
 
-from lightning_gossip.trainer.checkpoints import files
 from lightning_gossip.coordination.store.server import VARIABLE
+from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 

@@ -33,9 +33,9 @@ class OuterGossip:
         self._trained = trained
         self._exact: FlatBuffer | None = None
 
-    def follow(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Begin a step: see :meth:`OuterState.follow`."""
-        self._state.follow(exchanged)
+    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
+        """Begin a step: see :meth:`OuterState.track_new`."""
+        self._state.track_new(exchanged)
 
     @torch.no_grad()
     def propose(
@@ -104,7 +104,7 @@ class OuterGossip:
         return self._move(parameters, None, own, received, weight)
 
     @torch.no_grad()
-    def take(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
+    def reset_to(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
         """Copy a partner's snapshot to a replica that is not finite, and start a new round from it without momentum."""
         snapshot.copy_to(parameters)
         snapshot.copy_to({name: self._state.global_parameters[name] for name in snapshot.views})

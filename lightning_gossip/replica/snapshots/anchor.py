@@ -78,7 +78,7 @@ class CurrentAnchor:
         """Dtype of the next snapshot."""
         return self._wire_dtype if self._is_known else WITHOUT_ANCHOR
 
-    def follow(self, exchanged: Mapping[str, Tensor]) -> None:
+    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
         """Add new parameters of ``exchanged`` with their current values."""
         if self.used and self._is_known:
             new = {name: p for name, p in exchanged.items() if name not in self.value.tensors}

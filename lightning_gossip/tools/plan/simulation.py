@@ -165,14 +165,14 @@ class Replicas:
         if due and self._posted is not None:
             self._mix(*self._posted)
             self._posted = None
-        self.look()
+        self.record_distance()
 
     def update(self) -> None:
         """Make one step of all ranks: add noise. Override it to train something else."""
         if self._noise:
             self.values += self._noise * torch.randn(self.values.shape, generator=self._generator)
 
-    def look(self) -> None:
+    def record_distance(self) -> None:
         """Record the consensus distance. Called at the end of each step."""
         self.distances.append(self.values.var(dim=0, correction=0).mean().sqrt().item())
 

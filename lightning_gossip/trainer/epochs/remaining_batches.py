@@ -72,7 +72,7 @@ class TrainingData:
             put_source(loader, own)
         self._changed.clear()
 
-    def take(self, loader: Any, donors: EpochPosition | None) -> Any:
+    def position_loader(self, loader: Any, donors: EpochPosition | None) -> Any:
         """Record the next loader and return it; with a donor, the loader starts at the donor's position."""
         length = _length(loader)
         index = len(self._lengths)

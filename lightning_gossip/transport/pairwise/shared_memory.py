@@ -197,7 +197,7 @@ class LocalBuffer:
         """Lend a slot that no rank reads; one at a time, so that exchanges keep the other."""
         if self.readers(slot) or len(self.own_slots()) < SLOTS:
             return None
-        return self._loans[slot].take(self.slots[slot], nbytes)
+        return self._loans[slot].lend(self.slots[slot], nbytes)
 
     def own_slots(self) -> list[int]:
         """Return the slots that are not lent; there is at least one."""
