@@ -1,13 +1,14 @@
 # `make demo` and `make test` set up everything they need; a second call installs nothing again.
-# `make test-quick` runs what starts no process of its own, in a few minutes; `make test-long` runs what trains for
-# minutes, and further cases of a kind. Two tests run at a time on each core, up to four in all, because many wait.
-# `make test` hands tests out in their order, by `load`: those that start processes come first.
+# CONTRIBUTING.md says what `test-quick`, `test`, `test-long` and `soak` run.
+# Two tests run at a time on each core, up to four in all, because many wait. `load` hands them out in their order.
 # The first of these that runs, is at least 3.11 and can make virtual environments; `make PYTHON=…` names another.
 CANDIDATES := python3.11 python3.12 python3.13 python3.14 python3 python
 SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))
 PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/null && echo $$python && break; done)
 # nproc would print OMP_NUM_THREADS
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc))
+IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
+MINUTES ?= 60
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
@@ -16,7 +17,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: demo demo-faults test test-quick test-long test-oldest lint types docs build clean
+.PHONY: demo demo-faults test test-quick test-long soak test-oldest lint types docs build clean
 
 demo: $(INSTALLED)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -25,19 +26,25 @@ demo-faults: $(INSTALLED)
 	$(BIN)/python examples/faults.py
 
 test: $(INSTALLED)
-	$(BIN)/python -m pytest -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
+	$(BIN)/python -m pytest $(IN_ORDER)
 
 test-quick: $(INSTALLED)
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-# The soak tests take an hour each, where network namespaces can be made; `MINUTES=10` shortens them.
 test-long: $(INSTALLED)
-	$(BIN)/python -m pytest --long -m "long and not soak" -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
-	$(BIN)/python -m pytest --long -m soak
+	$(BIN)/python -m pytest --long $(IN_ORDER)
+
+# A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
+soak: export SEED ?= $(shell date +%j%H)
+soak: QUARTER = $(shell $(BIN)/python -c 'print($(MINUTES) / 4)')
+soak: $(INSTALLED)
+	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "processes and not storm" $(IN_ORDER)
+	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "not processes" $(IN_ORDER)
+	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
 
 # The oldest versions that are supported, without torchvision and so without the examples.
 test-oldest: $(OLDEST)/.installed
-	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks -n $(WORKERS) --maxprocesses 4
+	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks $(IN_ORDER)
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)

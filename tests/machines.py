@@ -11,27 +11,24 @@ import sys
 import time
 import traceback
 from datetime import timedelta
-from functools import partial
 
 import lightning.pytorch as pl
 import pytest
 import torch
+from schemes import SCHEMES
 from torch import nn
 from torch.utils.data import DataLoader
 from waiting import until
 
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 
-STRATEGIES = {
-    "elastic": partial(ElasticGossipStrategy, shared_memory=False),
-    "downpour": partial(DownpourStrategy, n_push=1, n_pull=1, warmup_steps=0),
-    "local_sgd": partial(LocalSGDStrategy, period=1),
-    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True, shared_memory=False),
-    "gossip": partial(GossipStrategy, shared_memory=False),
-    "diloco": partial(DiLoCoStrategy, period=2),
-}
-"""Without shared memory, which would get past the links between namespaces."""
+
+def over_links(name, **options):
+    """Return a scheme's strategy without shared memory, which would get past the links between namespaces."""
+    scheme = SCHEMES[name]
+    unshared = {"shared_memory": False} if scheme.kind.endswith("Gossip") else {}
+    return scheme.strategy(**{"start_method": "popen"} | unshared | options)
+
 
 _OWN_HOST_NAME = 0x04000000  # CLONE_NEWUTS
 _OF_OTHER_RUNS = ("GLOO_SOCKET_IFNAME", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "RANK")
@@ -145,7 +142,7 @@ def training(folder, strategy, nodes=1, devices=1, size=8, timeout=60, **options
             accelerator="cpu",
             devices=devices,
             num_nodes=nodes,
-            strategy=STRATEGIES[strategy](timeout=timedelta(seconds=timeout), **options),
+            strategy=over_links(strategy, timeout=timedelta(seconds=timeout), **options),
             max_epochs=1,
             barebones=True,
         )

@@ -9,6 +9,9 @@ import numpy as np
 import torch
 
 from benchmarks.shared.outer_replay import AllReduced, Gossip, Model
+from lightning_gossip.rules.outer import OuterStep
+
+OUTER_STEPS = {"LocalSGD": OuterStep(1.0, 0.0), "DiLoCo": OuterStep(0.7, 0.9)}
 
 Gradient = Callable[[np.ndarray, int, int], np.ndarray]
 """The gradient at a parameter's value, given the rank and the step."""

@@ -10,11 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_docs import FENCE, LINKED, ROOT
+from pages import FENCE, LINKED, ROOT
 
 from lightning_gossip.__main__ import main
-
-pytestmark = pytest.mark.one_in(1)
 
 COMMAND = re.compile(r"^\s*(?:python (-m benchmarks\.\S+|examples/\S+)|(lightning-gossip))\b(.*?)(?: +#.*| *&)?$")
 VARIABLE = re.compile(r"\$\w+")

@@ -15,25 +15,13 @@ import torch
 import torch.distributed as dist
 from curves import AsProcess
 from lightning.pytorch import LightningModule, Trainer
+from pages import FENCE, LINKED, PAGES, ROOT
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_gossip
 from docs import measured
 
-pytestmark = pytest.mark.one_in(1)
-
-ROOT = Path(__file__).parents[1]
-PAGES = [str(page.relative_to(ROOT)) for page in measured.PAGES]
-LINKED = [
-    *PAGES,
-    "CONTRIBUTING.md",
-    "CHANGELOG.md",
-    *(str(file.relative_to(ROOT)) for file in ROOT.glob("benchmarks/**/*.md")),
-]
-"""Pages whose links are checked."""
-
-FENCE = re.compile(r"^(?P<fence>`{3,})(?P<info>[^\n`]*)\n(?P<body>.*?)^(?P=fence)\s*$", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"(`+)(?:(?!`).|(?<!`)`(?!`))+?\1")
 LINK = re.compile(r"\[(?:[^\[\]]|\[[^\]]*\])*\]\(\s*<?([^)\s>]+)>?\s*\)")
 HEADING = re.compile(r"^#{1,6}\s+(.*?)\s*#*$", re.MULTILINE)

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.one_in(1)
-
 TESTS = Path(__file__).parent
 PAGE = TESTS.parent / "docs" / "lightning.md"
 

@@ -1,49 +1,70 @@
-"""The suite's own rules: nothing runs a second time, and marks are what a module says."""
+"""The suite's own rules: nothing runs a second time, marks are what a module says, and no case is hidden."""
 
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
-import conftest
 import pytest
+import suites
+
+COMBINED = """
+@pytest.mark.forks
+@pytest.mark.cases({named})
+@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize("scheme", ["a", "b", "c"])
+def test(scheme, size): pass
+"""
 
 
-class Item:
-    """A collected test with the given marks, in a module that imports the names of all helpers."""
+@pytest.fixture
+def collect(pytester):
+    """Return a function that collects a module under the hooks of `suites.py`, and returns the names of its cases."""
 
-    module = SimpleNamespace(fit=None, Program=None, subprocess=None)
+    def collect(source, *options):
+        pytester.makeini("[pytest]\nfilterwarnings = ignore::pytest.PytestUnknownMarkWarning")
+        pytester.makepyfile(test_it=f"import pytest\n{source}")
+        found = pytester.inline_run("--collect-only", "--disable-plugin-autoload", *options, plugins=[suites])
+        return [item.name for call in found.getcalls("pytest_collection_finish") for item in call.session.items]
 
-    def __init__(self, *marks):
-        self.marks = {name: getattr(pytest.mark, name).mark for name in marks}
-
-    def get_closest_marker(self, name):
-        return self.marks.get(name)
-
-    def iter_markers(self, name):
-        return []
-
-    def add_marker(self, marker):
-        self.marks[marker.name] = marker.mark
+    return collect
 
 
-def collected(*items):
-    items = list(items)
-    conftest.pytest_collection_modifyitems(SimpleNamespace(getoption=lambda _: True), items)
-    return items
+def test_imported_names_give_no_marks(collect):
+    assert collect("fit = Program = subprocess = None\ndef test(): pass", "-m", "not processes") == ["test"]
 
 
-def test_imported_names_give_no_marks():
-    assert not collected(Item())[0].marks
+def test_programs_run_before_forks_and_forks_before_threads_and_none_of_them_twice(collect):
+    marks = ["slow", "processes", "forks", "launches"]
+    source = "\n".join(f"@pytest.mark.{mark}\ndef test_{mark}(): pass" for mark in marks)
+    assert collect(source) == ["test_launches", "test_forks", "test_slow", "test_processes"]
+    assert collect(source, "-m", "not processes") == ["test_slow"]
 
 
-def test_programs_run_before_forks_and_forks_before_threads_and_none_of_them_twice():
-    items = collected(Item(), Item("processes"), Item("forks"), Item("launches"))
-    assert [set(item.marks) for item in items] == [
-        {"launches", "processes"},
-        {"forks", "processes"},
-        set(),
-        {"processes"},
-    ]
+def test_all_cases_run_unless_some_are_named(collect):
+    assert len(collect(COMBINED.replace("@pytest.mark.cases({named})", ""))) == 6
+    assert collect(COMBINED.format(named="'b-2', 'c-2'")) == ["test[b-2]", "test[c-2]"]
+
+
+def test_long_runs_each_value_once_and_soak_runs_the_rest(collect):
+    source = COMBINED.format(named="'b-2'")
+    assert collect(source, "--long") == ["test[a-1]", "test[b-2]", "test[c-1]"]
+    assert sorted(collect(source, "--soak")) == ["test[a-2]", "test[b-1]", "test[c-2]"]
+
+
+def test_a_case_that_the_command_names_runs_whatever_its_suite(collect):
+    assert collect(COMBINED.format(named="'b-2'"), "test_it.py::test[a-2]") == ["test[a-2]"]
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        (COMBINED.format(named="'b-3'"), "has no case 'b-3'"),
+        (COMBINED.format(named="'b-2'").replace("forks", "slow"), "starts no process"),
+    ],
+    ids=["unknown", "without processes"],
+)
+def test_wrong_names_of_cases_end_the_run(collect, capsys, source, message):
+    collect(source)
+    assert message in capsys.readouterr().err
 
 
 def test_no_test_asks_for_a_second_try():

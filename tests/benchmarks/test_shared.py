@@ -80,7 +80,6 @@ def test_environment_of_ranks_on_two_nodes() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("how", "message"), [("fail", "rank 1 ended with exit code 3"), ("hang", "within 3 s")])
 def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, message: str) -> None:
     command = [sys.executable, "-c", FORK, str(tmp_path), how]

@@ -88,20 +88,22 @@ def test_resource_growth_excludes_the_start_of_a_run() -> None:
     assert found == {"processes": 0, "memory_mib": 0, "descriptors": 0, "threads": 0, "keys": 20, "files": 0}
 
 
-@pytest.mark.long
+MINUTES = float(os.environ.get("MINUTES", "60"))
+
+
 @pytest.mark.processes
 @pytest.mark.faults
 @pytest.mark.soak
-@pytest.mark.timeout(5000)
+@pytest.mark.storm
+@pytest.mark.timeout(1400 + 60 * MINUTES)
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
 def test_an_hour_of_faults_leaks_no_resources(scheme: str, tmp_path: Path) -> None:
-    """Run with 125 faults; the environment variable MINUTES makes it shorter."""
+    """Run with 125 faults an hour; the environment variable MINUTES makes it shorter."""
     try:
         check_requirements()
     except NetworkUnavailable as error:
         pytest.skip(str(error))
-    minutes = float(os.environ.get("MINUTES", "60"))
-    seen = run(Plan(scheme, 8, 60 * minutes, 0.1, round(125 * minutes / 60), 3), tmp_path / "run", watched=True)
+    seen = run(Plan(scheme, 8, 60 * MINUTES, 0.1, round(125 * MINUTES / 60), 3), tmp_path / "run", watched=True)
     found = growth(seen.held)
     (tmp_path / "held.txt").write_text("\n".join(map(str, seen.held)))
     print(f"grown by: {found}; all looks are in {tmp_path / 'held.txt'}")

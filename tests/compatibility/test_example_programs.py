@@ -33,7 +33,6 @@ plain_members --rank 2:
 """Command lines from the examples' own documentation, each with the strategy that it selects."""
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("name", OPTIONS)
 def test_examples_accept_the_recorded_options(name: str) -> None:
     now = arguments_of(parser_of(program(name)))
@@ -41,7 +40,6 @@ def test_examples_accept_the_recorded_options(name: str) -> None:
     assert now.items() >= OPTIONS[name].items()
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("line", COMMANDS.strip().splitlines())
 def test_a_command_line_selects_the_same_strategy(line: str) -> None:
     command, _, strategy = line.partition(":")

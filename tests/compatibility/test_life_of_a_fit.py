@@ -26,10 +26,11 @@ from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback
 from ports import free_port
 from processes import fork
+from schemes import strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
@@ -117,22 +118,24 @@ class Copies(Callback):
                 assert getattr(twin, running, None) is None, "a copy has no running exchange"
 
 
-STRATEGIES: dict[str, Callable[[], Any]] = {
-    "elastic_gossip": lambda: ElasticGossipStrategy(period=2, delay=1, **LAUNCH),
-    "diloco": lambda: DiLoCoStrategy(period=2, **LAUNCH),
-    "downpour": lambda: DownpourStrategy(**LAUNCH),
-    "asynchronous": lambda: ElasticGossipStrategy(asynchronous=True, **LAUNCH),
-    "min_replicas": lambda: ElasticGossipStrategy(**SURVIVING),
-}
-
-
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name == "elastic_gossip" else pytest.mark.long) for name in STRATEGIES],
+KINDS = pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("elastic, delay", LAUNCH),
+        ("diloco", LAUNCH),
+        ("downpour", LAUNCH),
+        ("asynchronous", LAUNCH),
+        ("elastic", SURVIVING),
+    ],
+    ids=["elastic", "diloco", "downpour", "asynchronous", "min_replicas"],
 )
-def test_a_strategy_is_copied_without_its_training(tmp_path: Path, name: str) -> None:
+
+
+@pytest.mark.cases("elastic")
+@KINDS
+def test_a_strategy_is_copied_without_its_training(tmp_path: Path, name: str, options: Any) -> None:
     """Modules, metrics and callbacks: test_pickling.py."""
-    for rank in fit(tmp_path, Linear(), STRATEGIES[name](), max_epochs=1, callbacks=[Copies()]):
+    for rank in fit(tmp_path, Linear(), strategy_of(name, **options), max_epochs=1, callbacks=[Copies()]):
         assert rank["step"] > 0
 
 
@@ -159,11 +162,10 @@ class Polls(Recorder):
         super().on_fit_end(trainer, pl_module)
 
 
-@pytest.mark.parametrize(
-    "name", ["elastic_gossip", *(pytest.param(name, marks=pytest.mark.long) for name in list(STRATEGIES)[1:])]
-)
-def test_other_threads_can_read_the_step_counter_at_any_time(tmp_path: Path, name: str) -> None:
-    for rank in fit(tmp_path, Linear(), STRATEGIES[name](), max_epochs=3, recorder=Polls(tmp_path)):
+@pytest.mark.cases("elastic")
+@KINDS
+def test_other_threads_can_read_the_step_counter_at_any_time(tmp_path: Path, name: str, options: Any) -> None:
+    for rank in fit(tmp_path, Linear(), strategy_of(name, **options), max_epochs=3, recorder=Polls(tmp_path)):
         assert rank["errors"] == []
         assert rank["steps"] == sorted(rank["steps"])
         assert rank["steps"][-1] == rank["step"] > 0

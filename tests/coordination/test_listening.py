@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch.distributed as dist
 from lightning.fabric import Fabric
-from machines import STRATEGIES, Machines, training
+from machines import Machines, training
 from torch import nn
 from waiting import until
 
@@ -18,6 +18,8 @@ from lightning_gossip.parameter_server.server.process import serve_shard
 from lightning_gossip.trainer.options import TIMEOUT
 
 pytestmark = pytest.mark.forks
+
+KINDS = ["elastic", "asynchronous", "pull", "local sgd, every step", "diloco", "downpour, every step"]
 
 ALLOWED = {"LIGHTNING_GOSSIP_ALLOW_PUBLIC": "1"}
 
@@ -49,7 +51,7 @@ def loop(folder, replicas, rank):
 
 
 @pytest.mark.parametrize("min_replicas", [None, 1])
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", KINDS)
 def test_one_machine_listens_on_loopback(machines, tmp_path, strategy, min_replicas):
     train = training(tmp_path, strategy, devices=2, start_method="fork", min_replicas=min_replicas)
     launcher = machines.fork(0, train, host_name="203.0.113.1")
@@ -57,7 +59,7 @@ def test_one_machine_listens_on_loopback(machines, tmp_path, strategy, min_repli
 
 
 @pytest.mark.parametrize("min_replicas", [1, None])
-@pytest.mark.parametrize("strategy", sorted(STRATEGIES, key=lambda name: name != "downpour"))
+@pytest.mark.parametrize("strategy", KINDS)
 def test_several_machines_listen_towards_the_main_address(machines, tmp_path, strategy, min_replicas):
     nodes = machines.nodes(training(tmp_path, strategy, nodes=2, min_replicas=min_replicas), range(2))
     assert listening_in_training(machines, nodes) == [{machines.address(0)}, {machines.address(1)}]

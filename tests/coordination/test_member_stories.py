@@ -122,7 +122,6 @@ def numbers(ranks: Any) -> tuple[int, ...]:
     return tuple(map(int, str(ranks).split()))
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("title", STORIES)
 def test_story(title: str) -> None:
     told = Told()

@@ -39,7 +39,7 @@ def start_ranks(machines, strategy, **options):
 
 @pytest.mark.parametrize("fault", ["cut off", "stopped"])
 @pytest.mark.parametrize("min_replicas", [1, None])
-@pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local_sgd", "downpour"])
+@pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local sgd, every step", "downpour, every step"])
 def test_all_processes_end(tmp_path, strategy, min_replicas, fault):
     with Machines(3, tmp_path) as machines:
         store = start_store(machines)
@@ -73,7 +73,6 @@ def test_a_signal_ends_ranks_that_wait_for_the_store(tmp_path, ending, min_repli
         assert None not in machines.exit_codes(ranks, HANGS)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("first", [True, False])
 def test_connecting_to_a_stopped_store_ends(tmp_path, first):
     def join():

@@ -15,8 +15,6 @@ import text_data
 import text_files
 import token_data
 
-pytestmark = pytest.mark.one_in(1)
-
 TEXT = "Zoë était déjà à Besançon, où l'été\nest très chaud.\n"
 RUSSIAN = "Вчера вечером мы долго гуляли по старому городу и говорили о книгах.\n"
 CHAT = [{"role": "user", "content": "Zoë?"}, {"role": "assistant", "content": [{"type": "text", "text": "Yes."}]}]

@@ -179,7 +179,6 @@ def check_end(world: World) -> None:
             assert sum(exchange in applied for applied in living) == 2
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("leaves", [0, 1])
 @pytest.mark.parametrize("deaths", [0, 1])
 def test_two_ranks_that_always_request_each_other_agree(deaths: int, leaves: int) -> None:
@@ -191,7 +190,6 @@ def test_two_ranks_that_always_request_each_other_agree(deaths: int, leaves: int
         assert min(len(exchanges) for exchanges in outcomes) >= 1, "two ranks that send requests have an exchange"
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     "requests",
     [
@@ -210,7 +208,6 @@ def test_three_ranks_agree_for_every_order_of_requests(requests: tuple[tuple[int
 
 
 @pytest.mark.long
-@pytest.mark.one_in(5)
 @pytest.mark.parametrize("requests", [((1,), (2,), (0,)), ((1,), (0,), (1,)), ((2,), (2,), (0,))])
 @pytest.mark.parametrize(("deaths", "leaves"), [(1, 0), (0, 1)])
 def test_three_ranks_agree_when_one_is_killed_or_leaves(
@@ -221,7 +218,6 @@ def test_three_ranks_agree_when_one_is_killed_or_leaves(
     assert states > 1000
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("requests", [((1, 1), (0, 0)), ((1,), (2,), (0,)), ((1,), (0,), (1,)), ((2,), (2,), (0,))])
 def test_ranks_agree_when_requests_are_withdrawn(requests: tuple[tuple[int, ...], ...]) -> None:
     states, ends, _ = walk(begin(requests, withdrawals=2))

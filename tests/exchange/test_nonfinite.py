@@ -28,7 +28,6 @@ def parameters(rank: int) -> dict[str, nn.Parameter]:
     }
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", ["single", "double"])
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 @pytest.mark.parametrize("peers", ["matching", "uniform"])
@@ -91,7 +90,6 @@ def test_large_finite_values_are_finite() -> None:
 OUTER = OuterStep(0.7, 0.9)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", ["single", "double"])
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 @pytest.mark.parametrize("delay", [0, 1])

@@ -89,7 +89,6 @@ def expected(
     )[0]
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.usefixtures("_both_ways")
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
@@ -139,7 +138,6 @@ def test_a_narrow_wire_equals_its_replay(
     assert np.abs(rounded - expected("adamw", outer, schedule(), delay)).max() > 1e-4
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize(
     ("peers", "ranks", "probability"),
@@ -226,7 +224,6 @@ def test_an_unfrozen_parameter_starts_from_its_current_value() -> None:
     assert moving == pytest.approx(first + 0.5 * (movement + 0.9 * (0.9 + movement)) + 1)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 @pytest.mark.parametrize("saved_at", [16, 17, 18, 19])
 def test_a_resume_continues_with_exchanges_in_flight(saved_at: int, wire_dtype: torch.dtype | None) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from outer_replay import InnerOptimizer
+from outer_replay import OUTER_STEPS, InnerOptimizer
 from ranks import Rank, run_ranks
 from torch import nn
 
@@ -25,8 +25,6 @@ from lightning_gossip.transport.all_reduce import AllReduce
 
 RANKS, STEPS, PERIOD, EVERY = 3, 90, 4, 20
 ADDED = (30, 58)  # the steps at which the ranks add a layer, and replace it
-
-SCHEMES = {"LocalSGD": OuterStep(1.0, 0.0), "DiLoCo": OuterStep(0.7, 0.9)}
 
 
 def gradient(theta: np.ndarray, rank: int, step: int) -> np.ndarray:
@@ -148,11 +146,10 @@ def rule_of(name: str, outer: OuterStep) -> dict[str, float]:
     return {"lr": 1.0, "momentum": 0.0} if name == "target" else {"lr": outer.lr, "momentum": outer.momentum}
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("delay", [0, 2])
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", OUTER_STEPS)
 def test_rounds_take_the_mean_of_copies_and_start_added_layers_from_a_common_value(scheme: str, delay: int) -> None:
-    outer = SCHEMES[scheme]
+    outer = OUTER_STEPS[scheme]
 
     def make(name: str, initial: list[np.ndarray]) -> AllReduced:
         common = {name: np.mean(initial, axis=0)}
@@ -166,7 +163,7 @@ def test_rounds_take_the_mean_of_copies_and_start_added_layers_from_a_common_val
 
 @pytest.mark.parametrize("delay", [0, 2])
 def test_elastic_gossip_makes_no_outer_step_with_copies(delay: int) -> None:
-    outer, drawn = SCHEMES["DiLoCo"], schedule()
+    outer, drawn = OUTER_STEPS["DiLoCo"], schedule()
     choices = {t: drawn.choices(t, RANKS).copy() for t in range(1, STEPS + 1) if drawn.is_round(t)}
 
     def make(name: str, initial: list[np.ndarray]) -> Gossip:

@@ -16,7 +16,7 @@ from lightning_gossip.rules.schedule import Schedule
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 SEEDS = 60
-"""Number of random runs; thirty times as many with ``--long``."""
+"""Number of random runs; thirty times as many with ``make soak``."""
 
 
 def of_four(dooms: dict[int, tuple[int, str]], **options: Any) -> Run:
@@ -104,13 +104,12 @@ def test_too_few_replicas_end_the_run_with_an_error_that_names_lost_ranks() -> N
 RULES: tuple[MixingRule, ...] = (ElasticMixing(0.4), PullMixing(), PushMixing())
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(SEEDS, 30 * SEEDS))
 def test_a_longer_random_walk_keeps_the_invariants(seed: int) -> None:
     test_a_random_walk_keeps_the_invariants(seed)
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_random_walk_keeps_the_invariants(seed: int) -> None:
     rng = np.random.default_rng([19, seed])

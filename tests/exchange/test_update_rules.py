@@ -127,7 +127,6 @@ def bfloat16(x: np.ndarray) -> np.ndarray:
     return (((bits + half - np.uint64(1) + odd) >> np.uint64(45)) << np.uint64(45)).view(np.float64)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("optimizer", Optimizers)
 @pytest.mark.parametrize("rule", RULES)
 def test_rules_equal_their_replay(rule: str, optimizer: str) -> None:
@@ -140,7 +139,6 @@ def test_rules_equal_their_replay(rule: str, optimizer: str) -> None:
     np.testing.assert_allclose(train(optimizer, RULES[rule], schedule), expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("optimizer", ["sgd-weight-decay", "adamw"])
 @pytest.mark.parametrize("rule", RULES)
 def test_delayed_rules_equal_their_replay(rule: str, optimizer: str) -> None:
@@ -191,7 +189,6 @@ def random_walk(
     return history
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16, torch.float16, torch.int8, torch.int4])
 @pytest.mark.parametrize(
     ("rule", "peers"), [(ElasticMixing(0.3), "uniform"), (ElasticMixing(0.5), "matching"), (PullMixing(), "matching")]

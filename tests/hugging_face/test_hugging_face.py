@@ -99,7 +99,6 @@ def test_the_best_adapter_is_loaded_on_all_ranks_after_early_stopping(tmp_path: 
     assert not list((tmp_path / "1").rglob("*.safetensors"))
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("event", ["on_pre_optimizer_step", "on_prediction_step"])
 def test_an_exception_ends_the_other_process_with_its_cause(tmp_path: Path, event: str) -> None:
     def fail(args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -21,7 +21,7 @@ trl = pytest.importorskip("trl")
 peft = pytest.importorskip("peft")
 pytest.importorskip("bitsandbytes")
 
-pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.soak, pytest.mark.timeout(1500)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAGE = Path(__file__).parents[2] / "docs" / "howto" / "hugging_face.md"

@@ -27,7 +27,7 @@ from lightning_gossip import LocalSGD, ReplicaCallback
 
 datasets = pytest.importorskip("datasets")
 
-pytestmark = [pytest.mark.forks, pytest.mark.long]
+pytestmark = [pytest.mark.forks, pytest.mark.soak]
 
 WORDS = ["<pad>", "<end>", *"abcdefghijklmn"]
 QUIET = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "bf16": False, "dataloader_pin_memory": False}
@@ -76,7 +76,6 @@ def import_trl(name):
     return trl
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("name", ["SFT", "DPO", "GRPO", "RLOO"])
 def test_trainers_of_trl_equal_ddp(tmp_path, name):
     trl = import_trl(name)
@@ -91,7 +90,6 @@ def test_trainers_of_trl_equal_ddp(tmp_path, name):
     run_ranks(tmp_path, body)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("name", ["SFT", "DPO"])
 def test_independent_processes_of_trl_have_no_collective_in_a_step(tmp_path, name):
     trl = import_trl(name)

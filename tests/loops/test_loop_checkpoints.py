@@ -15,19 +15,14 @@ import pytest
 import torch
 from processes import run_processes
 from saved import KEY, replica_file, replica_of, stored
+from schemes import SCHEMES
 from torch import nn
 
-from lightning_gossip import DiLoCo, Gossip, LocalSGD
+from lightning_gossip import DiLoCo, LocalSGD
 from lightning_gossip.saves import disk
 from lightning_gossip.saves.trees import arrays
 
 pytestmark = pytest.mark.forks
-
-SCHEMES = {
-    "DiLoCo": lambda model: DiLoCo(model, period=3, delay=2, outer_warmup=0),
-    "LocalSGD": lambda model: LocalSGD(model, period=3),
-    "gossip": lambda model: Gossip(model, period=3, delay=2, outer_lr=0.7, outer_momentum=0.5),
-}
 
 
 def train(rank, scheme, until, resume=False, saves=(4,)):
@@ -37,7 +32,7 @@ def train(rank, scheme, until, resume=False, saves=(4,)):
     model = nn.Sequential(*layers).to(memory_format=torch.channels_last)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.01)
     torch.manual_seed(rank)
-    with SCHEMES[scheme](model) as replicas, warnings.catch_warnings(record=True) as warned:
+    with SCHEMES[scheme].loop(model) as replicas, warnings.catch_warnings(record=True) as warned:
         first = replicas.load("saved" if resume is True else resume, optimizer=optimizer)["step"] if resume else 0
         assert replicas.steps == first
         begun = {name: value.clone() for name, value in model.state_dict().items()}
@@ -68,9 +63,9 @@ def assert_same_ends(ours, theirs):
     torch.testing.assert_close([rank["end"] for rank in ours], [rank["end"] for rank in theirs], rtol=0, atol=0)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
-    ("scheme", "saved_on", "resumed_on"), [("DiLoCo", "abb", "abb"), ("LocalSGD", "aa", "aa"), ("gossip", "ab", "ba")]
+    ("scheme", "saved_on", "resumed_on"),
+    [("diloco, unrounded", "abb", "abb"), ("local sgd", "aa", "aa"), ("outer step, delay", "ab", "ba")],
 )
 def test_a_resumed_loop_equals_an_unbroken_one(tmp_path, scheme, saved_on, resumed_on):
     """Also if the machines have changed places."""
@@ -79,18 +74,17 @@ def test_a_resumed_loop_equals_an_unbroken_one(tmp_path, scheme, saved_on, resum
     assert {len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in saved_on} == {1}
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("disks", "kept"), [("ab", [1, 2]), ("aa", [1, 1])])
 def test_a_folder_that_is_copied_on_the_first_machine_resumes_exactly(tmp_path, disks, kept):
-    unbroken = on_disks(tmp_path, disks, "DiLoCo", 9)
+    unbroken = on_disks(tmp_path, disks, "diloco, unrounded", 9)
     shutil.copytree(tmp_path / "a/saved", tmp_path / "a/best")
-    on_disks(tmp_path, disks, "DiLoCo", 6, resume=True, saves=(6,))
+    on_disks(tmp_path, disks, "diloco, unrounded", 6, resume=True, saves=(6,))
     assert [len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in disks] == kept
-    assert_same_ends(on_disks(tmp_path, disks, "DiLoCo", 9, resume="best"), unbroken)
+    assert_same_ends(on_disks(tmp_path, disks, "diloco, unrounded", 9, resume="best"), unbroken)
 
 
 def test_no_tensor_is_stored_twice(tmp_path):
-    on_disks(tmp_path, "aa", "DiLoCo", 5, saves=(5,))
+    on_disks(tmp_path, "aa", "diloco, unrounded", 5, saves=(5,))
     path = tmp_path / "a/saved/checkpoint.pt"
     files = torch.load(path, weights_only=True), stored(path, 0), stored(path, 1)
     large = [[t for t in arrays(file).values() if t.dtype.is_floating_point and t.nbytes >= 1024] for file in files]
@@ -102,20 +96,19 @@ def test_no_tensor_is_stored_twice(tmp_path):
     torch.testing.assert_close(files[0]["module"]["4.weight"], mean, rtol=0, atol=1e-3)  # it travels in 4 bits
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(("disks", "why"), [("ac", "rank_1.pt is missing"), ("abc", "saved by 2 ranks")])
 def test_a_machine_with_an_empty_disk_takes_part(tmp_path, disks, why):
-    on_disks(tmp_path, "ab", "DiLoCo", 4)
+    on_disks(tmp_path, "ab", "diloco, unrounded", 4)
     consensus = torch.load(tmp_path / "a/saved/checkpoint.pt", weights_only=True)["module"]
-    for rank in on_disks(tmp_path, disks, "DiLoCo", 9, resume=True):
+    for rank in on_disks(tmp_path, disks, "diloco, unrounded", 9, resume=True):
         torch.testing.assert_close(rank["begun"], consensus, rtol=0, atol=0)
         assert why in rank["warned"][0]
 
 
 def test_a_truncated_file_is_named(tmp_path):
-    on_disks(tmp_path, "aa", "LocalSGD", 4)
+    on_disks(tmp_path, "aa", "local sgd", 4)
     os.truncate(replica_file(tmp_path / "a/saved/checkpoint.pt", 0), 5000)
-    for rank in on_disks(tmp_path, "aa", "LocalSGD", 5, resume=True):
+    for rank in on_disks(tmp_path, "aa", "local sgd", 5, resume=True):
         assert "rank_0.pt is incomplete" in rank["warned"][0]
 
 
@@ -187,23 +180,22 @@ def die_at(killed, number, log, rank):
 
 
 @pytest.mark.faults
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
     ("killed", "numbers"),
     [(0, (7, 9)), (1, (3,)), *(pytest.param(rank, range(1, 30), marks=pytest.mark.long) for rank in range(2))],
 )
 def test_after_a_kill_in_a_save_all_resume_from_that_save_or_the_one_before(tmp_path, killed, numbers):
-    unbroken = on_disks(tmp_path, "xy", "LocalSGD", 8, saves=())
+    unbroken = on_disks(tmp_path, "xy", "local sgd", 8, saves=())
     firsts = []
     for number in numbers:
         (folder := tmp_path / str(number)).mkdir()
         for rank in range(2):
             torch.save(("killed", None), folder / f"process_{rank}.pt")
         die = partial(die_at, killed, number, folder / "died")
-        on_disks(folder, "ab", "LocalSGD", 5, saves=(4, 5), before=die, expect_errors=True)
+        on_disks(folder, "ab", "local sgd", 5, saves=(4, 5), before=die, expect_errors=True)
         if not (folder / "died").exists():  # the save has fewer changes
             break
-        resumed = on_disks(folder, "ab", "LocalSGD", 8, resume=True, saves=(8,))
+        resumed = on_disks(folder, "ab", "local sgd", 8, resume=True, saves=(8,))
         assert_same_ends(resumed, unbroken)
         [first] = {rank["first"] for rank in resumed}
         firsts.append(first)

@@ -14,43 +14,33 @@ import pytest
 import torch
 import torch.distributed as dist
 from asynchronous_replay import replay
-from forked import Linear, fit, regression
+from forked import Linear, fit
 from lightning.fabric import Fabric
+from plain_training import EPOCHS, RANKS, copied, made, share, train
 from processes import run_processes
+from schemes import SCHEMES
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_gossip import (
-    DiLoCo,
-    DiLoCoStrategy,
-    ElasticGossipStrategy,
     Gossip,
-    GossipStrategy,
-    LocalSGD,
-    LocalSGDStrategy,
     ReplicaFabricStrategy,
 )
 from lightning_gossip.rules.mixing import ElasticMixing, PullMixing
 
 pytestmark = pytest.mark.forks
 
-RANKS, EPOCHS = 4, 3
 
-SCHEMES: dict[str, tuple[Any, Any, dict[str, Any]]] = {
-    "elastic": (Gossip, ElasticGossipStrategy, {"alpha": 0.3}),
-    "elastic uniform": (Gossip, ElasticGossipStrategy, {"peers": "uniform", "probability": 0.7, "seed": 5}),
-    "elastic delayed": (Gossip, ElasticGossipStrategy, {"period": 2, "delay": 1, "wire_dtype": "bfloat16"}),
-    "elastic with an outer step": (
-        Gossip,
-        ElasticGossipStrategy,
-        {"period": 2, "outer_lr": 0.7, "outer_momentum": 0.9},
-    ),
-    "pull": (Gossip, GossipStrategy, {"variant": "pull", "peers": "uniform"}),
-    "push": (Gossip, GossipStrategy, {"variant": "push", "peers": "ring", "shared_memory": False}),
-    "local sgd": (LocalSGD, LocalSGDStrategy, {"period": 4, "delay": 2}),
-    "diloco": (DiLoCo, DiLoCoStrategy, {"period": 4}),
-}
+IN_LOOPS = [
+    "elastic",
+    "elastic, uniform",
+    "elastic, 16 bits",
+    "outer step",
+    "pull, links",
+    "push, links",
+    "local sgd, delay",
+    "diloco",
+]
 
 
 class InOrder(pl.LightningDataModule):
@@ -61,39 +51,14 @@ class InOrder(pl.LightningDataModule):
         return share(trainer.global_rank, trainer.world_size)
 
 
-def share(rank: int, ranks: int) -> Any:
-    x, y = regression().tensors
-    return DataLoader(TensorDataset(x[rank::ranks], y[rank::ranks]), 4)
-
-
-def train(gossip: Any, model: Linear, optimizer: torch.optim.Optimizer, rank: int, epochs: int) -> None:
-    for _ in range(epochs):
-        for batch in share(rank, RANKS):
-            with gossip.step():
-                optimizer.zero_grad()
-                nn.functional.mse_loss(model.layer(batch[0]).squeeze(1), batch[1]).backward()
-                optimizer.step()
-
-
-def made() -> tuple[Linear, Any]:
-    pl.seed_everything(3, verbose=False)
-    model = Linear()
-    return model, model.configure_optimizers()
-
-
-def copied(module: nn.Module) -> dict[str, Tensor]:
-    return {name: value.clone() for name, value in module.state_dict().items()}
-
-
-@pytest.mark.one_in(3)
-@pytest.mark.parametrize("name", SCHEMES)
+@pytest.mark.parametrize("name", IN_LOOPS)
 def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: Path, name: str) -> None:
-    replicas, strategy, ours = SCHEMES[name]
+    scheme = SCHEMES[name]
     pl.seed_everything(3, verbose=False)
     expected = fit(
         tmp_path,
         Linear(),
-        strategy(**ours, evaluate="replica", start_method="fork"),
+        scheme.strategy(evaluate="replica"),
         devices=RANKS,
         max_epochs=EPOCHS,
         train=InOrder(),
@@ -102,14 +67,14 @@ def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: P
 
     def unbroken(rank: int) -> dict[str, Tensor]:
         model, optimizer = made()
-        with replicas(model, **ours) as gossip:
+        with scheme.loop(model) as gossip:
             train(gossip, model, optimizer, rank, EPOCHS)
         assert gossip.steps == EPOCHS * 3
         return copied(model)
 
     def broken(rank: int) -> dict[str, Any]:
         model, optimizer = made()
-        with replicas(model, **ours) as gossip:
+        with scheme.loop(model) as gossip:
             train(gossip, model, optimizer, rank, 1)
             return {
                 "model": copied(model),
@@ -119,7 +84,7 @@ def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: P
 
     def resumed(rank: int) -> dict[str, Tensor]:
         model, optimizer = made()
-        with replicas(model, **ours) as gossip:
+        with scheme.loop(model) as gossip:
             model.load_state_dict(saved[rank]["model"])
             optimizer.load_state_dict(saved[rank]["optimizer"])
             gossip.load_state_dict(saved[rank]["gossip"])
@@ -128,7 +93,7 @@ def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: P
 
     def launched(fabric: Fabric) -> None:
         model, optimizer = fabric.setup(*made())
-        with replicas(model, **ours) as gossip:
+        with scheme.loop(model) as gossip:
             train(gossip, model, optimizer, fabric.global_rank, EPOCHS)
         torch.save(copied(model), tmp_path / f"fabric_{fabric.global_rank}.pt")
 
@@ -252,7 +217,6 @@ def goal(rank: int, step: int) -> Tensor:
     return torch.arange(5, dtype=torch.float64) * (rank + 1) + step % 7
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("by_hand", [False, True], ids=["optimizer", "by hand"])
 @pytest.mark.parametrize("variant", ["elastic", "pull"])
 def test_asynchronous_gossip_equals_its_replay_at_unequal_speeds(tmp_path: Path, variant: Any, by_hand: bool) -> None:

@@ -41,7 +41,6 @@ def test_training_without_lost_ranks_equals_its_replay(monkeypatch: pytest.Monke
     assert {stay.members for stay in stays} == {(0, 1, 2, 3)}
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize("point", [*IN_A_STEP, *AT_A_CONSENSUS])
 def test_other_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPatch, point: str, rank: int) -> None:
@@ -53,7 +52,6 @@ def test_other_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPa
     assert stays[0].seen[EVERY][0] == (0, 1, 2, 3)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("shared_memory", [True, False], ids=["shared memory", "links"])
 @pytest.mark.parametrize("rank", [0, 2])
 def test_a_rejoining_rank_gets_its_donors_state(
@@ -175,7 +173,6 @@ def test_fewer_than_min_replicas_end_all_ranks_with_the_same_error(monkeypatch: 
     assert "rank 3 lost" in text
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("point", ["posted", "before its message", "within the collective"])
 def test_asynchronous_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPatch, point: str) -> None:
     loops = Loops(monkeypatch, 4, {1: [(2 * EVERY, point)]}, after(8 * EVERY), asynchronous=True, peers="uniform").go()
@@ -187,7 +184,6 @@ def test_asynchronous_ranks_continue_without_a_killed_rank(monkeypatch: pytest.M
         np.testing.assert_allclose(stay.ends_with, theta[stay.rank], rtol=0, atol=1e-12)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("variant", ["elastic", "pull", "push"])
 def test_asynchronous_ranks_are_killed_and_rejoin(monkeypatch: pytest.MonkeyPatch, variant: str) -> None:
     lives: dict[int, Any] = {0: [(15, "posted"), None], 2: [(2 * EVERY, "within the collective"), None]}
@@ -243,12 +239,11 @@ def test_epochs_end_together_when_a_rank_joins_within_an_epoch(monkeypatch: pyte
 
 
 SEEDS = 6
-"""Number of random runs; twenty times as many with ``--long``."""
+"""Number of random runs; twenty times as many in ``make soak``."""
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
-    "seed", [pytest.param(k, marks=[pytest.mark.long] if k >= SEEDS else []) for k in range(20 * SEEDS)]
+    "seed", [pytest.param(k, marks=[pytest.mark.soak] if k >= SEEDS else []) for k in range(20 * SEEDS)]
 )
 def test_a_random_walk(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Ranks are killed at any point, including donors and ranks that have just joined; at least one rank is never

@@ -24,8 +24,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from forked import Linear
+from plain_training import RANKS, copied, made, train
 from processes import run_processes
-from test_plain import RANKS, copied, made, train
 from torch.distributed import TCPStore
 from torch.nn.parallel import DistributedDataParallel
 from waiting import until

@@ -12,27 +12,26 @@ import torch
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback
 from lightning.pytorch.core.optimizer import LightningOptimizer
+from schemes import strategy_of
 from torch import Tensor, nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
 
-def strategies() -> dict[str, Any]:
-    return {
-        "downpour": DownpourStrategy(n_push=2, n_pull=3, dealt=False, start_method="fork"),
-        "two shards": DownpourStrategy(n_push=3, n_pull=1, shards=2, max_staleness=2, dealt=False, start_method="fork"),
-        "adagrad": DownpourStrategy(
-            n_push=1, server_optimizer={"class_path": "torch.optim.Adagrad"}, dealt=False, start_method="fork"
-        ),
-        "warm-up": DownpourStrategy(n_push=2, warmup_steps=3, evaluate="replica", dealt=False, start_method="fork"),
-        "elastic": ElasticGossipStrategy(start_method="fork"),
-        "delayed": ElasticGossipStrategy(period=4, delay=3, start_method="fork"),
-        "push": GossipStrategy("push", shared_memory=False, start_method="fork"),
-    }
+KINDS = [
+    "downpour",
+    "downpour, two shards",
+    "downpour, adagrad",
+    "downpour, warm-up",
+    "elastic",
+    "elastic, delay",
+    "push, links",
+]
+fixed_shares = partial(strategy_of, dealt=False)
 
 
 class Momentum(Linear):
@@ -102,7 +101,6 @@ class Searched(Linear):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("server_lr", [0.5, None])
 def test_parameters_that_the_program_sets_itself_move_as_under_ddp(tmp_path: Path, server_lr: float | None) -> None:
     """The policy rests in the last epoch, in which each worker pulls. A shard's boundary lies within it."""
@@ -214,12 +212,12 @@ class Counted(Linear):
         return torch.optim.SGD(self.parameters(), lr=0.02)
 
 
-@pytest.mark.one_in(6)
 @pytest.mark.parametrize("at_step", [1, 5, 12])
-@pytest.mark.parametrize("name", strategies())
+@pytest.mark.parametrize("name", KINDS)
 def test_all_ranks_adopt_the_parameters_of_rank_0(tmp_path: Path, name: str, at_step: int) -> None:
     """The learning rate is 0 afterwards, so any later change would come from an update made before the reset."""
-    results = fit(tmp_path, Counted(), strategies()[name], callbacks=[ResetAllRanks(at_step)], max_epochs=2)
+    strategy = fixed_shares(name, evaluate="replica" if "warm-up" in name else "consensus")
+    results = fit(tmp_path, Counted(), strategy, callbacks=[ResetAllRanks(at_step)], max_epochs=2)
     kept = results[0]["kept"]
     for result in results:
         for key, value in kept.items():
@@ -229,12 +227,11 @@ def test_all_ranks_adopt_the_parameters_of_rank_0(tmp_path: Path, name: str, at_
 
 
 @pytest.mark.long
-@pytest.mark.one_in(3)
-@pytest.mark.parametrize("name", ["downpour", "adagrad", "delayed"])
+@pytest.mark.parametrize("name", ["downpour", "downpour, adagrad", "elastic, delay"])
 def test_training_continues_after_adopting_rank_0(tmp_path: Path, name: str) -> None:
     train = DataLoader(regression(160), 4)
     results = fit(
-        tmp_path, Counted(), strategies()[name], callbacks=[ResetAllRanks(5, False)], max_epochs=4, train=train
+        tmp_path, Counted(), fixed_shares(name), callbacks=[ResetAllRanks(5, False)], max_epochs=4, train=train
     )
     assert all(torch.equal(results[0]["state"][key], value) for key, value in results[1]["state"].items())
     moved = results[0]["state"]["layer.weight"] - results[0]["kept"]["layer.weight"]

@@ -15,14 +15,8 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader, TensorDataset
 from train import Blobs, Fault
 
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
+import lightning_gossip
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger
-
-STRATEGIES: dict[str, Any] = {
-    "gossip": ElasticGossipStrategy,
-    "rounds": DiLoCoStrategy,
-    "downpour": DownpourStrategy,
-}
 
 
 class StopAfterRejoin(Callback):
@@ -59,7 +53,7 @@ class AwaitRestart(Callback):
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("out", type=Path)
-    parser.add_argument("--strategy", choices=STRATEGIES, default="gossip")
+    parser.add_argument("--strategy", default="ElasticGossip", help="a class, without the ending Strategy")
     parser.add_argument("--min-replicas", type=int)
     parser.add_argument("--fault", default="none:0:0", help="in the first attempt; kind:rank:batch, see train.py")
     parser.add_argument("--fail-after-fit", action="store_true", help="in the first attempt")
@@ -76,7 +70,7 @@ def main() -> None:
         accelerator="cpu",
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
-        strategy=STRATEGIES[args.strategy](min_replicas=args.min_replicas),
+        strategy=getattr(lightning_gossip, f"{args.strategy}Strategy")(min_replicas=args.min_replicas),
         max_epochs=1000 if args.await_return else 4,
         logger=RankTensorBoardLogger(args.out, name="logs") if args.log else False,
         enable_progress_bar=False,

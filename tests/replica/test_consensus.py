@@ -31,7 +31,6 @@ def test_infinite_elements_on_which_all_agree_are_no_distance() -> None:
     assert squares_to(ours, theirs).tolist() == [4.0, np.inf]
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(("ranks", "dtype"), [(2, torch.float32), (2, torch.bfloat16), (3, torch.float32)])
 def test_the_mean_equals_its_formula_bit_for_bit(
     ranks: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch

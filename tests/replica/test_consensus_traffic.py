@@ -18,8 +18,6 @@ from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.tensors import digest
 
-pytestmark = pytest.mark.one_in(1)
-
 SHAPES = {"wide": (200, 501), "turned": (300, 100), "bias": (100,)}
 
 

@@ -61,7 +61,6 @@ def sent(monkeypatch, tmp_path):
     return lambda: int((tmp_path / "sent").read_text())
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("quantized", QUANTIZED)
 def test_a_loop_gets_only_the_frozen_layer_that_differs(tmp_path, sent, quantized):
     model = layers(quantized)
@@ -117,7 +116,6 @@ class Rejoined(LightningModule):
         return torch.optim.SGD(self.layers[0].parameters(), 0.01)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("quantized", QUANTIZED)
 @pytest.mark.long
 def test_a_fit_gets_only_the_frozen_layer_that_differs(tmp_path, sent, quantized):

@@ -41,7 +41,6 @@ def test_the_check_ends_when_all_parameters_have_kept_an_exchange():
     assert exchanges(moves_from=4, undoes=False) == [1, 2, 3, 5]
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("moves_from", [1, 5, 50])
 def test_a_parameter_that_is_moved_late_is_still_found(moves_from):
     with pytest.raises(RuntimeError, match="Parameter 'late' is overwritten"):

@@ -83,7 +83,6 @@ def train(make, wire_dtype, where):
 
 
 @pytest.mark.forks
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("make", [rounds, gossip, outer_gossip])
 def test_results_on_another_device_equal_those_on_the_cpu(make):
     found = on_device(lambda: [train(make, wire_dtype, device()) for wire_dtype in WIRES])

@@ -152,7 +152,6 @@ CASES = [
 ]
 
 
-@pytest.mark.one_in(50)
 @pytest.mark.parametrize("apart", APART, ids=["optima agree", "optima differ"])
 @pytest.mark.parametrize(("count", "peers", "probability", "gamma"), CASES)
 def test_the_distance_between_replicas_stays_bounded(
@@ -163,7 +162,6 @@ def test_the_distance_between_replicas_stays_bounded(
     assert last < 60, "it settles far from where noise and springs alone would hold the replicas"
 
 
-@pytest.mark.one_in(12)
 @pytest.mark.parametrize(("apart", "allowed"), [(0.0, 1.2), (5.0, 2.0)], ids=["optima agree", "optima differ"])
 @pytest.mark.parametrize(
     ("count", "probability"), [(4, 1.0), (4, 0.5), (8, 1.0), (8, 0.5), (32, 1.0), (32, 0.1), (128, 0.02)]

@@ -82,7 +82,6 @@ def test_a_checkpoint_appears_only_after_the_wait_for_replica_files(tmp_path, mo
 
 
 @pytest.mark.parametrize("nfs", [False, True], ids=["local", "open files keep a name"])
-@pytest.mark.one_in(1)
 def test_large_files_of_earlier_saves_are_gone_on_return_and_then_closed(tmp_path, monkeypatch, nfs):
     monkeypatch.setattr("lightning_gossip.saves.disk._LARGE", 0)
 

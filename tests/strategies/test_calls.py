@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
+from faulty_fits import Fault
 from forked import Linear, Recorder, fit
 from lightning.pytorch.callbacks import Callback
-from test_surviving import Fault
 
 import lightning_gossip
 from lightning_gossip import ElasticGossipStrategy

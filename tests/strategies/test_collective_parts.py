@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from forked import Linear, fit
 from processes import run_processes
-from test_contract import SCHEMES
+from schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -33,12 +33,11 @@ REASONS = {
 }
 
 
-@pytest.mark.one_in(8)
 @pytest.mark.parametrize("module", list(REASONS))
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_parts_that_span_replicas_are_refused(tmp_path, scheme, module):
     with pytest.raises(Exception, match=REASONS[module]):
-        fit(tmp_path, module(), SCHEMES[scheme].strategy(start_method="fork"), max_epochs=1)
+        fit(tmp_path, module(), strategy_of(scheme, dealt=False), max_epochs=1)
 
 
 @pytest.mark.parametrize("module", list(REASONS))

@@ -9,19 +9,14 @@ from typing import Any
 import pytest
 import torch
 from forked import Linear, fit, recorded, regression
+from schemes import strategy_of
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip import ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
-STRATEGIES: dict[str, Any] = {
-    "elastic": lambda: ElasticGossipStrategy(start_method="fork"),
-    "outer step": lambda: ElasticGossipStrategy(period=2, outer_lr=0.7, outer_momentum=0.5, start_method="fork"),
-    "local sgd": lambda: LocalSGDStrategy(period=2, start_method="fork"),
-    "downpour": lambda: DownpourStrategy(n_push=1, n_pull=1, start_method="fork"),
-}
 
 View = Callable[[Tensor], Tensor]
 VIEWS: dict[str, View] = {
@@ -78,15 +73,15 @@ class Aliased(Network):
         pytest.param("elastic", "transpose", True, marks=pytest.mark.long),
         ("outer step", "transpose", False),
         ("local sgd", "columns", True),
-        ("downpour", "all", False),
+        ("downpour, every step", "all", False),
     ],
 )
 def test_two_parameters_in_one_memory_train_like_one(tmp_path: Path, strategy: str, view: str, first: bool) -> None:
     """Downpour is asynchronous, so only the optimum that both reach is equal."""
-    epochs, tolerance = (30, 0.2) if strategy == "downpour" else (2, 1e-9)
+    epochs, tolerance = (30, 0.2) if strategy == "downpour, every step" else (2, 1e-9)
     options = {"max_epochs": epochs, "check_val_every_n_epoch": epochs // 2, "val": DataLoader(regression(), 8)}
     expected, actual = (
-        fit(tmp_path, module, STRATEGIES[strategy](), **options)
+        fit(tmp_path, module, strategy_of(strategy), **options)
         for module in (Network(VIEWS[view]), Aliased(VIEWS[view], first))
     )
     for one, other in zip(expected, actual, strict=True):
@@ -126,4 +121,4 @@ def test_a_weight_that_is_tied_on_one_rank_only_is_an_error(tmp_path: Path) -> N
 
     message = r"'alias' is shape \(4, 3\), torch.float64, in the memory of another one, trainable on rank 0 but shape"
     with pytest.raises(Exception, match=message):
-        fit(tmp_path, Half(VIEWS["all"]), STRATEGIES["elastic"](), max_epochs=1)
+        fit(tmp_path, Half(VIEWS["all"]), strategy_of("elastic"), max_epochs=1)

@@ -13,7 +13,7 @@ import torch
 from forked import fit, recorded, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
 from processes import run_processes
-from test_contract import SCHEMES
+from schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -58,7 +58,7 @@ def train(folder, layer, scheme, validates=True, **options):
     """Return the records of both ranks; a scheme of None is DDP."""
     strategy = "ddp_fork_find_unused_parameters_true"
     if scheme is not None:
-        strategy = SCHEMES[scheme].strategy(start_method="fork", dealt=False)
+        strategy = strategy_of(scheme, dealt=False)
     module = Trains(layer, 0.0625 if scheme == "downpour" else 0.125)  # the server adds up
     val = DataLoader(regression(2), 1) if validates else None
     return fit(folder, module, strategy, val=val, **{"max_epochs": 2, "num_sanity_val_steps": 0, **options})
@@ -110,9 +110,8 @@ class Swaps(Caches):
         return nn.Module.train(self, mode)
 
 
-@pytest.mark.one_in(8)
 @pytest.mark.parametrize("layer", [Caches, Merges])
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_eval_computes_comes_from_the_consensus_model(tmp_path, scheme, layer):
     saves = ModelCheckpoint(tmp_path, "last", save_on_train_epoch_end=False)
     ranks = train(tmp_path, layer(), scheme, callbacks=[saves], enable_checkpointing=True)
@@ -122,7 +121,7 @@ def test_what_eval_computes_comes_from_the_consensus_model(tmp_path, scheme, lay
     for rank in ranks:
         torch.testing.assert_close(rank["validated"], expected)
         torch.testing.assert_close(rank["state"]["layer.base"], ones(False))
-    if SCHEMES[scheme].kept is not None:
+    if BY_STEPS[scheme] is not None:
         torch.testing.assert_close(expected, train(tmp_path, layer(), None)[0]["validated"])
 
 
@@ -162,11 +161,10 @@ class Clamps(Caches):
         return self.a.data.clamp_(max=0.5)
 
 
-@pytest.mark.one_in(8)
 @pytest.mark.parametrize("layer", [Renorms, Clamps])
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_a_validation_leaves_no_trace_in_training(tmp_path, scheme, layer):
-    without = train(tmp_path, layer(), None if SCHEMES[scheme].kept else scheme, validates=False)
+    without = train(tmp_path, layer(), None if BY_STEPS[scheme] else scheme, validates=False)
     torch.testing.assert_close(train(tmp_path, layer(), scheme)[0]["state"], without[0]["state"])
 
 
@@ -195,7 +193,7 @@ def test_an_evaluation_leaves_no_trace_in_a_loop_but_a_loaded_model_stays(tmp_pa
     run_processes(tmp_path, 2, body)
 
 
-@pytest.mark.parametrize("scheme", ["diloco", "elastic gossip", "outer step", "local sgd"])
+@pytest.mark.parametrize("scheme", ["diloco", "elastic, period", "outer step", "local sgd"])
 def test_weights_that_are_clamped_after_the_batch_keep_their_limits(tmp_path, scheme):
     class Limited(Caches):
         def maintain(self, rank):
@@ -242,8 +240,7 @@ def logged(tmp_path):
     handler.close()
 
 
-@pytest.mark.one_in(8)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme, logged):
     expected = train(tmp_path, Maintained(), None, max_epochs=3)[0]
     saves = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
@@ -256,9 +253,8 @@ def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path,
     assert "Only some ranks" not in logged()
 
 
-@pytest.mark.one_in(8)
 @pytest.mark.parametrize("options", [{"frozen": False}, {"by": 1}], ids=str)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_the_rule_cannot_decide_is_named_once(tmp_path, scheme, options, logged):
     train(tmp_path, Maintained(**options), scheme)
     [line] = [line for line in logged().splitlines() if "Only some ranks" in line]

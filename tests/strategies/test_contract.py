@@ -1,4 +1,4 @@
-"""What a Trainer's user can rely on under every scheme. A new scheme joins by one line in `SCHEMES`.
+"""What a Trainer's user can rely on under every scheme. A new scheme joins through `BY_STEPS` in `schemes.py`.
 
 The gradients do not depend on the weights. So the final model is the same, however fast the ranks run and whenever they
 exchange.
@@ -11,83 +11,26 @@ import pickle
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, fit, recorded
+from faulty_fits import History, OnceOnly, Pace, run
+from forked import Linear, fit
 from lightning.pytorch.callbacks import Callback
+from modules import Slopes
 from on_device import Accelerator, on_device
-from test_joining import OnceOnly, Pace
-from test_surviving import History, run
-from torch import Tensor, nn
+from schemes import BY_STEPS, BY_THE_CLOCK, strategy_of
+from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
-
-from lightning_gossip import (
-    DiLoCoStrategy,
-    DownpourStrategy,
-    ElasticGossipStrategy,
-    GossipStrategy,
-    LocalSGDStrategy,
-)
 
 pytestmark = pytest.mark.forks
 
-RANKS, STEPS, LR = 2, 7, 0.125
 
-
-class Scheme(NamedTuple):
-    """A strategy, and what remains of a rank's updates in the final model: all, its share, or more (None)."""
-
-    strategy: Any
-    kept: float | None = 1 / RANKS
-
-
-SCHEMES = {
-    "elastic gossip": Scheme(partial(ElasticGossipStrategy, period=2)),
-    "pull": Scheme(partial(GossipStrategy, "pull", period=2)),
-    "asynchronous": Scheme(partial(ElasticGossipStrategy, asynchronous=True, dealt=False)),
-    "push": Scheme(partial(GossipStrategy, "push", period=2)),
-    "downpour": Scheme(partial(DownpourStrategy, n_push=2, n_pull=3, dealt=False), 1.0),
-    "outer step": Scheme(partial(ElasticGossipStrategy, period=2, outer_lr=0.5, outer_momentum=0.5), None),
-    "diloco": Scheme(partial(DiLoCoStrategy, period=3, outer_lr=0.5, outer_momentum=0.5), None),
-    "local sgd": Scheme(partial(LocalSGDStrategy, period=3)),
-}
-TIMED = {
-    "auto": Scheme(partial(LocalSGDStrategy, period="auto", dealt=False), None),
-    "diloco auto": Scheme(partial(DiLoCoStrategy, "auto", 0.5, 0.5, dealt=False), None),
-}
-"""Schemes whose result depends on the clock."""
-
-ALL = SCHEMES | TIMED
-
-
-class Slopes(pl.LightningModule):
-    """A weight whose gradient is the mean of a batch, and a frozen one."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.ones(3, dtype=torch.float64))
-        self.frozen = nn.Parameter(torch.full((3,), 0.1, dtype=torch.float64), requires_grad=False)
-        self.updates = torch.zeros(3, dtype=torch.float64)
-
-    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        self.updates -= LR * batch[0].mean(0).cpu()
-        recorded(self)["updates"] = self.updates
-        return (self.weight * batch[0].mean(0) + self.frozen).sum()
-
-    def on_train_epoch_start(self) -> None:
-        self.note("began")
-
-    def note(self, when: str) -> None:
-        strategy = self.trainer.strategy
-        replica = {"weight": self.weight.data.clone(), "step": strategy.step}
-        counts = {name: n for name, n in vars(strategy.exchange.stats).items() if name in ("exchanges", "pushes")}
-        recorded(self)[when, self.current_epoch] = replica | counts
-
-    def configure_optimizers(self) -> Any:
-        return torch.optim.SGD([self.weight], LR)
+RANKS, STEPS = 2, 7
+ALL = [*BY_STEPS, *BY_THE_CLOCK]
+fixed_shares = partial(strategy_of, dealt=False)
 
 
 class Copies(Callback):
@@ -108,7 +51,7 @@ class Copies(Callback):
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:
     """Return what each rank recorded."""
     own = {name: options.pop(name) for name in ("min_replicas", "restarts", "lost_after") if name in options}
-    strategy = ALL[scheme].strategy(start_method="fork", timeout=timedelta(seconds=60), **own)
+    strategy = fixed_shares(scheme, timeout=timedelta(seconds=60), **own)
     rows = torch.arange(RANKS * steps * 3, dtype=torch.float64).reshape(-1, 3) % 5
     data = DataLoader(TensorDataset(rows), 1)
     options = {"recorder": History(folder), **options}
@@ -123,17 +66,16 @@ def check(ranks: list[Any]) -> None:
     assert (ranks[0]["state"]["weight"] < 0).all()
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("scheme", ALL)
 def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme: str) -> None:
-    synchronous = ALL[scheme].strategy().scheme.synchronous
-    timed = scheme in TIMED
+    synchronous = fixed_shares(scheme).scheme.synchronous
+    timed = scheme in BY_THE_CLOCK
     steps = 2 * STEPS if timed else STEPS  # the first round needs 15 steps
     ranks = train(tmp_path, scheme, Copies(), Pace(0 if synchronous and not timed else 0.05), steps=steps)
     check(ranks)
     alone = [torch.allclose(rank["saved", 2]["weight"], 1 + rank["updates"]) for rank in ranks]
     assert not all(alone), "the replicas have exchanged nothing"
-    if (kept := ALL[scheme].kept) is not None:
+    if (kept := BY_STEPS.get(scheme)) is not None:
         expected = 1 + kept * sum(rank["updates"] for rank in ranks)
         torch.testing.assert_close(ranks[0]["state"]["weight"], expected, rtol=0, atol=1e-12)
         saved = torch.load(tmp_path / "2.ckpt", weights_only=True)["state_dict"]
@@ -150,16 +92,15 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("scheme", ALL)
 def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str) -> None:
-    error = 0 if ALL[scheme].strategy().scheme.synchronous else 1e-12
+    error = 0 if fixed_shares(scheme).scheme.synchronous else 1e-12
     there = partial(train, tmp_path, scheme, accelerator=Accelerator())
     if scheme == "asynchronous":
         with pytest.raises(RuntimeError, match="`asynchronous=True` runs on the CPU"):
             on_device(there)
         return
-    if scheme in TIMED:
+    if scheme in BY_THE_CLOCK:
         ranks = on_device(lambda: there(Pace(0.05), Copies(), steps=2 * STEPS))
         check(ranks)
         assert ranks[0]["saved", 2]["exchanges"] > 0
@@ -170,9 +111,9 @@ def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_min_replicas_changes_nothing_if_no_rank_is_lost(tmp_path: Path, scheme: str) -> None:
-    error = 0 if ALL[scheme].strategy().scheme.synchronous else 1e-12
+    error = 0 if fixed_shares(scheme).scheme.synchronous else 1e-12
     for one, other in zip(train(tmp_path, scheme), train(tmp_path, scheme, min_replicas=1), strict=True):
         torch.testing.assert_close(one["state"], other["state"], rtol=0, atol=error)
 
@@ -186,7 +127,6 @@ class SlowWhileAlone(Pace):
 
 
 @pytest.mark.faults
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "stays away"])
 @pytest.mark.parametrize("scheme", ALL)
 def test_training_continues_without_a_killed_rank(tmp_path: Path, scheme: str, returns: bool) -> None:
@@ -207,7 +147,7 @@ class Diverging(Linear):
 
 
 def diverge(folder: Path, scheme: str, accelerator: Any = "cpu", **options: Any) -> list[Any]:
-    strategy = ALL[scheme].strategy(start_method="fork", **options)
+    strategy = fixed_shares(scheme, **options)
     return run(folder, Pace(0.02), lost=(), module=Diverging(), strategy=strategy, accelerator=accelerator)
 
 
@@ -231,7 +171,6 @@ def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme:
 
 
 @pytest.mark.faults
-@pytest.mark.one_in(8)
 @pytest.mark.parametrize("scheme", ALL)
 def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: str) -> None:
     with pytest.raises(Exception, match=r"NotFinite: .*rank 1"):
@@ -254,11 +193,11 @@ def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: st
 @pytest.mark.parametrize("scheme", ALL)
 def test_bad_arguments_are_named(scheme: str, options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        ALL[scheme].strategy(**options)
+        fixed_shares(scheme, **options)
 
 
 def test_hyperparameters_contain_the_arguments() -> None:
-    for scheme in ALL.values():
-        arguments = scheme.strategy(min_replicas=2).hyperparameters
+    for scheme in ALL:
+        arguments = strategy_of(scheme, min_replicas=2).hyperparameters
         assert arguments.items() >= {"min_replicas": 2, "lost_after": 30.0, "nonfinite": "heal"}.items()
-        assert scheme.strategy().hyperparameters["nonfinite"] == "error"
+        assert strategy_of(scheme).hyperparameters["nonfinite"] == "error"

@@ -11,10 +11,11 @@ import torch
 from forked import Linear, fit, recorded, regression
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from saved import stored
+from schemes import strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
+from lightning_gossip import ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
@@ -75,15 +76,13 @@ def small_tensors_count(monkeypatch: Any) -> None:
     monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 16)
 
 
-STRATEGIES: dict[str, Any] = {"elastic": ElasticGossipStrategy, "diloco": DiLoCoStrategy, "downpour": DownpourStrategy}
 BASE = {"base.weight", "base.bias"}
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", ["elastic", "diloco", "downpour"])
 def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Path, name: str, evaluate: str) -> None:
-    ranks = train(tmp_path, STRATEGIES[name](evaluate=evaluate, start_method="fork"), 2)
+    ranks = train(tmp_path, strategy_of(name, evaluate=evaluate), 2)
     checkpoint, replicas = load_files(tmp_path)
     for rank, replica in zip(ranks, replicas, strict=True):
         if evaluate == "consensus":
@@ -99,7 +98,6 @@ def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Pat
 
 
 @pytest.mark.long
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("ema", [False, True])
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 def test_a_resume_restores_frozen_parameters(tmp_path: Path, evaluate: str, ema: bool) -> None:

@@ -8,13 +8,14 @@ from functools import partial
 import pytest
 import torch
 from forked import Linear, fit, regression
+from modules import LR, Slopes
 from processes import run_processes
-from test_contract import LR, SCHEMES, Slopes
+from schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCo, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGD
+from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
 pytestmark = pytest.mark.forks
 
@@ -90,13 +91,13 @@ class Apart(Slopes):
 
 def replicas(folder, scheme, optimizer, devices=2, **options):
     """Return the weights after a step without an exchange, whose update would have overwritten the last one."""
-    strategy = SCHEMES[scheme].strategy(start_method="fork", evaluate="replica", **options)
+    strategy = strategy_of(scheme, evaluate="replica", **options)
     ranks = fit(folder, Apart(optimizer), strategy, train=DataLoader(regression(), 2), max_steps=23, devices=devices)
     return torch.stack([rank["state"]["weight"] for rank in ranks])
 
 
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
-@pytest.mark.parametrize("scheme", [name for name in SCHEMES if name not in ("asynchronous", "downpour")])
+@pytest.mark.parametrize("scheme", [name for name in BY_STEPS if name not in ("asynchronous", "downpour")])
 def test_copies_train_like_the_parameters_themselves(tmp_path, scheme, optimizer):
     expected = replicas(tmp_path, scheme, partial(torch.optim.SGD, lr=LR))
     torch.testing.assert_close(replicas(tmp_path, scheme, optimizer), expected)
@@ -125,17 +126,10 @@ class Halves(Linear):
         return self.optimizer(list(self.parameters()))
 
 
-OWN_PACE = {
-    "downpour": partial(DownpourStrategy, n_push=1, n_pull=1),
-    "asynchronous": partial(ElasticGossipStrategy, asynchronous=True),
-}
-
-
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
-@pytest.mark.parametrize("scheme", OWN_PACE)
+@pytest.mark.parametrize("scheme", ["downpour, every step", "asynchronous"])
 def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, optimizer):
-    strategy = OWN_PACE[scheme](start_method="fork", dealt=False, evaluate="replica")
+    strategy = strategy_of(scheme, dealt=False, evaluate="replica")
     data = DataLoader(regression(300), 1)
     expected, actual = (
         fit(tmp_path, Halves(optimizer), each, train=data, max_epochs=1) for each in ("ddp_fork", strategy)
@@ -144,10 +138,9 @@ def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, opt
         torch.testing.assert_close(rank["state"], expected[0]["state"], rtol=0, atol=0.2)
 
 
-@pytest.mark.one_in(8)
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", BY_STEPS)
 def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
-    strategy = SCHEMES[scheme].strategy(start_method="fork", dealt=False)
+    strategy = strategy_of(scheme, dealt=False)
     with pytest.raises(Exception, match="The optimizer Hidden overwrites exchanges"):
         fit(tmp_path, Halves(Hidden), strategy, train=DataLoader(regression(300), 1), max_epochs=1)
 
@@ -178,7 +171,6 @@ class Clipped(nn.Linear):
         self.weight.data.clamp_(-0.01, 0.01)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("kind", [Gossip, partial(LocalSGD, period=2), partial(DiLoCo, period=2, outer_warmup=0)])
 def test_a_module_that_undoes_exchanges_ends_the_run_but_limits_do_not(tmp_path, kind):
     def train(layer, rank):

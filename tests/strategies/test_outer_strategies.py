@@ -12,11 +12,11 @@ import pytest
 import torch
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 import lightning_gossip
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, GossipMonitor, LocalSGDStrategy
-from lightning_gossip.strategies.base import ReplicaStrategy
 
 pytestmark = pytest.mark.forks
 
@@ -24,14 +24,7 @@ pytestmark = pytest.mark.forks
 ROUNDS: dict[str, Any] = {"period": 4, "delay": 3}
 
 
-def strategies() -> dict[str, ReplicaStrategy]:
-    return {
-        "local_sgd": LocalSGDStrategy(**ROUNDS, start_method="fork"),
-        "diloco": DiLoCoStrategy(**ROUNDS, wire_dtype=None, outer_warmup=0, start_method="fork"),
-        "diloco, 16 bits": DiLoCoStrategy(**ROUNDS, wire_dtype="bfloat16", start_method="fork"),
-        "elastic gossip": ElasticGossipStrategy(**ROUNDS, outer_lr=0.7, outer_momentum=0.9, start_method="fork"),
-        "elastic gossip, 4 bits": ElasticGossipStrategy(**ROUNDS, wire_dtype="int4", start_method="fork"),
-    }
+KINDS = ["local sgd, delay", "diloco, unrounded", "diloco, 16 bits", "outer step, delay", "elastic, 4 bits"]
 
 
 class TwoLayers(Linear):
@@ -88,27 +81,28 @@ class SetsScale(TwoLayers):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
-@pytest.mark.one_in(2)
-@pytest.mark.parametrize("scheme", ["diloco", "local_sgd", "elastic gossip"])
+@pytest.mark.parametrize("scheme", ["diloco, unrounded", "local sgd, delay", "outer step, delay"])
 def test_a_parameter_that_the_module_sets_ends_as_under_ddp(tmp_path: Path, scheme: str) -> None:
     [ddp, _] = run(tmp_path, "ddp_fork_find_unused_parameters_true", module=SetsScale())
-    for rank in run(tmp_path, strategies()[scheme], module=SetsScale()):
+    for rank in run(tmp_path, strategy_of(scheme, **ROUNDS), module=SetsScale()):
         torch.testing.assert_close(rank["state"]["scale"], ddp["state"]["scale"], rtol=0, atol=1e-12)
 
 
-@pytest.mark.one_in(2)
-@pytest.mark.parametrize("scheme", strategies())
+@pytest.mark.parametrize("scheme", KINDS)
 def test_a_resume_is_exact_during_a_round_and_a_transfer(tmp_path: Path, scheme: str) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", filename="{epoch}", save_top_k=-1)
     unbroken = run(
         tmp_path,
-        strategies()[scheme],
+        strategy_of(scheme, **ROUNDS),
         callbacks=[checkpoint],
         enable_checkpointing=True,
         val=DataLoader(regression(), 8),
     )
     resumed = run(
-        tmp_path, strategies()[scheme], ckpt_path=tmp_path / "saved" / "epoch=0.ckpt", val=DataLoader(regression(), 8)
+        tmp_path,
+        strategy_of(scheme, **ROUNDS),
+        ckpt_path=tmp_path / "saved" / "epoch=0.ckpt",
+        val=DataLoader(regression(), 8),
     )
     for before, after in zip(unbroken, resumed, strict=True):
         assert torch.equal(parameters(before), parameters(after))
@@ -302,8 +296,7 @@ class Beginning(Callback):
         }
 
 
-@pytest.mark.one_in(2)
-@pytest.mark.parametrize("name", strategies())
+@pytest.mark.parametrize("name", KINDS)
 def test_rare_exchanges_continue_from_a_ddp_checkpoint(tmp_path: Path, name: str) -> None:
     """docs/howto/slow_links.md recommends this for a model that is not trained yet."""
     pl.seed_everything(3, verbose=False)
@@ -316,8 +309,8 @@ def test_rare_exchanges_continue_from_a_ddp_checkpoint(tmp_path: Path, name: str
     with warnings.catch_warnings():
         warnings.filterwarnings("error", message=".*Resuming all ranks.*")
         ranks = fit(
-            tmp_path, Linear(), strategies()[name], train=loader, max_steps=12, ckpt_path=path, recorder=recorder,
-            callbacks=[Beginning(recorder)],
+            tmp_path, Linear(), strategy_of(name, **ROUNDS), train=loader, max_steps=12, ckpt_path=path,
+            recorder=recorder, callbacks=[Beginning(recorder)],
         )  # fmt: skip
     for rank in ranks:
         assert torch.equal(rank["begins"]["weight"], saved["state_dict"]["layer.weight"])

@@ -11,10 +11,11 @@ import torch
 from forked import Linear, fit, recorded, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
 from processes import run_processes
+from schemes import strategy_of
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGDStrategy
+from lightning_gossip import Gossip
 
 pytestmark = pytest.mark.forks
 
@@ -60,38 +61,30 @@ class Flow(Linear):
         return torch.optim.SGD(self.parameters(), lr=1e-9)
 
 
-STRATEGIES: dict[str, Any] = {
-    "elastic": lambda **options: ElasticGossipStrategy(start_method="fork", **options),
-    "outer step": lambda: ElasticGossipStrategy(period=2, outer_lr=0.7, outer_momentum=0.9, start_method="fork"),
-    "asynchronous": lambda: ElasticGossipStrategy(asynchronous=True, start_method="fork"),
-    "local sgd": lambda **options: LocalSGDStrategy(period=2, start_method="fork", **options),
-    "diloco": lambda: DiLoCoStrategy(period=2, start_method="fork"),
-    "downpour": lambda: DownpourStrategy(n_push=1, n_pull=1, start_method="fork"),
-    "warm-up": lambda: DownpourStrategy(n_push=1, n_pull=1, warmup_steps=3, dealt=False, start_method="fork"),
-}
-
-
 @pytest.mark.parametrize(
     ("name", "options"),
     [
         ("elastic", {}),
         ("diloco", {}),
-        ("warm-up", {}),
+        ("downpour, warm-up", {}),
         ("elastic", {"accumulate_grad_batches": 2}),
-        *(pytest.param(name, {}, marks=pytest.mark.long) for name in ("outer step", "asynchronous", "downpour")),
+        *(
+            pytest.param(name, {}, marks=pytest.mark.long)
+            for name in ("outer step", "asynchronous", "downpour, every step")
+        ),
     ],
 )
 def test_parameters_initialised_from_data_get_rank_0s_values(
     tmp_path: Path, name: str, options: dict[str, Any]
 ) -> None:
-    ranks = fit(tmp_path, Flow(), STRATEGIES[name](), max_epochs=1, **options)
+    ranks = fit(tmp_path, Flow(), strategy_of(name), max_epochs=1, **options)
     for rank in ranks:
         torch.testing.assert_close(rank["state"]["norm.loc"], -ranks[0]["first"].mean(0), rtol=0, atol=1e-6)
 
 
 @pytest.mark.parametrize("name", ["elastic", pytest.param("local sgd", marks=pytest.mark.long)])
 def test_a_rank_that_skips_its_first_batch_still_gets_rank_0s_values(tmp_path: Path, name: str) -> None:
-    ranks = fit(tmp_path, Flow(skips=True), STRATEGIES[name](), max_epochs=1)
+    ranks = fit(tmp_path, Flow(skips=True), strategy_of(name), max_epochs=1)
     for rank in ranks:
         torch.testing.assert_close(rank["state"]["norm.loc"], -ranks[0]["first"].mean(0), rtol=0, atol=1e-6)
 
@@ -147,7 +140,7 @@ def test_codes_are_rank_zeros_after_the_first_step_and_after_each_save(tmp_path:
         pl.seed_everything(3, verbose=False)
         saves = ModelCheckpoint(folder, filename="last", enable_version_counter=False)
         options: dict[str, Any] = {"callbacks": [saves], "enable_checkpointing": True, "ckpt_path": path}
-        strategy = STRATEGIES["elastic"](evaluate=evaluate)
+        strategy = strategy_of("elastic", evaluate=evaluate)
         return fit(folder, Codes(), strategy, max_epochs=epochs, train=DataLoader(regression(), BATCH), **options)
 
     one, other = whole = train(tmp_path / "whole", 2)

@@ -9,27 +9,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from faulty_fits import Fault
 from forked import Recorder, fit, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
+from modules import Rich
 from running import running
-from test_joining import Rich
-from test_surviving import Fault
+from schemes import strategy_of
 from torch.utils.data import DataLoader
-
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 GONE = "the run's store is gone: the process that held it (rank 0's, or the launcher's) has ended"
-OPTIONS: Any = {"start_method": "fork", "timeout": timedelta(seconds=60), "min_replicas": 1}
-STRATEGIES: dict[str, Any] = {
-    "elastic": lambda: ElasticGossipStrategy(**OPTIONS),
-    "delayed": lambda: ElasticGossipStrategy(period=3, delay=2, **OPTIONS),
-    "outer": lambda: LocalSGDStrategy(period=3, **OPTIONS),
-    "fragments": lambda: DiLoCoStrategy(period=4, fragments=2, delay=1, **OPTIONS),
-    "asynchronous": lambda: ElasticGossipStrategy(asynchronous=True, **OPTIONS),
-    "downpour": lambda: DownpourStrategy(**OPTIONS),
-}
+KINDS = ["elastic", "elastic, delay", "asynchronous", "local sgd", "diloco, fragments", "downpour"]
 MOMENTS: dict[str, dict[str, Any]] = {
     "the first batch": {"hook": "on_train_batch_start", "epoch": 0, "batch": 0},
     "the first step's end": {"hook": "on_train_batch_end", "epoch": 0, "batch": 0},
@@ -63,15 +54,9 @@ def kill_store() -> None:
     store.kill()
 
 
-@pytest.mark.one_in(9)
-@pytest.mark.parametrize(
-    ("strategy", "moment"),
-    [
-        pytest.param(name, moment, marks=[pytest.mark.long] if name != "elastic" and position else [])
-        for name in STRATEGIES
-        for position, moment in enumerate(MOMENTS)
-    ],
-)
+@pytest.mark.cases("elastic-the first batch")
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("strategy", KINDS)
 def test_each_rank_reports_that_the_store_is_gone(tmp_path: Path, strategy: str, moment: str) -> None:
     def kill() -> None:
         (tmp_path / "killed").write_text(str(time.time()))
@@ -83,7 +68,7 @@ def test_each_rank_reports_that_the_store_is_gone(tmp_path: Path, strategy: str,
         fit(
             tmp_path,
             Rich(),
-            recording_endings(STRATEGIES[strategy](), tmp_path),
+            recording_endings(strategy_of(strategy, timeout=timedelta(seconds=60), min_replicas=1), tmp_path),
             devices=3,
             train=DataLoader(regression(96), 4),
             val=DataLoader(regression(), 4),

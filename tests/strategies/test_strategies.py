@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import BatchSizeFinder
+from modules import Gan
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
@@ -99,30 +100,6 @@ def test_a_fit_equals_its_replay(tmp_path: Path, accumulate: int, clip: float | 
             torch.testing.assert_close(ranks[rank]["state"][name], value, rtol=0, atol=1e-12)
 
 
-class Gan(pl.LightningModule):
-    """Two optimizers under manual optimization, with two steps per batch."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.automatic_optimization = False
-        self.generator, self.discriminator = nn.Linear(2, 3), nn.Linear(3, 1)
-
-    def training_step(self, batch: Any, batch_idx: int) -> None:
-        real = batch[0].float()
-        generator, discriminator = self.optimizers()
-        for optimizer, sign in ((generator, 1.0), (discriminator, -1.0)):
-            self.toggle_optimizer(optimizer)
-            fake = self.generator(torch.randn(len(real), 2))
-            loss = sign * (self.discriminator(real).mean() - self.discriminator(fake).mean())
-            optimizer.zero_grad()
-            self.manual_backward(loss)
-            optimizer.step()
-            self.untoggle_optimizer(optimizer)
-
-    def configure_optimizers(self) -> Any:
-        return [torch.optim.SGD(net.parameters(), lr=0.01) for net in (self.generator, self.discriminator)]
-
-
 def test_manual_optimization_counts_one_step_per_batch_and_exchanges_both_networks(tmp_path: Path) -> None:
     ranks = fit(tmp_path, Gan(), elastic(evaluate="replica"), max_epochs=2)
     assert [rank["step"] for rank in ranks] == [12, 12]
@@ -133,7 +110,6 @@ def test_manual_optimization_counts_one_step_per_batch_and_exchanges_both_networ
         assert (first - second).abs().max() < 0.2
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("name", ["gossip_fork", "gossip_notebook", "elastic_gossip_fork", "elastic_gossip_notebook"])
 def test_registered_names_that_fork_fit_and_test(tmp_path: Path, name: str) -> None:
     """The other names need new processes, see test_launch.py."""

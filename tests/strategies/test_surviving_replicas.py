@@ -9,29 +9,20 @@ from typing import Any
 
 import pytest
 import torch
+from faulty_fits import Fault, OnceOnly, Pace, check, run
 from forked import Linear, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
-from test_joining import OnceOnly, Pace
-from test_surviving import Fault, check, run
+from schemes import strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy
-
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
-
-STRATEGIES: dict[str, Any] = {
-    "elastic": (ElasticGossipStrategy, {}),
-    "elastic, delay": (ElasticGossipStrategy, {"period": 3, "delay": 2}),
-    "DiLoCo, delay": (DiLoCoStrategy, {"period": 4, "delay": 2}),
-}
 
 
 def machines(scheme: str = "elastic", **options: Any) -> Any:
     """Return a strategy for two replicas of two ranks each."""
-    make, arguments = STRATEGIES[scheme]
     limits = {"timeout": timedelta(seconds=60), "lost_after": timedelta(seconds=20)}
-    return make(start_method="fork", replica_size=2, **{"min_replicas": 1, **limits, **arguments, **options})
+    return strategy_of(scheme, replica_size=2, **{"min_replicas": 1, **limits, **options})
 
 
 class Synchronous(Linear):
@@ -48,10 +39,10 @@ class Synchronous(Linear):
     ("lost", "scheme"),
     [
         ((3,), "elastic"),
-        pytest.param((0, 1), "DiLoCo, delay", marks=pytest.mark.long),
+        pytest.param((0, 1), "diloco, delay", marks=pytest.mark.long),
         pytest.param((0,), "elastic, delay", marks=pytest.mark.long),
         pytest.param((2, 3), "elastic", marks=pytest.mark.long),
-        pytest.param((2,), "DiLoCo, delay", marks=pytest.mark.long),
+        pytest.param((2,), "diloco, delay", marks=pytest.mark.long),
     ],
 )
 def test_a_replica_returns_after_it_has_lost_one_or_all_of_its_ranks(

@@ -16,7 +16,7 @@ from traffic import count_collectives, here
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.replica.consensus import narrow
 
-pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+pytestmark = pytest.mark.forks
 
 MODEL = 4 * 256 * 256  # bytes
 

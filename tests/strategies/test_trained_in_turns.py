@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,31 +12,17 @@ import torch
 from forked import Linear, fit, recorded
 from lightning.pytorch.callbacks import ModelCheckpoint
 from processes import run_processes
+from schemes import strategy_of
 from torch import Tensor, nn
 
 from lightning_gossip import (
-    DiLoCoStrategy,
-    DownpourStrategy,
-    ElasticGossipStrategy,
     Gossip,
-    GossipStrategy,
-    LocalSGDStrategy,
 )
 
 pytestmark = pytest.mark.forks
 
-STRATEGIES: dict[str, Any] = {
-    "elastic": lambda: ElasticGossipStrategy(evaluate="replica", start_method="fork"),
-    "local sgd": lambda: LocalSGDStrategy(period=2, evaluate="replica", start_method="fork"),
-    "delayed": lambda: ElasticGossipStrategy(period=2, delay=1, evaluate="replica", start_method="fork"),
-    "pull": lambda: GossipStrategy(evaluate="replica", start_method="fork"),
-    "diloco": lambda: DiLoCoStrategy(period=2, evaluate="replica", start_method="fork"),
-    "downpour": lambda: DownpourStrategy(n_push=1, n_pull=1, dealt=False, evaluate="replica", start_method="fork"),
-}
-
-
-def cases(*cheap: str) -> list[Any]:
-    return [name if name in cheap else pytest.param(name, marks=pytest.mark.long) for name in STRATEGIES]
+KINDS = ["elastic", "elastic, delay", "pull", "local sgd", "diloco", "downpour, every step"]
+replicas = partial(strategy_of, evaluate="replica", dealt=False)
 
 
 class Adversaries(Linear):
@@ -71,9 +58,10 @@ class Adversaries(Linear):
         return [torch.optim.SGD(part.parameters(), lr=0.1) for part in (self.critic, self.layer)]
 
 
-@pytest.mark.parametrize("name", cases("elastic", "local sgd"))
+@pytest.mark.cases("elastic", "local sgd")
+@pytest.mark.parametrize("name", KINDS)
 def test_a_critic_that_is_frozen_whenever_a_step_begins_is_exchanged(tmp_path: Path, name: str) -> None:
-    one, other = fit(tmp_path, Adversaries(), STRATEGIES[name](), max_epochs=1)
+    one, other = fit(tmp_path, Adversaries(), replicas(name), max_epochs=1)
     for key in ("critic.weight", "layer.weight"):
         torch.testing.assert_close(
             one["state"][key], other["state"][key], rtol=0, atol=0.02 if name == "diloco" else 1e-9
@@ -84,13 +72,13 @@ def test_a_critic_that_is_frozen_whenever_a_step_begins_is_exchanged(tmp_path: P
 
 @pytest.mark.parametrize("name", ["elastic", pytest.param("local sgd", marks=pytest.mark.long)])
 def test_a_critic_that_was_frozen_when_training_began_is_exchanged(tmp_path: Path, name: str) -> None:
-    one, other = fit(tmp_path, Adversaries(frozen=True), STRATEGIES[name](), max_epochs=1)
+    one, other = fit(tmp_path, Adversaries(frozen=True), replicas(name), max_epochs=1)
     torch.testing.assert_close(one["state"]["critic.weight"], other["state"]["critic.weight"], rtol=0, atol=1e-9)
 
 
 def test_downpour_refuses_a_critic_that_was_frozen_when_training_began(tmp_path: Path) -> None:
     with pytest.raises(Exception, match=r"'critic.weight' is trained now, but was not when the training started"):
-        fit(tmp_path, Adversaries(frozen=True), STRATEGIES["downpour"](), max_epochs=1)
+        fit(tmp_path, Adversaries(frozen=True), replicas("downpour, every step"), max_epochs=1)
 
 
 class Turns(Linear):
@@ -115,19 +103,20 @@ class Turns(Linear):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-@pytest.mark.parametrize("name", cases("elastic", "local sgd"))
+@pytest.mark.cases("elastic", "local sgd")
+@pytest.mark.parametrize("name", KINDS)
 def test_a_layer_is_exchanged_after_its_turn_and_a_resume_is_exact(tmp_path: Path, name: str) -> None:
     def train(folder: Path, epochs: int, path: Path | None = None) -> list[dict[str, Any]]:
         folder.mkdir(exist_ok=True)
         pl.seed_everything(3, verbose=False)
         saves = ModelCheckpoint(folder, filename="last", enable_version_counter=False)
         options: dict[str, Any] = {"callbacks": [saves], "enable_checkpointing": True, "ckpt_path": path}
-        return fit(folder, Turns(), STRATEGIES[name](), max_epochs=epochs, **options)
+        return fit(folder, Turns(), replicas(name), max_epochs=epochs, **options)
 
     one, other = whole = train(tmp_path / "whole", 2)
     assert not torch.equal(one["epoch 0"], other["epoch 0"])
     torch.testing.assert_close(one["epoch 1"], other["epoch 1"], rtol=0, atol=0.02 if name == "diloco" else 1e-9)
-    if name != "downpour":  # its order of events varies
+    if name != "downpour, every step":  # its order of events varies
         train(tmp_path / "parts", 1)
         for unbroken, resumed in zip(whole, train(tmp_path / "parts", 2, tmp_path / "parts/last.ckpt"), strict=True):
             for key, value in unbroken["state"].items():

@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from test_report import GOSSIP, write_run
+from written_runs import GOSSIP, write_run
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.extras import PACKAGES, without_missing

@@ -44,7 +44,6 @@ OPTIONS = ["--ranks", "4", "--mbit", "200", "--step-ms", "28.4"]
      ("1,5B", 1_500_000_000), ("0,125 b", 125_000_000), ("141,108", 141_108), ("1,500M", 1_500_000_000),
      ("1.500.000", 1_500_000), ("1 500 000", 1_500_000), ("1T", 10**12)],
 )  # fmt: skip
-@pytest.mark.one_in(1)
 def test_parameter_counts_accept_suffixes_and_exponents(text: str, number: int) -> None:
     assert parse_parameters(text) == number
 
@@ -59,7 +58,6 @@ def test_a_checkpoint_gives_the_model_size(inside: str, tmp_path: Path) -> None:
     assert read_checkpoint(tmp_path / "model.ckpt") == (numel, 2 * numel)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
     ("optimizer", "numel"), [(torch.optim.AdamW, 9), (torch.optim.SGD, 81), (torch.optim.Adafactor, 9)]
 )
@@ -72,7 +70,6 @@ def test_frozen_parameters_do_not_count_if_an_optimizer_shows_them(optimizer: An
     assert read_checkpoint(tmp_path / "model.ckpt") == (numel, 4 * numel)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("library", ["torch.optim", "transformers.optimization"])
 def test_factored_states_count_as_their_matrices(library: str, tmp_path: Path) -> None:
     layers = nn.Linear(8, 8).requires_grad_(False), nn.Linear(8, 32), nn.Linear(32, 8), nn.Linear(8, 1)
@@ -84,7 +81,6 @@ def test_factored_states_count_as_their_matrices(library: str, tmp_path: Path) -
     assert read_checkpoint(tmp_path / "model.ckpt")[0] == sum(p.numel() for p in network[1:].parameters())
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("name", ["model{}.safetensors", "pytorch_model{}.bin"])
 def test_a_folder_counts_one_whole_model(name: str, tmp_path: Path) -> None:
     save_file = pytest.importorskip("safetensors.torch").save_file
@@ -216,7 +212,6 @@ def test_sent_bytes_are_bounded_by_the_link() -> None:
     assert Downpour(8).outlook(slow).sent <= 100e6 / 8 / 8, "the server's link is shared by all"
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
     ("scheme", "host", "device", "host_of_bfloat16"),
     [

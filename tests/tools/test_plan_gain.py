@@ -8,8 +8,6 @@ import pytest
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.plan.simulation import TCP_SHARE
 
-pytestmark = pytest.mark.one_in(1)
-
 PAGE = Path(__file__).parents[2] / "docs" / "plan.md"
 
 

@@ -92,7 +92,6 @@ def deviations(cell: tuple[str, str]) -> list[float]:
 CELLS = sorted({(row["rate_mbit"], row["setup"]) for row, _ in measured()})
 
 
-@pytest.mark.one_in(9)
 @pytest.mark.parametrize("cell", [cell for cell in CELLS if cell not in OUTSIDE], ids=lambda cell: ", ".join(cell))
 def test_planned_steps_match_the_measured_ones(cell: tuple[str, str]) -> None:
     assert max(map(abs, deviations(cell))) <= TOLERANCE, deviations(cell)

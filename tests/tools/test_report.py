@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -17,55 +17,13 @@ from matplotlib.backends.backend_agg import RendererAgg
 from matplotlib.image import imread
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from torch.utils.tensorboard import SummaryWriter
+from written_runs import DOWNPOUR, GOSSIP, Points, stamp, write_rank, write_run
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools import event_files
 from lightning_gossip.tools.event_files import choose_tag, read_run
 from lightning_gossip.tools.report import curves as report_plots
 from lightning_gossip.tools.report.command import as_markdown, final_numbers
-
-START = 1.7e9  # start time of every run here, in seconds since the epoch
-Points = Mapping[str, list[tuple[int, float]]]
-"""For each tag the steps and values; step s is logged s seconds after the start."""
-
-
-def write_rank(folder: Path, points: Points, late: float = 0.0) -> Path:
-    writer = SummaryWriter(str(folder))
-    for tag, values in points.items():
-        for step, value in values:
-            writer.add_scalar(tag, value, step, walltime=START + late + step)
-    writer.close()
-    return folder
-
-
-def stamp(seconds: float) -> str:
-    return datetime.fromtimestamp(START + seconds, UTC).isoformat()
-
-
-def write_run(folder: Path, ranks: list[Points], **metadata: Any) -> Path:
-    for rank, points in enumerate(ranks):
-        write_rank(folder / f"rank_{rank}", points)
-    (folder / "metadata.json").write_text(json.dumps({"start_time": stamp(0), **metadata}))
-    return folder
-
-
-GOSSIP: Points = {
-    "val_acc": [(10, 0.5), (20, 0.75)],
-    "val_loss": [(10, 1.5), (20, 0.5)],
-    "consensus/val_acc": [(10, 0.6), (20, 0.8)],
-    "gossip/consensus_distance": [(10, 0.0), (20, 0.01)],
-    "gossip/partner_distance": [(10, 0.02), (20, 0.015)],
-    "gossip/bytes_sent": [(10, 4e6), (20, 8e6)],
-    "gossip/wait_seconds": [(10, 0.001), (20, 0.003)],
-    "test_acc": [(21, 0.7)],
-    "consensus/test_acc": [(21, 0.8)],
-}
-DOWNPOUR: Points = {
-    "valid/accuracy": [(10, 40.0), (20, 60.0)],
-    "downpour/bytes_sent": [(10, 1e6), (20, 2e6)],
-    "downpour/wait_seconds": [(20, 0.5)],
-    "downpour/staleness": [(10, 2.0), (20, 4.0)],
-}
 
 
 @pytest.fixture
@@ -276,7 +234,6 @@ def without_scalars(run: Path) -> None:
     write_rank(run / "rank_0", {})
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
@@ -375,7 +332,6 @@ def test_a_run_that_diverged_at_once_stays_in_the_table(tmp_path: Path) -> None:
     assert "| a\\|b |" in as_markdown(pd.DataFrame([row]))
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("name", ["lr_$LR_$SEED", "_first <b>*try*"])
 def test_names_of_runs_and_tags_stay_text(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = []

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_report import DOWNPOUR, GOSSIP, write_run
+from written_runs import DOWNPOUR, GOSSIP, write_run
 
 from lightning_gossip.__main__ import main
 

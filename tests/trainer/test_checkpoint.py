@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import random
 import shutil
 import subprocess
 import sys
@@ -16,56 +15,26 @@ from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
-import numpy as np
 import pytest
 import torch
 from environments import LEAN
 from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from modules import Noisy
 from saved import replica_file, replica_of
-from torch import Tensor, nn
+from schemes import strategy_of
 from torch.utils.data import DataLoader
 
-from lightning_gossip import ElasticGossipStrategy, GossipStrategy
 from lightning_gossip.saves.disk import resolved
 from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = pytest.mark.forks
 
-STRATEGIES: dict[str, Any] = {
-    "elastic": lambda **kwargs: ElasticGossipStrategy(alpha=0.3, **kwargs),
-    "pull": lambda **kwargs: GossipStrategy("pull", **kwargs),
-    "push": lambda **kwargs: GossipStrategy("push", **kwargs),
-}
-
 
 def make(name: str, **kwargs: Any) -> Any:
-    return STRATEGIES[name](start_method="fork", timeout=timedelta(seconds=30), peers="uniform", seed=4, **kwargs)
-
-
-class Noisy(Linear):
-    """Dropout, momentum, a scheduler, and noise from every random generator."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.dropout = nn.Dropout(0.3)
-        self.norm = nn.BatchNorm1d(3, dtype=torch.float64)
-
-    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-        x, y = batch
-        noise = random.random() + float(np.random.random())
-        return nn.functional.mse_loss(self.layer(self.dropout(self.norm(x))).squeeze(1), y + 0.01 * noise)
-
-    def on_train_start(self) -> None:
-        if self.trainer.current_epoch == 0:
-            torch.manual_seed(100 + self.global_rank)
-            random.seed(self.global_rank)
-            np.random.seed(self.global_rank)
-
-    def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
-        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 3, 0.9), "interval": "step"}]
+    alpha = {"alpha": 0.3} if name == "elastic" else {}
+    return strategy_of(name, timeout=timedelta(seconds=30), peers="uniform", seed=4, **alpha, **kwargs)
 
 
 def train(
@@ -97,10 +66,9 @@ def train(
     )
 
 
-@pytest.mark.one_in(6)
 @pytest.mark.parametrize("ema", [False, True])
 @pytest.mark.parametrize("delay", [0, 3])
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", ["elastic", "pull", "push"])
 def test_a_resumed_run_equals_an_unbroken_one_bit_for_bit(tmp_path: Path, name: str, delay: int, ema: bool) -> None:
     schedule = {"period": 4, "delay": delay} if delay else {"probability": 0.7}
     unbroken = train(tmp_path / "unbroken", name, 4, ema=ema, **schedule)
@@ -132,7 +100,6 @@ def test_a_resumed_run_is_exact_if_the_loader_was_created_early(tmp_path: Path) 
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("ema", [False, True])
 def test_resuming_a_finished_run_gives_the_saved_consensus(tmp_path: Path, ema: bool) -> None:
     train(tmp_path, "elastic", 2, evaluate="consensus", ema=ema)
@@ -163,7 +130,6 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "saved"
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("devices", [2, 6])
 def test_resuming_on_another_world_size_warns_and_starts_from_the_consensus(
     tmp_path: Path, saved: Path, devices: int, monkeypatch: Any
@@ -273,7 +239,6 @@ def test_a_missing_replica_file_is_named(tmp_path: Path, saved: Path, monkeypatc
     assert "rank_1.pt is missing" in damaged(tmp_path, saved, Path.unlink, monkeypatch)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("part", [0, 0.5, 0.99])
 def test_a_truncated_replica_file_is_named(tmp_path: Path, saved: Path, monkeypatch: Any, part: float) -> None:
     def truncate(file: Path) -> None:

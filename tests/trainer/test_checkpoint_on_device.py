@@ -49,7 +49,6 @@ def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
     assert torch.equal(merged, 2 * bias)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("evaluate", "plugins"), [("consensus", [AsyncCheckpointIO]), ("replica", [])])
 def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, evaluate, plugins):
     def train():

@@ -9,7 +9,7 @@ import pytest
 from dealt import TIMEOUT, Numbered, Walk, alike, downpour, samples, train
 from forked import Linear, fit
 from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
-from test_contract import SCHEMES
+from schemes import strategy_of
 from torch.utils.data import DataLoader, Subset
 
 from lightning_gossip import ElasticGossipStrategy
@@ -78,13 +78,13 @@ def test_ranks_of_unequal_speed_take_part_in_saves(
     ("hook", "evaluate"),
     [("on_train_epoch_end", "consensus"), ("on_train_epoch_start", "replica"), ("on_train_end", "consensus")],
 )
-@pytest.mark.parametrize("scheme", ["asynchronous", "downpour", "elastic gossip", "diloco"])
+@pytest.mark.parametrize("scheme", ["asynchronous", "downpour", "elastic, period", "diloco"])
 def test_a_save_on_rank_zero_alone_is_named(tmp_path, scheme, hook, evaluate):
     def save(trainer, module):
         if trainer.is_global_zero:
             trainer.save_checkpoint(tmp_path / "alone.ckpt")
 
-    strategy = SCHEMES[scheme].strategy(start_method="fork", evaluate=evaluate, dealt=None)
+    strategy = strategy_of(scheme, evaluate=evaluate)
     with pytest.raises(Exception, match=r"trainer.save_checkpoint.*also.*`is_global_zero`") as caught:
         fit(tmp_path, Linear(), strategy, max_epochs=2, callbacks=[LambdaCallback(**{hook: save})])
     assert "same number of batches" not in str(caught.value)

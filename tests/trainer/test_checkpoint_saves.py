@@ -15,8 +15,9 @@ import pytest
 import torch
 from forked import fit
 from lightning.pytorch.callbacks import ModelCheckpoint
+from modules import Noisy
 from saved import replica_of
-from test_checkpoint import Noisy, make
+from schemes import strategy_of
 
 from lightning_gossip.trainer.checkpoints import files
 from lightning_gossip.trainer.internals import ranks
@@ -41,7 +42,7 @@ class FailingIO(files.AtomicCheckpointIO):
 @pytest.mark.parametrize("suffix", ["rank_1.pt", "last.ckpt"])
 def test_a_failing_save_ends_the_run_and_leaves_the_last_checkpoint_intact(tmp_path: Path, suffix: str) -> None:
     checkpoint = ModelCheckpoint(dirpath=tmp_path / "saved", filename="last", enable_version_counter=False)
-    strategy = make("elastic", checkpoint_io=FailingIO(suffix))
+    strategy = strategy_of("elastic, uniform", checkpoint_io=FailingIO(suffix))
     with pytest.raises(Exception, match="no space left on device"):
         fit(tmp_path, Noisy(), strategy, max_epochs=3, callbacks=[checkpoint], enable_checkpointing=True)
     path = tmp_path / "saved" / "last.ckpt"
@@ -65,7 +66,7 @@ def save_at_every_step(folder: Path) -> None:
     kept = ModelCheckpoint(dirpath=folder / "saved", filename="same", every_n_epochs=1, enable_version_counter=False)
     steps = 3000  # about 20 seconds: it ends even if nothing kills it
     fit(
-        folder, Noisy(), make("elastic"), max_epochs=-1, max_steps=steps, callbacks=[checkpoint, kept],
+        folder, Noisy(), strategy_of("elastic, uniform"), max_epochs=-1, max_steps=steps, callbacks=[checkpoint, kept],
         enable_checkpointing=True,
     )  # fmt: skip
 

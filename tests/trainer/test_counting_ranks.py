@@ -12,9 +12,10 @@ import torch
 from forked import Linear, Recorder, regression
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from ranks import Rank, run_ranks
+from schemes import strategy_of
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
@@ -118,7 +119,6 @@ def test_max_steps_counts_the_steps_of_the_rank_with_most_batches(tmp_path: Path
     assert (results[0]["global_step"], [result["batches"] for result in results]) == (20, [16, 20])
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("sized", [True, False], ids=["sized", "unsized"])
 def test_checkpoints_every_n_steps(tmp_path: Path, sized: bool) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", filename="{step}", every_n_train_steps=10, save_top_k=-1)
@@ -129,7 +129,6 @@ def test_checkpoints_every_n_steps(tmp_path: Path, sized: bool) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.one_in(9)
 @pytest.mark.parametrize(
     "kwargs",
     [
@@ -157,7 +156,6 @@ def test_all_at_once_on_three_ranks(tmp_path: Path, kwargs: dict[str, Any], leng
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("lengths", [(30, 12), (12, 30)], ids=str)
 def test_downpour_workers_with_unequal_numbers_of_batches(tmp_path: Path, lengths: tuple[int, ...]) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "a", every_n_train_steps=7, save_top_k=-1)
@@ -187,20 +185,15 @@ def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path) -> None:
     assert results[0]["epoch"] == 1
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("empty", [0, 1])
-@pytest.mark.parametrize("name", ["elastic", "push", "downpour"])
+@pytest.mark.parametrize("name", ["elastic", "push, period", "downpour, warm-up"])
 def test_a_rank_without_batches_is_done(tmp_path: Path, empty: int, name: str) -> None:
-    strategy: Any = {
-        "elastic": ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30)),
-        "push": GossipStrategy("push", period=2, start_method="fork", timeout=timedelta(seconds=30)),
-        "downpour": DownpourStrategy(warmup_steps=2, start_method="fork", timeout=timedelta(seconds=30)),
-    }[name]
+    strategy = strategy_of(name, timeout=timedelta(seconds=30))
     lengths = (0, 6) if empty == 0 else (6, 0)
     module = Uneven([lengths], val=(0, 3) if empty == 0 else (3, 0))
     callbacks = [ModelCheckpoint(tmp_path / "a", every_n_train_steps=4, save_top_k=-1)]
     results = train(tmp_path, module, strategy, callbacks, val_check_interval=3, max_epochs=2)
-    if name == "downpour":
+    if name == "downpour, warm-up":
         for result in results:
             result["step"] = 0  # each worker has its own
     check_alike(results)

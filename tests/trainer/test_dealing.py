@@ -42,7 +42,6 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
     assert len({tuple(result["validated"]) for result in results}) == 1
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize(
     "loader",
     [
@@ -87,7 +86,6 @@ def test_a_custom_batch_sampler(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize(
     ("limit", "expected"), [(5, 15), (0.5, 24), (1.0, 48), (100, 48), (1, 3)], ids=lambda value: str(value)
 )
@@ -134,7 +132,6 @@ class Fetchers(pl.Callback):
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("dealt", [True, False])
 def test_reloading_the_loader_frees_the_old_data_fetchers(tmp_path: Path, dealt: bool) -> None:
     options: dict[str, Any] = {"max_epochs": 4, "reload_dataloaders_every_n_epochs": 1, "callbacks": [Fetchers()]}
@@ -252,7 +249,6 @@ class Unsupported(Walk):
         return super().training_step(batch[0] if isinstance(batch, list) and len(batch) == 2 else batch, batch_idx)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None:
     results = train(tmp_path, Unsupported(name), devices=2, max_epochs=2)
@@ -260,14 +256,12 @@ def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None
     assert counts == {"iterable": [12, 12], "few": [1, 1], "plain": [8, 8]}.get(name, [6, 6])
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(Exception, match=f"`dealt=True` needs .* but .*{UNSUPPORTED[name][1]}"):
         train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("kwargs", "option"),
     [

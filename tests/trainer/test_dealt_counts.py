@@ -19,7 +19,6 @@ pytestmark = pytest.mark.forks
 
 
 @pytest.mark.long
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("interval", [0.25, 0.34, 1.0])
 def test_validation_intervals_as_fractions_of_an_epoch(tmp_path: Path, interval: float) -> None:
     results = train(tmp_path, Walk(400, SLOW), val_check_interval=interval, max_epochs=2)
@@ -53,7 +52,6 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
     assert all(step % 15 == 0 for _, step in results[0]["validated"])
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("dealt", [None, False])
 def test_the_first_rank_at_max_steps_ends_training_for_all(tmp_path: Path, dealt: bool | None) -> None:
     results = train(
@@ -90,7 +88,6 @@ def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("rows", [96, 90], ids=["even", "uneven"])
 def test_a_collective_in_every_step_gives_all_ranks_equally_many_batches(tmp_path: Path, rows: int) -> None:
     class Pooled(Walk):

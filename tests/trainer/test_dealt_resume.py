@@ -13,8 +13,7 @@ import torch
 from dealt import SLOW, Walk, alike, batches, downpour, samples, train
 from forked import recorded
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+from schemes import strategy_of
 
 pytestmark = pytest.mark.forks
 
@@ -37,7 +36,6 @@ def saver(folder: Path, every: int) -> ModelCheckpoint:
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(
     ("before", "after", "workers"),
     [
@@ -167,26 +165,19 @@ class Kill(Callback):
 
 
 def fault_tolerant(name: str, **kwargs: Any) -> Any:
-    make: Any = {
-        "downpour": DownpourStrategy,
-        "elastic": ElasticGossipStrategy,
-        "push": lambda **options: GossipStrategy("push", period=3, **options),
-        "local": lambda **options: LocalSGDStrategy(period=4, **options),
-    }[name]
     options = {"min_replicas": 1, "lost_after": timedelta(seconds=20), "timeout": timedelta(seconds=60), "dealt": True}
-    return make(start_method="fork", **options | kwargs)
+    return strategy_of(name, **options | kwargs)
 
 
 @pytest.mark.long
-@pytest.mark.one_in(2)
 @pytest.mark.faults
 @pytest.mark.parametrize(
     ("name", "victim"),
     [
         ("downpour", 2),
         ("elastic", 0),
-        *(pytest.param(name, 2, marks=pytest.mark.long) for name in ("elastic", "push", "local")),
-        *(pytest.param(name, 0, marks=pytest.mark.long) for name in ("downpour", "push", "local")),
+        *(pytest.param(name, 2, marks=pytest.mark.long) for name in ("elastic", "push, period", "local sgd")),
+        *(pytest.param(name, 0, marks=pytest.mark.long) for name in ("downpour", "push, period", "local sgd")),
     ],
 )
 def test_a_lost_rank_loses_only_its_claimed_batches(tmp_path: Path, name: str, victim: int) -> None:
@@ -206,7 +197,7 @@ def test_a_lost_rank_loses_only_its_claimed_batches(tmp_path: Path, name: str, v
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["elastic", "push", "local"])
+@pytest.mark.parametrize("name", ["elastic", "push, period", "local sgd"])
 def test_synchronous_strategies_can_request_batches_on_demand(tmp_path: Path, name: str) -> None:
     callbacks = [saver(tmp_path, 10)]
     strategy = fault_tolerant(name, min_replicas=None)

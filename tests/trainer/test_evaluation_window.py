@@ -118,7 +118,6 @@ def assert_same_steps(with_swaps: list[dict[str, Any]], without: list[dict[str, 
         torch.testing.assert_close(torch.stack(ours["steps"]), torch.stack(theirs["steps"]), rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("by", ["copy", "exchange", "memory"])
 @pytest.mark.parametrize(("start", "end"), PAIRS)
 def test_a_callback_that_swaps_in_an_average_does_not_change_training(
@@ -133,7 +132,6 @@ def test_a_callback_that_swaps_in_an_average_does_not_change_training(
     assert not torch.equal(ranks[0]["steps"][-1], ranks[1]["steps"][-1]), "the test needs replicas that differ"
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("start", "end"), PAIRS)
 def test_a_module_that_swaps_weights_in_its_hooks_trains_as_without(tmp_path: Path, start: str, end: str) -> None:
     class Swaps(Replicas):
@@ -171,7 +169,6 @@ class ScheduleFree(torch.optim.SGD):
                 p.data.lerp_(anchor, weight)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("start", "end"), [*PAIRS[:2], ("on_validation_model_eval", "on_validation_model_train")])
 def test_validation_does_not_change_training_with_schedule_free_optimizers(
     tmp_path: Path, start: str, end: str
@@ -362,7 +359,6 @@ def test_a_save_on_an_exception_in_validation_holds_the_replica(tmp_path: Path) 
     assert torch.equal(torch.cat([value.view(-1) for value in state.values()]), replica)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("fn", ["validate", "test"])
 def test_standalone_evaluation_keeps_the_weights_that_a_callback_sets(tmp_path: Path, fn: str, evaluate: Any) -> None:

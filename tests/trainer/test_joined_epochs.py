@@ -8,10 +8,9 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
+from faulty_fits import OnceOnly, Pace, run, surviving
 from forked import Linear, recorded, regression
 from lightning.pytorch.callbacks import Callback
-from test_joining import OnceOnly, Pace
-from test_surviving import run, surviving
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 from waiting import until

@@ -77,7 +77,6 @@ class Warned(Linear):
             trainer.callbacks[-1].seen["warned"] = found
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("period", "limits", "most"),
     [

@@ -7,6 +7,7 @@ import shutil
 import signal
 import time
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -16,22 +17,18 @@ from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from saved import KEY, replica_of
+from schemes import strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 
 pytestmark = [pytest.mark.forks, pytest.mark.skipif(not os.path.exists("/proc/self/cwd"), reason="needs Linux")]
 
 SAVED = "/proc/self/cwd/saved"
+DILOCO = partial(strategy_of, "diloco", period=4, outer_warmup=0)
+LOCAL_SGD = partial(strategy_of, "local sgd", period=4)
 """One absolute path, which leads each process to its own folder."""
-
-SCHEMES = {
-    "DiLoCo": lambda **options: DiLoCoStrategy(period=4, outer_warmup=0, **options),
-    "LocalSGD": lambda **options: LocalSGDStrategy(period=4, **options),
-    "gossip": lambda **options: ElasticGossipStrategy(period=4, delay=3, min_replicas=1, **options),
-}
 
 
 class Wide(Linear):
@@ -63,11 +60,11 @@ def train(tmp_path, monkeypatch):
     monkeypatch.setattr(pl.Trainer, "_fit_impl", on_disk)
     monkeypatch.setattr("lightning_gossip.trainer.checkpoints.saving.rank_zero_warn", (tmp_path / "warned").write_text)
 
-    def run(disks, epochs, ckpt_path=None, scheme="DiLoCo", saving=(), module=None, callbacks=(), **trainer):
+    def run(disks, epochs, ckpt_path=None, scheme=DILOCO, saving=(), module=None, callbacks=(), **trainer):
         on["disks"] = disks
         saver = ModelCheckpoint(**{"filename": "{epoch}", "save_last": True} | dict(saving))
         saver.dirpath = SAVED  # the constructor would resolve it
-        strategy = SCHEMES[scheme](start_method="fork", evaluate="replica", timeout=timedelta(seconds=60))
+        strategy = scheme(evaluate="replica", timeout=timedelta(seconds=60))
         options = {"max_epochs": epochs, "ckpt_path": ckpt_path, "enable_checkpointing": True, "devices": len(disks)}
         callbacks = [saver, *callbacks]
         return fit(
@@ -91,10 +88,14 @@ def referred(disk):
     return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in disk.glob("saved/*.ckpt")}
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(
     ("ckpt_path", "scheme"),
-    [("last", "DiLoCo"), (f"{SAVED}/epoch=1.ckpt", "LocalSGD"), pytest.param("last", "gossip", marks=pytest.mark.long)],
+    [
+        ("last", DILOCO),
+        (f"{SAVED}/epoch=1.ckpt", LOCAL_SGD),
+        ("last", partial(strategy_of, "elastic, delay", period=4, delay=3, min_replicas=1)),
+    ],
+    ids=["diloco", "local sgd", "elastic"],
 )
 def test_a_resume_on_own_disks_is_exact(tmp_path, train, ckpt_path, scheme):
     unbroken = train("xy", 3, scheme=scheme)
@@ -132,11 +133,10 @@ def test_a_checkpoint_is_evaluated_on_own_disks(tmp_path, train):
 
     data, quiet = DataLoader(regression(), 24), {"logger": False, "enable_progress_bar": False, "accelerator": "cpu"}
     [expected] = pl.Trainer(**quiet).validate(Wide(), data, tmp_path / "a/saved/last.ckpt")
-    trainer = pl.Trainer(devices=2, strategy=SCHEMES["DiLoCo"](start_method="fork"), callbacks=[Moves()], **quiet)
+    trainer = pl.Trainer(devices=2, strategy=DILOCO(), callbacks=[Moves()], **quiet)
     assert trainer.validate(Wide(), data, "saved/last.ckpt") == [pytest.approx(expected)]
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize(("keep", "disks"), [(shutil.move, "ab"), (shutil.copy, "aa")], ids=["mv", "cp"])
 def test_a_checkpoint_under_another_name_keeps_its_replicas(tmp_path, train, keep, disks):
     """Until it is removed."""
@@ -170,7 +170,6 @@ class SlowIO(TorchCheckpointIO):
         super().save_checkpoint(checkpoint, path, storage_options)
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("disks", ["aa", pytest.param("ab", marks=pytest.mark.long)])
 def test_late_writes_with_a_link_to_the_last_checkpoint(tmp_path, train, disks):
     saving = {"filename": "{step}", "every_n_train_steps": 1, "save_last": "link"}
@@ -196,8 +195,9 @@ def test_a_full_disk_is_named_and_the_last_checkpoint_stays(tmp_path, train):
     assert not (tmp_path / "warned").exists()
 
 
-@pytest.mark.one_in(1)
-@pytest.mark.parametrize(("scheme", "models"), [("DiLoCo", 6), pytest.param("LocalSGD", 5, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("scheme", "models"), [(DILOCO, 6), pytest.param(LOCAL_SGD, 5, marks=pytest.mark.long)], ids=["diloco", "local sgd"]
+)
 def test_each_machine_stores_everything_once(tmp_path, train, scheme, models):
     """DDP writes three models' worth: the weights and AdamW's two averages."""
     train("ab", 1, scheme=scheme, saving={"save_last": False}, module=(module := Wide(400)))
@@ -221,7 +221,6 @@ class Kills(AtomicCheckpointIO):
 
 
 @pytest.mark.faults
-@pytest.mark.one_in(6)
 @pytest.mark.parametrize("after", [True, False])
 @pytest.mark.parametrize("file", ["last.ckpt", "rank_0.pt", "rank_1.pt"])
 def test_after_a_kill_in_a_save_all_resume_from_one_save(tmp_path, train, file, after):
@@ -250,14 +249,14 @@ def test_removing_a_checkpoint_of_an_earlier_run_leaves_the_others_in_its_direct
 
 
 @pytest.mark.faults
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("lost", [0, 1])
-def test_the_remaining_ranks_save_again_what_a_lost_rank_was_to_store(tmp_path, train, monkeypatch, lost):
+def test_the_remaining_ranks_save_again_what_a_lost_rank_was_to_store(tmp_path, train, lost):
     """Only the first rank's file has the global parameters and the momentum."""
-    monkeypatch.setitem(SCHEMES, "elastic", lambda **options: SCHEMES["DiLoCo"](min_replicas=2, **options))
     torch.save(None, tmp_path / f"rank_{lost}.pt")
     saving = {"filename": "last", "save_last": False, "enable_version_counter": False}
-    train("aaa", 2, scheme="elastic", saving=saving, plugins=[Kills(f"rank_{lost}.pt", after=False)])
+    train(
+        "aaa", 2, scheme=partial(DILOCO, min_replicas=2), saving=saving, plugins=[Kills(f"rank_{lost}.pt", after=False)]
+    )
     path, left = tmp_path / "a/saved/last.ckpt", [rank for rank in range(3) if rank != lost]
     assert torch.load(path, weights_only=True)[KEY]["ranks"] == left
     one, other = (replica_of(path, rank)[KEY]["state"]["outer"] for rank in left)

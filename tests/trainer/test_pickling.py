@@ -89,7 +89,6 @@ class Writes(Callback):
 
 
 @pytest.mark.long
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("number", range(3))
 def test_modules_metrics_and_callbacks_can_be_pickled_during_training(tmp_path: Path, number: int) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", "last", monitor=None)

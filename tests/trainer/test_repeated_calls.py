@@ -19,7 +19,7 @@ from lightning_gossip.coordination.store import connections
 from lightning_gossip.coordination.store.connections import Connections
 from lightning_gossip.coordination.store.watch import tcp_store_of
 
-pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+pytestmark = pytest.mark.forks
 
 LISTS_KEYS = hasattr(dist.Store, "list_keys")
 long = pytest.mark.long

@@ -30,12 +30,12 @@ def test_a_restarted_training_equals_an_unbroken_one(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
-        ("gossip", KILLED),
-        ("gossip", (*RAISED, "--min-replicas", 1)),
-        ("rounds", RAISED),
-        ("rounds", (*KILLED, "--min-replicas", 1)),
-        ("downpour", KILLED),
-        ("downpour", (*RAISED, "--min-replicas", 1)),
+        ("ElasticGossip", KILLED),
+        ("ElasticGossip", (*RAISED, "--min-replicas", 1)),
+        ("DiLoCo", RAISED),
+        ("DiLoCo", (*KILLED, "--min-replicas", 1)),
+        ("Downpour", KILLED),
+        ("Downpour", (*RAISED, "--min-replicas", 1)),
     ],
 )
 def test_every_strategy_finishes_after_a_restart(tmp_path: Path, strategy: str, options: tuple[Any, ...]) -> None:

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 from dealt import TIMEOUT, Numbered, Walk, downpour, train
+from faulty_fits import OnceOnly
 from forked import recorded
 from lightning.pytorch.callbacks import ModelCheckpoint
-from test_joining import OnceOnly
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Subset
 

@@ -8,15 +8,16 @@ from functools import partialmethod
 
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from forked import fit, regression
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.strategies import ModelParallelStrategy
 from processes import run_processes
 from saved import stored
+from schemes import SCHEMES, strategy_of
+from sharded_network import Network, Steps, whole_state
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 from torch.optim.swa_utils import AveragedModel
@@ -27,72 +28,30 @@ from lightning_gossip import (
     DownpourStrategy,
     ElasticGossipStrategy,
     Gossip,
-    GossipStrategy,
-    LocalSGDStrategy,
 )
 
 pytestmark = pytest.mark.forks
 
-DILOCO = {"period": 4, "wire_dtype": None, "outer_warmup": 0}
-SCHEMES = {
-    "DiLoCo, delay": (DiLoCoStrategy, DILOCO | {"delay": 3}),
-    "DiLoCo": (DiLoCoStrategy, DILOCO),
-    "DiLoCo, fragments": (DiLoCoStrategy, DILOCO | {"fragments": 2, "delay": 1}),
-    "DiLoCo, 16 bits": (DiLoCoStrategy, DILOCO | {"wire_dtype": torch.bfloat16}),
-    "LocalSGD": (LocalSGDStrategy, {"period": 1}),
-    "LocalSGD, delay": (LocalSGDStrategy, {"period": 3, "delay": 2}),
-    "elastic, delay": (ElasticGossipStrategy, {"period": 3, "delay": 2}),
-    "elastic": (ElasticGossipStrategy, {"period": 1}),
-    "elastic, outer step": (ElasticGossipStrategy, {"period": 3, "outer_lr": 0.7, "outer_momentum": 0.5}),
-    "pull": (GossipStrategy, {"period": 2}),
-}
+SHARDED = [
+    "diloco, unrounded",
+    "diloco",
+    "diloco, fragments",
+    "diloco, 16 bits",
+    "local sgd, every step",
+    "local sgd, delay",
+    "elastic",
+    "elastic, delay",
+    "outer step",
+    "pull, period",
+]
 ROWS = 96
 SHARD = "lightning_gossip_shard"
 
 
-def whole_state(module):
-    return {name: v.full_tensor() if isinstance(v, DTensor) else v.clone() for name, v in module.state_dict().items()}
-
-
-class Network(Linear):
-    """Has odd sizes, and a last layer of which the second rank gets nothing."""
-
-    def __init__(self, shards=True, **options):
-        super().__init__()
-        torch.manual_seed(0)
-        self.layer, self.shards, self.options = self.layers().double(), shards, options
-
-    def layers(self):
-        return nn.Sequential(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 4), nn.Tanh(), nn.Linear(4, 1))
-
-    def configure_model(self):
-        if self.shards and not hasattr(self.layer, "reshard"):
-            for part in (self.layer[0], self.layer):
-                fully_shard(part, mesh=self.device_mesh["member"], **self.options)
-
-
-class Steps(Recorder):
-    """Records the whole replica at the start, after each batch and at the end."""
-
-    def on_train_start(self, trainer, module, *args):
-        self.seen.setdefault("steps", []).append(whole_state(module))
-
-    on_train_batch_end = on_train_start
-
-    def on_validation_end(self, trainer, module):
-        self.seen.setdefault("distances", []).append(trainer.strategy.consensus_distance or 0.0)
-
-    def on_train_end(self, trainer, module):
-        self.seen |= {"state": whole_state(module), "bytes": trainer.strategy.exchange.stats.bytes_sent}
-
-    def on_fit_end(self, trainer, module):
-        self.seen["metrics"] = {name: float(value) for name, value in trainer.callback_metrics.items()}
-        torch.save(self.seen, self.folder / f"rank_{trainer.global_rank}.pt")
-
-
-def train(folder, module, scheme="DiLoCo, delay", arguments=(), data=None, **trainer):
-    make, usual = SCHEMES[scheme]
-    strategy = make(**{"start_method": "fork", "replica_size": 2} | usual | dict(arguments))
+def train(folder, module, scheme="diloco, unrounded", arguments=(), data=None, **trainer):
+    # blocks of 4 bits end with a shard, so they are rounded otherwise than without shards
+    unrounded = {"wire_dtype": None, "outer_warmup": 0} if SCHEMES[scheme].kind == "DiLoCo" else {}
+    strategy = strategy_of(scheme, **{"replica_size": 2} | unrounded | SCHEMES[scheme].arguments | dict(arguments))
     data = data or regression(ROWS)
     trainer = {"devices": 4, "max_epochs": 2, "train": DataLoader(data, 4), "val": DataLoader(data, 12)} | trainer
     saves = any(isinstance(callback, ModelCheckpoint) for callback in trainer.get("callbacks", ()))
@@ -104,7 +63,7 @@ def assert_alike(ours, theirs, atol=1e-12, keys=("steps", "state", "distances"))
         torch.testing.assert_close([rank[key] for rank in ours], [rank[key] for rank in theirs], rtol=0, atol=atol)
 
 
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", SHARDED)
 def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
     ranks = train(tmp_path, module := Network(), scheme)
     assert_alike(ranks, train(tmp_path, Network(shards=False), scheme))
@@ -123,7 +82,7 @@ class Wide(Network):
 
 @pytest.mark.long
 @pytest.mark.parametrize("wire_dtype", ["int4", "int8"])
-@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay"])
+@pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic, delay"])
 def test_each_rank_sends_its_share_in_few_bits(tmp_path, scheme, wire_dtype):
     """The consensus model is rounded once between two shards, and twice among the four ranks without shards."""
     arguments = {"wire_dtype": wire_dtype}
@@ -180,7 +139,7 @@ class Copied(Network):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic"])
+@pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic"])
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -217,7 +176,7 @@ class Uneven:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic"])
+@pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic"])
 def test_replicas_may_have_different_numbers_of_batches(tmp_path, scheme):
     options = {"train": DataLoader(regression(ROWS), 4, sampler=Uneven()), "use_distributed_sampler": False}
     assert_alike(*(train(tmp_path, Network(shards), scheme, **options) for shards in (True, False)))
@@ -229,7 +188,7 @@ class Normalized(Network):
 
 
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
-@pytest.mark.parametrize("scheme", ["DiLoCo, delay", "elastic, delay", "elastic, outer step"])
+@pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic, delay", "outer step"])
 def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate, monkeypatch):
     monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 8)
 
@@ -255,7 +214,6 @@ class Averaging(WeightAveraging):
 
 
 @pytest.mark.long
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("averaged", [True, False])
 def test_weight_averaging_resumes_from_the_checkpoint_alone(tmp_path, averaged):
     """Also from one that was saved without it."""
@@ -396,4 +354,4 @@ def test_a_fault_in_one_shard_ends_the_run(tmp_path, fault):
     with pytest.raises(
         (ProcessRaisedException, ProcessExitedException), match="not finite" if fault == "NaN" else None
     ):
-        train(tmp_path, Network(), "DiLoCo", {"timeout": timedelta(seconds=10)}, callbacks=callbacks)
+        train(tmp_path, Network(), "diloco", {"timeout": timedelta(seconds=10)}, callbacks=callbacks)

@@ -6,7 +6,7 @@ import pytest
 import torch
 from forked import fit, regression
 from lightning.pytorch import Trainer
-from test_sharded import Network, Steps
+from sharded_network import Network, Steps
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy
 from torch.multiprocessing import ProcessRaisedException
@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy
 
-pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+pytestmark = pytest.mark.forks
 
 
 def strategy():

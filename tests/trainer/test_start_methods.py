@@ -58,7 +58,6 @@ def test_ranks_continue_from_the_launching_process_and_return_the_weights(
     assert all(torch.equal(value, returned[name]) for name, value in ranks[0]["state"].items())
 
 
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("with_hydra", [True, False])
 def test_a_script_is_started_again_in_the_folder_of_its_first_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_hydra: bool

@@ -26,7 +26,7 @@ from lightning_gossip import (
     ReplicaFabricStrategy,
 )
 
-pytestmark = [pytest.mark.forks, pytest.mark.one_in(1)]
+pytestmark = pytest.mark.forks
 
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from environments import LEAN
 from machines import Machines
-from test_docs import FENCE, ROOT
+from pages import FENCE, ROOT
 from waiting import until
 
 from benchmarks.shared.namespaces import NetworkUnavailable
@@ -39,8 +39,8 @@ add rule ip router through iifname eth0 ct state != established drop'
 PROGRAM = """
 from functools import partial
 from pathlib import Path
-from machines import STRATEGIES, DataLoader, Drift, pl
-ElasticGossipStrategy = STRATEGIES["elastic"]
+from machines import DataLoader, Drift, over_links, pl
+ElasticGossipStrategy = partial(over_links, "elastic")
 Trainer = partial(pl.Trainer, barebones=True, max_epochs=1)
 {trainer}
 trainer.fit(Drift(Path(".."), 50_000), DataLoader(range(12_000)))

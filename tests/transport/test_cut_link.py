@@ -48,18 +48,18 @@ def train_with_outage(folder, strategy, **options):
 def assert_nothing_is_lost(results, strategy):
     assert [result["changes"] for result in results] == [[]] * 3
     added = sum(result["added"] for result in results)
-    expected = added if strategy == "downpour" else added / 3
+    expected = added if strategy == "downpour, every step" else added / 3
     assert results[0]["weight"].unique().item() == pytest.approx(expected, rel=1e-12)
 
 
 @pytest.mark.parametrize("min_replicas", [None, 2])
-@pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local_sgd", "downpour"])
+@pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local sgd, every step", "downpour, every step"])
 def test_no_rank_ends_and_the_mean_is_kept(tmp_path, strategy, min_replicas):
     results = train_with_outage(tmp_path, strategy, min_replicas=min_replicas, lost_after=timedelta(minutes=2))
     assert_nothing_is_lost(results, strategy)
 
 
-@pytest.mark.parametrize("strategy", ["elastic", "local_sgd", "downpour"])
+@pytest.mark.parametrize("strategy", ["elastic", "local sgd, every step", "downpour, every step"])
 def test_a_rank_that_is_declared_lost_meanwhile_rejoins(tmp_path, strategy):
     results = train_with_outage(tmp_path, strategy, min_replicas=2, lost_after=timedelta(seconds=20))
     assert results[0]["changes"] == ["lost", "joining", "joined"]

@@ -1,0 +1,25 @@
+"""The pages of the documentation, and their blocks of code."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from docs import measured
+
+ROOT = Path(__file__).parents[1]
+
+
+PAGES = [str(page.relative_to(ROOT)) for page in measured.PAGES]
+
+
+LINKED = [
+    *PAGES,
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    *(str(file.relative_to(ROOT)) for file in ROOT.glob("benchmarks/**/*.md")),
+]
+"""Pages whose links are checked."""
+
+
+FENCE = re.compile(r"^(?P<fence>`{3,})(?P<info>[^\n`]*)\n(?P<body>.*?)^(?P=fence)\s*$", re.MULTILINE | re.DOTALL)

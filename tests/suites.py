@@ -1,0 +1,95 @@
+"""Which cases `make test`, `make test-long` and `make soak` run, and in which order. `conftest.py` has these hooks."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+DEADLINE = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--long", action="store_true", help="also run what is marked `long`")
+    parser.addoption("--soak", action="store_true", help="run what --long leaves out, in the order of $SEED")
+    parser.addoption("--minutes", type=float, help="skip the cases that have not begun after this time")
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-k` and `-m`, which read the marks and must not change a case's suite
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep the cases of the chosen suite, and sort: first those that launch programs, then forks, then threads.
+
+    A fork copies locks but not the threads that hold them, so forks run before threads. Programs take longest; at the
+    end they would leave other workers idle.
+    """
+    tests = defaultdict(list)
+    for item in items:
+        if has(item, "forks") or has(item, "launches"):
+            item.add_marker(pytest.mark.processes)
+        tests[item.nodeid.partition("[")[0]].append(item)
+    by_name = [argument for argument in config.args if argument.endswith("]")]
+    for cases in tests.values() if not by_name else ():  # a case that the command names has no others beside it
+        mark_unnamed_as_long(cases)
+        mark_further_combinations_as_soak(cases)
+    suites = ["soak"] if config.getoption("--soak") else ["test", "long"] if config.getoption("--long") else ["test"]
+    if not by_name:
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in suites])
+        items[:] = [item for item in items if suite_of(item) in suites]
+    if suites == ["soak"]:
+        random.Random(os.environ.get("SEED", "0")).shuffle(items)
+    else:
+        items.sort(key=lambda item: not has(item, "launches"))
+    items.sort(key=lambda item: not (has(item, "launches") or has(item, "forks")))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if (minutes := item.config.getoption("--minutes")) is not None:
+        now = time.monotonic()
+        if now > item.config.stash.setdefault(DEADLINE, now + 60 * minutes):
+            pytest.skip("the time of --minutes is over")
+
+
+def has(item: pytest.Item, mark: str) -> bool:
+    return item.get_closest_marker(mark) is not None
+
+
+def suite_of(item: pytest.Item) -> str:
+    return "soak" if has(item, "soak") else "long" if has(item, "long") else "test"
+
+
+def mark_unnamed_as_long(cases: list[Any]) -> None:
+    """Apply the mark `cases` to all cases of one test."""
+    if (mark := cases[0].get_closest_marker("cases")) is None:
+        return
+    test, ids = cases[0].nodeid.partition("[")[0], [case.callspec.id for case in cases]
+    if not has(cases[0], "processes"):
+        raise pytest.UsageError(f"{test} starts no process, so all its cases run. Remove the mark `cases`.")
+    if unknown := [name for name in mark.args if name not in ids]:
+        raise pytest.UsageError(f"{test} has no case {unknown[0]!r}. Its cases are {ids}.")
+    for case in cases:
+        if case.callspec.id not in mark.args:
+            case.add_marker(pytest.mark.long)
+
+
+def mark_further_combinations_as_soak(cases: list[Any]) -> None:
+    """Of the long cases of one test with processes, keep enough that each value of each parameter runs once."""
+    if not has(cases[0], "processes") or not hasattr(cases[0], "callspec"):
+        return
+    further = [case for case in cases if suite_of(case) == "long"]
+    missing = values_of(further) - values_of(case for case in cases if suite_of(case) == "test")
+    while missing:
+        best = max(further, key=lambda case: len(values_of([case]) & missing))
+        further.remove(best)
+        missing -= values_of([best])
+    for case in further:
+        case.add_marker(pytest.mark.soak)
+
+
+def values_of(cases: Iterable[Any]) -> set[tuple[int, str]]:
+    """Return the rows of the `parametrize` marks that these cases use, as the number of the mark and the row's id."""
+    return {value for case in cases for value in enumerate(case.callspec._idlist)}
