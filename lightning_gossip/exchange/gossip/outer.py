@@ -77,7 +77,7 @@ class OuterGossip:
     def apply(
         self,
         parameters: Mapping[str, Tensor],
-        proposal: FlatBuffer,
+        proposal: FlatBuffer | None,
         own: FlatBuffer,
         received: Sequence[FlatBuffer],
         weight: float,
@@ -86,7 +86,7 @@ class OuterGossip:
 
         Args:
             parameters: the parameters given to :meth:`propose`, now with the optimizer's updates.
-            proposal: result of :meth:`propose`.
+            proposal: result of :meth:`propose`; None to mix only, after the outer step was applied.
             own: snapshot that :meth:`propose` wrote.
             received: partners' snapshots, in ascending rank; may be empty.
             weight: weight of the sum.
@@ -94,31 +94,6 @@ class OuterGossip:
         Returns:
             Whether all differences were finite. If not, nothing is mixed in, but the outer step is applied.
         """
-        return self._move(parameters, proposal, own, received, weight)
-
-    @torch.no_grad()
-    def mix(
-        self, parameters: Mapping[str, Tensor], own: FlatBuffer, received: Sequence[FlatBuffer], weight: float
-    ) -> bool:
-        """Mix as :meth:`apply` does, after the outer step was applied."""
-        return self._move(parameters, None, own, received, weight)
-
-    @torch.no_grad()
-    def reset_to(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
-        """Copy a partner's snapshot to a replica that is not finite, and start a new round from it without momentum."""
-        snapshot.copy_to(parameters)
-        snapshot.copy_to({name: self._state.global_parameters[name] for name in snapshot.views})
-        for name in self._state.velocities.keys() & snapshot.views.keys():
-            self._state.velocities[name].zero_()
-
-    def _move(
-        self,
-        parameters: Mapping[str, Tensor],
-        proposal: FlatBuffer | None,
-        own: FlatBuffer,
-        received: Sequence[FlatBuffer],
-        weight: float,
-    ) -> bool:
         snapshots = [buffer.views for buffer in (own, *received)]
         proposed = None if proposal is None else proposal.views
         others = self._trained.without_optimizer(parameters)
@@ -154,6 +129,14 @@ class OuterGossip:
         for place in places[:mixed]:
             move(*place, None, weight)
         return False
+
+    @torch.no_grad()
+    def reset_to(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
+        """Copy a partner's snapshot to a replica that is not finite, and start a new round from it without momentum."""
+        snapshot.copy_to(parameters)
+        snapshot.copy_to({name: self._state.global_parameters[name] for name in snapshot.views})
+        for name in self._state.velocities.keys() & snapshot.views.keys():
+            self._state.velocities[name].zero_()
 
     def reset(self) -> None:
         """Reset global parameters and momentum; the next step starts from the current parameters."""
