@@ -14,8 +14,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TypeVar
 
 from typing_extensions import override
+
+T = TypeVar("T")
 
 GRACE = 3.0
 """Seconds that all threads together have to end. gloo can take longer while it connects to a process that is gone."""
@@ -49,6 +53,20 @@ class HelperThread(threading.Thread):
         """Ask the thread to end soon."""
         if (ask := self._ask_to_end) is not None:
             ask()
+
+
+def in_thread(job: Callable[[], T], name: str) -> Future[T]:
+    """Run a job that cannot be interrupted in a helper thread, so that the caller can stop waiting for it."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(job())
+        except Exception as error:  # noqa: BLE001 - the future raises it
+            future.set_exception(error)
+
+    HelperThread(run, name, ask_to_end=lambda: None)
+    return future
 
 
 @atexit.register
