@@ -22,7 +22,10 @@ _copies = ContextVar("copies", default=True)
 
 @contextmanager
 def uncopied() -> Iterator[None]:
-    """Let states of this thread share the memory of the outer step, if they are saved or copied at once."""
+    """Let states of this thread share the memory of the outer step, if they are saved or copied at once.
+
+    It is a context because an argument would have to pass through the ``state_dict`` of every loop and exchange.
+    """
     token = _copies.set(False)
     try:
         yield

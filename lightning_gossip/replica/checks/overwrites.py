@@ -102,6 +102,7 @@ class ReturnCheck:
                     f"Parameter '{name}' is overwritten with its old values after each exchange, so each rank trains it"
                     " alone. Keep its real values in the parameter, and compute derived ones in `forward`."
                 )
+        # stored, because it counts from this exchange, whose number `_empty_looks` does not tell
         self._next_look = self._exchanges + 2**self._empty_looks // 2
         self.is_over = self._trusted >= samples.keys() or (self._empty_looks > 0 and self._exchanges >= _EXCHANGES)
 

@@ -48,7 +48,7 @@ class Staging:
             self._last.copied.wait(self._streams.current_stream(self._device))
 
     def settle(self) -> None:
-        """Wait until the previous snapshot is in its host buffer."""
+        """Wait until the previous snapshot is in its host buffer; after its exchange, only this object still has it."""
         if self._last is not None:
             self._last.ready()
 
