@@ -94,10 +94,10 @@ class Removal:
                 for paths in users.values():
                     paths.discard(name)
 
-    def tidy(self, disk: Disk, paths: Collection[str]) -> Users:
-        """Remove unused saves beside ``paths`` and where this run has saved; return those in use."""
+    def tidy(self, disk: Disk, beside: str) -> Users:
+        """Remove unused saves ``beside`` a path and where this run has saved; return those in use."""
         with self._lock:
-            paths = {*paths, *self._latest.values()}
+            paths = {beside, *self._latest.values()}
             names = set(map(_name, paths))
             directories = {local.parent for local in map(local_path, names) if local is not None}
             files = [file for directory in directories for file in _entries(directory)]
