@@ -62,7 +62,7 @@ class BatchesOnDemand(Sampler[Any]):
         return self.share
 
 
-def deal_in(
+def install_on_demand(
     loader: DataLoader[Any],
     placed: DistributedSampler[Any],
     share: int,
@@ -79,8 +79,8 @@ def deal_in(
     return dealt
 
 
-def take_out(loader: DataLoader[Any], dealt: BatchesOnDemand) -> None:
-    """Undo :func:`deal_in`."""
+def uninstall_on_demand(loader: DataLoader[Any], dealt: BatchesOnDemand) -> None:
+    """Undo :func:`install_on_demand`."""
     put_source(loader, dealt.batches)
 
 
