@@ -36,7 +36,7 @@ class Staging:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.device = device
         self._streams: Any = torch.get_device_module(device)  # torch.cpu has streams and events that do nothing
         self._stream = self._streams.Stream(device) if device.type == "cuda" else self._streams.Stream()
         self._last: StagedSnapshot | None = None
@@ -45,7 +45,7 @@ class Staging:
         """Take back the memory of the previous snapshot; the training stream waits until that was copied."""
         if self._last is not None:
             self._last.abandon()
-            self._last.copied.wait(self._streams.current_stream(self._device))
+            self._last.copied.wait(self._streams.current_stream(self.device))
 
     def settle(self) -> None:
         """Wait until the previous snapshot is in its host buffer; after its exchange, only this object still has it."""
@@ -61,7 +61,7 @@ class Staging:
             summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """
         packed, copied = self._event(), self._event()
-        packed.record(self._streams.current_stream(self._device))
+        packed.record(self._streams.current_stream(self.device))
         packed.wait(self._stream)
         with self._streams.stream(self._stream):
             buffer.copy_(snapshot.storage, non_blocking=True)
@@ -73,7 +73,7 @@ class Staging:
         """Replace ``snapshot`` by Σ_k (snapshot − received_k), in any thread; return whether that is finite."""
         device, finite = snapshot.storage.device, True
         # allocate on the copy stream too: the training stream may still write to memory that it has just freed
-        with selected(self._device), self._streams.stream(self._stream):
+        with selected(self.device), self._streams.stream(self._stream):
             for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
                 for where in ranges(own.numel(), device):
                     theirs = (Pieces(device).read(other, where) for other in others)
@@ -83,14 +83,9 @@ class Staging:
             done.synchronize()
         return finite
 
-    def wait_for(self, copied: Any) -> None:
-        """Wait until the copy before the event ``copied`` is complete, in any thread."""
-        with selected(self._device):
-            copied.synchronize()
-
     def _event(self) -> Any:
         # blocking: a waiting thread sleeps instead of occupying a core
-        return self._streams.Event(blocking=True) if self._device.type == "cuda" else self._streams.Event()
+        return self._streams.Event(blocking=True) if self.device.type == "cuda" else self._streams.Event()
 
 
 class StagedSnapshot(Staged):
@@ -105,7 +100,8 @@ class StagedSnapshot(Staged):
 
     def ready(self) -> None:
         """See :meth:`Staged.ready`."""
-        self._staging.wait_for(self.copied)
+        with selected(self._staging.device):
+            self.copied.synchronize()
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
         """Note a payload, which stays on the host; after the last one, sum the differences in the partners' order."""
