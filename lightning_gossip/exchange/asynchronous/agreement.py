@@ -267,12 +267,8 @@ class Side:
 
     def lose(self, rank: int) -> Step:
         """Handle the permanent loss of ``rank``."""
-        without = replace(self, waiting=tuple(k for k in self.waiting if k != rank))
-        if self.partner != rank or self.phase is Phase.AGREED:
-            return Step(without)
-        if self.phase is Phase.HOLDING:
-            return Step(replace(without, phase=Phase.AGREED))
-        return without._turn_to_waiting()
+        holds = self.partner == rank and self.phase is Phase.HOLDING
+        return (replace(self, phase=Phase.AGREED) if holds else self).part(rank)
 
     def part(self, rank: int) -> Step:
         """Handle the loss of both links to ``rank``, while both ranks are running."""

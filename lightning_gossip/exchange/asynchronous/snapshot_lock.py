@@ -28,13 +28,10 @@ class SnapshotLock:
         self._open = False
         self._away = True
         self._copying = 0
-        self.number = 0  # number of times it was opened; copies under the same number are equal
 
     def open(self) -> None:
         """Allow copies: the parameters do not change until :meth:`shut`."""
         with self._changed:
-            if not self._open:
-                self.number += 1
             self._open, self._away = True, False
             self._changed.notify_all()
 
