@@ -51,7 +51,7 @@ class Held:
         if layers := quantized_layers(self._module):
             for weights in _dicts_with(state, f"{next(iter(layers))}weight"):
                 for prefix, layer in layers.items():
-                    _take_quantization(layer, prefix, weights)
+                    _load_quantization(layer, prefix, weights)
 
     def _tensors(self) -> dict[str, Tensor]:
         values = self._module.state_dict(keep_vars=True).items()
@@ -67,7 +67,7 @@ def quantized_layers(module: nn.Module) -> dict[str, nn.Module]:
     }
 
 
-def _take_quantization(layer: Any, prefix: str, weights: dict[str, Any]) -> None:
+def _load_quantization(layer: Any, prefix: str, weights: dict[str, Any]) -> None:
     """Give a layer the scales of a 4-bit weight and the dtype of its bias."""
     scales = {key: weights.pop(key) for key in list(weights) if key.startswith(f"{prefix}weight.")}
     if scales:

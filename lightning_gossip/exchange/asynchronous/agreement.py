@@ -185,7 +185,7 @@ class Side:
         side = replace(self, phase=Phase.REQUESTING, partner=partner, leads=True, requests=self.requests + 1)
         return Step(side, (Outgoing(partner, Message.REQUEST, self.rank, side.requests),))
 
-    def taken(self) -> Step:
+    def accept(self) -> Step:
         """Accept the request for which the snapshot is now taken."""
         return self._answer(self.partner) if self.phase is Phase.ANSWERING else Step(self)
 
@@ -208,7 +208,7 @@ class Side:
         side = replace(self, away=True, waiting=())
         return Step(side, tuple(Outgoing(rank, Message.BUSY, rank) for rank in self.waiting))
 
-    def come_back(self) -> Side:
+    def resume(self) -> Side:
         """Take part in exchanges again."""
         return replace(self, away=False)
 

@@ -29,14 +29,14 @@ _COMPARISONS, _OFFSETS = 1000, 2
 
 
 _RETURNS, _EXCHANGES = 3, 50
-"""Number of exchanges in a row that must be undone for an error, and number of exchanges after which looks end."""
+"""Number of exchanges in a row that must be undone for an error, and number of exchanges after which checks end."""
 
 
 class ReturnCheck:
     """Checks that parameters do not return to their values from before an exchange, until the next update begins.
 
     A parameter is trusted once it has kept an exchange. Some are never moved, such as unused ones. So the time until
-    the next look doubles while looks find no move. One such look is usual: replicas are equal at their first exchange.
+    the next check doubles while checks find no move. One such check is usual: replicas are equal at their first exchange.
 
     Args:
         parameters: returns the parameters that optimizers train, by name.
@@ -50,8 +50,8 @@ class ReturnCheck:
         self._parameters = parameters
         self._trusted: set[str] = set()
         self._returns: Counter[str] = Counter()
-        self._exchanges = self._next_look = self._thread = 0
-        self._empty_looks = 0  # number of looks in a row that have found no move
+        self._exchanges = self._next_check = self._thread = 0
+        self._empty_checks = 0  # number of checks in a row that have found no move
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._last: dict[str, Tensor] = {}
@@ -61,7 +61,7 @@ class ReturnCheck:
         """Note elements of the parameters, as the last update left them."""
         if self._unhook is None:
             self._exchanges += 1
-            if self._exchanges >= self._next_look:
+            if self._exchanges >= self._next_check:
                 self._before, self._thread = self._samples(), threading.get_ident()
                 self._unhook = before_updates(self._before_update)
 
@@ -83,12 +83,12 @@ class ReturnCheck:
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
             self.is_over = True
             return
-        self._empty_looks += 1
+        self._empty_checks += 1
         for name, now in (samples := self._samples()).items():
             before, after = self._before.get(name, now), self._after.get(name, now)
             if before.shape != now.shape or not (moved := after != before).any():
                 continue
-            self._empty_looks = 0
+            self._empty_checks = 0
             # limits and masks also bring values back, but to few values, or to the same ones each time
             last, self._last[name] = self._last.get(name), now
             trains = True if last is None or last.shape != now.shape else now != last
@@ -102,9 +102,9 @@ class ReturnCheck:
                     f"Parameter '{name}' is overwritten with its old values after each exchange, so each rank trains it"
                     " alone. Keep its real values in the parameter, and compute derived ones in `forward`."
                 )
-        # stored, because it counts from this exchange, whose number `_empty_looks` does not tell
-        self._next_look = self._exchanges + 2**self._empty_looks // 2
-        self.is_over = self._trusted >= samples.keys() or (self._empty_looks > 0 and self._exchanges >= _EXCHANGES)
+        # stored, because it counts from this exchange, whose number `_empty_checks` does not tell
+        self._next_check = self._exchanges + 2**self._empty_checks // 2
+        self.is_over = self._trusted >= samples.keys() or (self._empty_checks > 0 and self._exchanges >= _EXCHANGES)
 
     def _samples(self) -> dict[str, Tensor]:
         parameters = self._parameters().items()
