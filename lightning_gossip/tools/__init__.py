@@ -1,1 +1,1 @@
-"""Tools that training does not need: the planner, the report, and simulations of many replicas."""
+"""Tools that training does not need: the commands ``plan``, ``check`` and ``report``, and a reader of event files."""

@@ -1,15 +1,12 @@
 """Transfer of tensors between ranks, independent of the algorithm.
 
-It may import ``membership``. Read :mod:`.interface` first: it defines what an exchange needs from a transport.
+It may import ``coordination``. Read :mod:`.interface` first: it defines what an exchange needs from a transport.
 
 * :mod:`.header` and :mod:`.link`: connections between two processes, and the header before each payload
-* :mod:`.shared_memory`: snapshots that ranks on the same host read without a transfer
-* :mod:`.channels` and :mod:`.link_transport`: exchanges over both
-* :mod:`.listener`: links that one process opens without a schedule
-* :mod:`.nccl`: exchanges between GPUs; :mod:`.gpu`: calls of the CUDA runtime in helper threads
+* :mod:`.gloo_store`: the store through which they connect; :mod:`.listener`: links that are opened without a schedule
+* :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
-* :mod:`.group`: process groups that follow the members
-* :mod:`.state_transfer`: the state of a donor for a joining rank
+* :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of the CUDA runtime in helper threads
 
 The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
 ``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.

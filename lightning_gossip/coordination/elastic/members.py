@@ -1,7 +1,7 @@
 """Protocol for the members of a run: which ranks take part, from which step on, and what happens if one is lost.
 
 A *member* is a rank whose process takes part. This file has the protocol as plain data and transitions.
-:mod:`.member_log` connects it with the run's store, :mod:`.failure_detection` and :mod:`.elastic.coordinator` with a
+:mod:`.member_log` connects it with the run's store, :mod:`.failure_detection` and :mod:`.joining` with a
 rank's threads. Different processes can have the same rank in turn; their *incarnation* tells them apart.
 
 A process of the next *incarnation* can take a lost rank. Store keys of a member contain both numbers, so that no
@@ -31,7 +31,7 @@ joining    when the donor has appended "joining":    wait for it at barriers, fr
                                                      from which that entry is effective
 =========  ========================================  =================================================================
 
-**Joining**, message by message (:mod:`.elastic.coordinator` has both sides). There is no barrier between the donor's
+**Joining**, message by message (:mod:`.joining` has both sides). There is no barrier between the donor's
 entry and its snapshot, and the donor reaches the next one after it. So every barrier after the snapshot counts the
 joining rank, and the state that it received tells it what to do there. Members are ordered by seniority: first those of
 the start, then joined ones in the order of the log. A rank that joins therefore never takes over duties of another one.
@@ -97,7 +97,7 @@ while it saves                        its replica file is not used: the remainin
 ====================================  =================================================================================
 
 **Replicas of several ranks** (``replica_size``) are members as a whole: an entry about one rank is about all ranks of
-its replica, and they have the same incarnation (:mod:`.replica_ranks`).
+its replica, and they have the same incarnation (:mod:`~lightning_gossip.membership.replica_ranks`).
 
 If a link breaks between two ranks that are alive, both skip each other. If one of them had both payloads by then and
 the other had not, only the first one mixes: the mean of the replicas then changes by that amount, once.

@@ -36,7 +36,8 @@ class ReturnCheck:
     """Checks that parameters do not return to their values from before an exchange, until the next update begins.
 
     A parameter is trusted once it has kept an exchange. Some are never moved, such as unused ones. So the time until
-    the next check doubles while checks find no move. One such check is usual: replicas are equal at their first exchange.
+    the next check doubles while checks find no move. One such check is usual: replicas are equal at their first
+    exchange.
 
     Args:
         parameters: returns the parameters that optimizers train, by name.
