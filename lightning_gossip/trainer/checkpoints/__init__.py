@@ -1,1 +1,1 @@
-"""What Lightning's strategies save, and how they resume. Read :mod:`lightning_gossip.saves` for the files first."""
+"""What Lightning's strategies save, and how they resume. Read :mod:`lightning_gossip.saves` first, then ``saving``."""

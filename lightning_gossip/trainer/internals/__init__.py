@@ -1,9 +1,9 @@
-"""Access to Lightning's internals: its names, loops, counters, loaders and launchers.
+"""Access to Lightning's internals: its names, hooks, counters, loaders and ranks. Read ``patches`` first.
 
 Only :mod:`.names` imports Lightning. Functions that change a Trainer apply patches (:mod:`.patches`), which are undone
 together when the call of the Trainer ends. Written for, and tested with, lightning 2.6.6.
 
-Behaviour of Lightning 2.6, beside what ``hooks`` and ``launch.launchers`` explain:
+Behaviour of Lightning 2.6, beside what ``hooks`` and ``trainer.launch.launchers`` explain:
 
 * Optimizer hooks do not run in a step that ``GradScaler`` skips: steps are counted around the optimization.
 * The strategy's ``on_train_batch_start`` comes after the callbacks'.

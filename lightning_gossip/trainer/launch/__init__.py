@@ -1,1 +1,1 @@
-"""Starts, connects, watches and restarts the processes of a Trainer."""
+"""Starts, connects, watches and restarts the processes of a Trainer. Read ``launchers`` first."""
