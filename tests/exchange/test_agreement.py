@@ -87,7 +87,7 @@ def moves(world: World) -> Iterator[World]:
             else:
                 yield next_world  # a rank that is known to be lost gets no request
         if side.phase is Phase.ANSWERING:
-            yield after(world, rank, *side.taken())
+            yield after(world, rank, *side.accept())
             if side.away:
                 yield after(world, rank, *side.decline())
         if side.phase is Phase.AGREED:

@@ -76,7 +76,7 @@ class Worker:
 
     def pulled(self) -> np.ndarray:
         out = {"theta": torch.zeros(SIZE, dtype=torch.float64)}
-        self.client.pull_now(out)
+        self.client.pulled().copy_to(out)
         return out["theta"].numpy()
 
     def links(self) -> list[Any]:
