@@ -81,7 +81,7 @@ def test_a_finished_action_is_not_requested_again() -> None:
 def test_ranks_see_the_barrier_at_which_another_rank_waits() -> None:
     def body(rank: Rank) -> list[str | None]:
         pending_barriers = rank.coordinator.actions.pending_barriers
-        pending_barriers.kept = True
+        pending_barriers.polls_next_barrier = True
         seen: list[str | None] = []
         for turn in range(6):
             if turn % 3 != rank.rank:
