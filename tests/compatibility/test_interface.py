@@ -13,12 +13,12 @@ from public_interface import EVERY_STRATEGY, FILE, STRATEGIES, commands, constru
 
 import lightning_gossip
 
-pytestmark = pytest.mark.one_in(1)
-
 RECORDED: dict[str, Any] = json.loads(FILE.read_text())
 
 
 def named(name: str) -> Any:
+    if name == "ReplicaCallback":
+        pytest.importorskip("transformers")
     return find(name if "." in name else f"lightning_gossip.{name}")
 
 
@@ -121,8 +121,7 @@ def test_all_recorded_names_exist() -> None:
 
 @pytest.mark.parametrize("name", RECORDED["callables"])
 def test_callables_accept_the_recorded_arguments(name: str) -> None:
-    changed = ["`wire_dtype` was None by default"] if name == "DiLoCoStrategy" else []  # see the CHANGELOG
-    assert list(refusals(RECORDED["callables"][name], signature(named(name)))) == changed
+    assert list(refusals(RECORDED["callables"][name], signature(named(name)))) == []
 
 
 # -- members --------------------------------------------------------------------------------------------------------
@@ -163,14 +162,10 @@ def test_recorded_import_paths_work(path: str) -> None:
     assert find(path) is getattr(lightning_gossip, path.rpartition(".")[2], find(path))
 
 
-WIDENED = {"lightning-gossip plan": {"--ranks": "int = None", "--step-ms": "float + = None"}}
-"""Arguments that accept more than the recorded ones."""
-
-
 def test_commands_accept_the_recorded_arguments() -> None:
     now = commands()
     for command, recorded in RECORDED["commands"].items():
-        assert now[command].items() >= (recorded | WIDENED.get(command, {})).items()
+        assert now[command].items() >= recorded.items()
         added = now[command].keys() - recorded.keys()
         assert not [name for name in added if now[command][name].startswith("required")]
 
@@ -184,7 +179,5 @@ def test_strategies_have_the_recorded_hyperparameters(construction: str) -> None
     """A run's ``metadata.json`` contains them."""
     now = json.loads(json.dumps(constructed(construction).hyperparameters))
     recorded = RECORDED["hyperparameters"][construction]
-    if construction.startswith("DiLoCoStrategy("):  # the warm-up does not depend on other arguments; see the CHANGELOG
-        recorded = recorded | {"outer_warmup": 300}
     assert {name: now.get(name, "is gone") for name in recorded} == recorded
     assert [type(now[name]) for name in recorded] == [type(value) for value in recorded.values()]
