@@ -13,6 +13,7 @@ import forked
 import pandas as pd
 import pytest
 import torch
+import write_loops
 import write_shared_replicas
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Tensor
@@ -22,15 +23,34 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools.event_files import read_run
 
 RUNS = sorted(path.relative_to(STORED) for path in STORED.glob("*/*"))
+BY_CLOCK = [run for run in RUNS if EXAMPLES[run.name].by_clock]
+REPEATABLE = [run for run in RUNS if run not in BY_CLOCK]
 KEY = "lightning_gossip"
 VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
 
 
 @pytest.mark.forks
+@pytest.mark.cases(
+    "0.1.0/gossip",
+    "0.2.0/asynchronous",
+    "0.2.0/elastic_gossip",
+    "0.2.0+c7cf167/diloco",
+    "0.3.0/min_replicas",
+    "0.3.0+dfcd5c7/dealt",
+    "0.3.0+dfcd5c7/diloco_unrounded",
+    "0.3.0+6b72598/diloco_auto",
+    "0.3.0+6b72598/diloco_int4",
+    "0.3.0+6b72598/downpour",
+    "0.3.0+6b72598/elastic_gossip",
+    "0.3.0+6b72598/local_sgd",
+)
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) -> None:
-    """Each rank starts with its own replica, ends bit for bit like the stored run, and writes the same entries."""
+    """Each rank starts with its own replica, ends bit for bit like the stored run, and writes the same entries.
+
+    If the clock starts the rounds, no two runs end alike: each rank must then start with all tensors that it saved.
+    """
     before = shutil.copytree(STORED / run, tmp_path / "before")
     ranks = fit(tmp_path, run.name, before / "middle.ckpt")
     saved, replicas = load(before / "middle.ckpt")
@@ -38,6 +58,11 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
         own = replica["state_dict"].items()
         begun = {name: saved["state_dict"][name] if value is None else value for name, value in own}
         equal(run, seen["begun"], begun)
+    if run in BY_CLOCK:
+        for seen, held in zip(ranks, torch.load(STORED / run / "saved.pt", weights_only=True), strict=True):
+            equal(run, {place: seen["resumed"][place] for place in held}, held)
+        equal(run, ranks[0]["consensus"], ranks[1]["consensus"])
+        return  # the entries and tags depend on where the last round was
     check_end(run, ranks)
     written, written_replicas = load(tmp_path / "1.ckpt")
     assert list(lost(saved[KEY], written[KEY])) == []
@@ -51,8 +76,8 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 
 
 @pytest.mark.forks
-@pytest.mark.one_in(5)
-@pytest.mark.parametrize("run", RUNS, ids=str)
+@pytest.mark.cases("0.1.0/gossip", "0.3.0+6b72598/diloco_int4")
+@pytest.mark.parametrize("run", REPEATABLE, ids=str)
 def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
     earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if run.name == "diloco" else {}
     check_end(run, fit(tmp_path, run.name, **earlier_defaults))
@@ -66,8 +91,8 @@ def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) 
 
 
 @pytest.mark.forks
-@pytest.mark.one_in(3)
-@pytest.mark.parametrize("run", [run for run in RUNS if EXAMPLES[run.name].by_step], ids=str)
+@pytest.mark.cases("0.2.0/local_sgd", "0.3.0+6b72598/elastic_gossip")
+@pytest.mark.parametrize("run", [run for run in REPEATABLE if EXAMPLES[run.name].by_step], ids=str)
 def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) -> None:
     before = shutil.copytree(STORED / run, tmp_path / "before")
     ranks = fit(tmp_path, run.name, before / "middle.ckpt", evaluate="replica")
@@ -77,9 +102,18 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
 
 
 @pytest.mark.forks
-def test_strategies_among_stored_hyperparameters_load_and_train(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", write_loops.LOOPS)
+def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(STORED / "loops_6b72598.zip", tmp_path)
+    ended = write_loops.train(tmp_path, kind, resume=True)
+    torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("version", ["0.3.0", "6b72598"])
+def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
-    stored = torch.load(STORED / "strategies_0.3.0.ckpt", weights_only=False)
+    stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
     for strategy in stored["hyper_parameters"]["strategies"]:
         first, second = forked.fit(tmp_path, forked.Linear(), strategy, max_epochs=1)
         torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
@@ -151,10 +185,13 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
 
 
 @pytest.mark.forks
-@pytest.mark.one_in(2)
+@pytest.mark.cases("shards")
 @pytest.mark.parametrize("kind", write_shared_replicas.KINDS)
 def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
-    """Their files leave out the frozen layer, and what the replica's first rank has."""
+    """Their files leave out the frozen layer, and what the replica's first rank has.
+
+    Processors differ in the last bits of float64 here. Every gradient is far above that, so AdamW does not amplify it.
+    """
     shutil.unpack_archive(STORED / "shared_replicas_dfcd5c7.zip", tmp_path)
     ended = write_shared_replicas.train(tmp_path, kind, ckpt_path=tmp_path / kind / "epoch=0.ckpt")
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt"), rtol=1e-9, atol=0)

@@ -6,7 +6,15 @@ each release, with that release's package. It imports no other file of this repo
 put first on ``PYTHONPATH``. The variable ``VERSION`` names the folder for a commit between two releases.
 
 The numbers are multiples of powers of two, few enough that no sum is ever rounded. So a training ends with the same
-bits on every processor. If ranks run at different speeds, this holds for the mean of their models.
+bits on every processor. If ranks run at different speeds, this holds for the mean of their models. With
+``period="auto"`` the clock decides the end, so ``saved.pt`` has what each rank held when it saved.
+
+| folder in ``stored/`` | format of |
+| --- | --- |
+| ``0.1.0`` | a851ebe |
+| ``0.2.0`` | 1683b8c |
+| ``0.3.0`` | 8244676, the release |
+| ``<version>+<commit>`` | that commit |
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ import os
 import random
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -46,12 +54,14 @@ class Example:
         by_step: whether each replica is the same in every run; otherwise only their mean is.
         saves_after: number of batches in an epoch after which a checkpoint is saved; None: at the end of the epoch.
         rounds: whether snapshots are rounded, so that the numbers are not exact.
+        by_clock: whether the clock starts the rounds, so that every run ends differently.
     """
 
     strategy: Callable[..., Any]
     by_step: bool = True
     saves_after: int | None = None
     rounds: bool = False
+    by_clock: bool = False
 
 
 ROUNDS: dict[str, Any] = {"period": 4, "delay": 3}  # 6 steps an epoch: an epoch ends in mid-flight and in mid-round
@@ -73,6 +83,7 @@ EXAMPLES = {
     "diloco_int4": Example(
         lambda **launch: package.DiLoCoStrategy(period=4, wire_dtype="int4", outer_warmup=8, **launch), rounds=True
     ),
+    "diloco_auto": Example(lambda **launch: package.DiLoCoStrategy(period="auto", **launch), by_clock=True),
     "min_replicas": Example(lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, **launch)),
     "asynchronous": Example(
         lambda **launch: package.ElasticGossipStrategy(asynchronous=True, period=2, **launch), by_step=False
@@ -135,15 +146,17 @@ class Saves(Callback):
 
     Args:
         folder: target folder.
-        after: number of batches in an epoch before the checkpoint; None: at the end of the epoch.
+        example: the training.
     """
 
-    def __init__(self, folder: Path, after: int | None) -> None:
-        self.folder, self.after = folder, after
+    def __init__(self, folder: Path, example: Example) -> None:
+        self.folder, self.after, self.by_clock = folder, example.saves_after, example.by_clock
         self.seen: dict[str, dict[str, Tensor]] = {}
 
     def on_train_start(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
         self.seen["begun"] = copied(module)
+        if self.by_clock:
+            self.seen["resumed"] = training_state(trainer)
 
     def on_train_batch_end(
         self, trainer: pl.Trainer, module: pl.LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -154,6 +167,8 @@ class Saves(Callback):
     def on_train_epoch_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
         if self.after is None:
             trainer.save_checkpoint(self.folder / f"{trainer.current_epoch}.ckpt")
+        if self.by_clock and trainer.current_epoch == 0:
+            self.seen["saved"] = training_state(trainer)
 
     def on_train_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
         self.seen["replica"] = copied(module)  # the consensus model, unless replicas are evaluated
@@ -167,13 +182,29 @@ def copied(module: nn.Module) -> dict[str, Tensor]:
     return {name: value.clone() for name, value in module.state_dict().items()}
 
 
+def training_state(trainer: Any) -> dict[str, Tensor]:
+    """Return copies of all tensors of this rank's module, optimizer and exchange."""
+    parts = {"module": trainer.model, "optimizer": trainer.optimizers[0], "exchange": trainer.strategy.exchange}
+    return dict(tensors_in({name: part.state_dict() for name, part in parts.items()}))
+
+
+def tensors_in(value: Any, place: str = "") -> Iterator[tuple[str, Tensor]]:
+    """Yield the place and a copy of each tensor in nested dictionaries and lists."""
+    if isinstance(value, Tensor):
+        yield place, value.detach().clone()
+    elif isinstance(value, dict | list | tuple):
+        for name, each in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from tensors_in(each, f"{place}/{name}")
+
+
 def fit(folder: Path, name: str, ckpt_path: Path | None = None, **options: Any) -> list[dict[str, dict[str, Tensor]]]:
     """Train an example to its end, from a checkpoint if one is given; return each rank's models from :class:`Saves`.
 
     Its checkpoints are in ``folder``, as ``<epoch>.ckpt``, and its run folder is ``folder/version_0``.
     """
     example = EXAMPLES[name]
-    rows = torch.arange(RANKS * STEPS * BATCH * 3, dtype=torch.float64).reshape(-1, 3)
+    steps = 8 * STEPS if example.by_clock else STEPS  # the clock waits for at least 15 steps
+    rows = torch.arange(RANKS * steps * BATCH * 3, dtype=torch.float64).reshape(-1, 3)
     data = TensorDataset((rows * 7 + rows // 5) % 5 - 2)
     trainer = pl.Trainer(
         accelerator="cpu",
@@ -182,13 +213,13 @@ def fit(folder: Path, name: str, ckpt_path: Path | None = None, **options: Any) 
         max_epochs=EPOCHS,
         default_root_dir=folder,
         logger=package.RankTensorBoardLogger(folder, name=None),
-        log_every_n_steps=3,
+        log_every_n_steps=steps // 2,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[package.GossipMonitor(every_n_steps=3), Saves(folder, example.saves_after)],
+        callbacks=[package.GossipMonitor(every_n_steps=steps // 2), Saves(folder, example)],
     )
-    loaders = DataLoader(data, BATCH), DataLoader(data, STEPS)
+    loaders = DataLoader(data, BATCH), DataLoader(data, steps)
     trainer.fit(Exact(example.by_step), *loaders, ckpt_path=ckpt_path)
     return [torch.load(folder / f"rank_{rank}.pt", weights_only=True) for rank in range(RANKS)]
 
@@ -201,13 +232,17 @@ def store(name: str) -> None:
         folder = Path(temporary)
         ended = fit(folder, name)
         values = [value for rank in ended for state in rank.values() for value in state.values()]
-        assert EXAMPLES[name].rounds or all(map(is_exact, values))
+        assert EXAMPLES[name].rounds or EXAMPLES[name].by_clock or all(map(is_exact, values))
         shutil.copytree(folder / "0.ckpt.replicas", target / "middle.ckpt.replicas")
         shutil.copy(folder / "0.ckpt", target / "middle.ckpt")
         shutil.copytree(folder / "version_0", target / "version_0")
-    with TemporaryDirectory() as temporary:  # a second run, because the first one ends with the consensus model
-        replicas = [rank["replica"] for rank in fit(Path(temporary), name, evaluate="replica")]
-    torch.save({"consensus": ended[0]["consensus"], "replicas": replicas}, target / "end.pt")
+    if EXAMPLES[name].by_clock:
+        assert all(value.any() for value in ended[0]["saved"].values()), "no round has given the outer step a momentum"
+        torch.save([rank["saved"] for rank in ended], target / "saved.pt")
+    else:
+        with TemporaryDirectory() as temporary:  # a second run, because the first one ends with the consensus model
+            replicas = [rank["replica"] for rank in fit(Path(temporary), name, evaluate="replica")]
+        torch.save({"consensus": ended[0]["consensus"], "replicas": replicas}, target / "end.pt")
     for rank in range(RANKS):
         for number, events in enumerate(sorted((target / "version_0" / f"rank_{rank}").iterdir())):
             events.rename(events.with_name(f"events.out.tfevents.{number}.host"))

@@ -2,8 +2,8 @@
 
 import os
 import shutil
-import zipfile
 from contextlib import nullcontext
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -188,19 +188,55 @@ def test_the_best_model_comes_from_the_disk_that_has_it(tmp_path):
     run_ranks(tmp_path, body)
 
 
-@pytest.mark.skipif(transformers.__version__ < "5", reason="transformers 4 weighs the loss of these rows differently")
-def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, monkeypatch):
-    compatibility = Path(__file__).parents[1] / "compatibility"
-    monkeypatch.syspath_prepend(compatibility)
-    from write_hugging_face import train
+@pytest.fixture
+def stored(monkeypatch):
+    """Return the program that has written the stored checkpoints."""
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "compatibility")
+    return import_module("write_hugging_face")
 
-    zipfile.ZipFile(compatibility / "stored" / "hugging_face_dfcd5c7.zip").extractall(tmp_path)
-    for ended in train(tmp_path, tmp_path / "checkpoint-7"):
-        torch.testing.assert_close(ended, torch.load(tmp_path / "end.pt"))
+
+def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, stored):
+    """Each rank begins with exactly what its files have.
+
+    The end cannot be compared. AdamW amplifies the rounding in the bias of the keys, whose gradient is only noise, and
+    dropout draws other masks on other processors.
+    """
+    from write_examples import tensors_in
+
+    shutil.unpack_archive(stored.STORED / "hugging_face_dfcd5c7.zip", tmp_path)
+    folder = tmp_path / "checkpoint-7"
+
+    def body(rank):
+        saved = torch.load(folder / f"replica_{rank}_of_2.pt")
+        progress = saved["progress"] or {part: torch.load(folder / f"{part}.pt") for part in ("optimizer", "scheduler")}
+        steps = []
+
+        def compare(state, control, model):
+            if not steps:
+                parts = {"module": model, "optimizer": trainer.optimizer, "replicas": callback.replicas}
+                found = dict(tensors_in({name: part.state_dict() for name, part in parts.items()}))
+                expected = dict(tensors_in({name: (saved | progress)[name] for name in parts}))
+                assert_equal({place: found[place] for place in expected}, expected)
+                assert trainer.lr_scheduler.get_last_lr() == progress["scheduler"]["_last_lr"]
+                assert torch.equal(torch.get_rng_state(), saved["rng"]["torch"])
+            steps.append(state.global_step)
+
+        callback = ReplicaCallback(DiLoCo, **stored.ROUNDS)
+        trainer = stored.gpt2(tmp_path, rank, callback, on(on_step_begin=compare))
+        trainer.train(resume_from_checkpoint=str(folder))
+        assert steps == list(range(7, 20))
+        return state_of(trainer.model)
+
+    assert_equal(*stored.run_processes(tmp_path, 2, body))
+
+
+def test_a_stored_checkpoint_with_an_index_of_replicas_ends_with_the_stored_model(tmp_path, stored):
+    shutil.unpack_archive(stored.STORED / "hugging_face_6b72598.zip", tmp_path)
+    for ended in stored.train(tmp_path, tmp_path / "checkpoint-7"):
+        assert_equal(ended, torch.load(tmp_path / "end.pt"))
 
 
 @pytest.mark.long
-@pytest.mark.one_in(1)
 @pytest.mark.parametrize("independent", [False, True])
 def test_rounds_by_the_clock_save_and_resume(tmp_path, independent):
     """The clock chooses other steps each time, so only the start of the resumed training is compared."""
