@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 from ranks import Rank, run_ranks
 from torch.distributed import HashStore
+from waiting import until
 
 from lightning_gossip.coordination.actions import ScheduledActions
 from lightning_gossip.coordination.coordinator import Coordinator
@@ -125,6 +126,6 @@ def test_barriers_leave_no_keys_behind() -> None:
         thread.start()
     for thread in threads:
         thread.join(20)
-    assert store.num_keys() < 20
+    until(lambda: store.num_keys() < 20)  # a helper thread deletes them
     for coordinator in reversed(coordinators):
         coordinator.close(grace=1)

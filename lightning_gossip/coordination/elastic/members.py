@@ -227,6 +227,11 @@ class Members:
         incarnations = self._by(number).incarnations
         return tuple(incarnations[rank] for rank in ranks)
 
+    def processes_after(self, number: int) -> list[tuple[int, int]]:
+        """Return the rank and the incarnation of each member after the first ``number`` entries of the log."""
+        present = self._by(number)
+        return [(rank, present.incarnations[rank]) for rank in present.ranks]
+
     def active_by(self, number: int) -> tuple[int, ...]:
         """Return the active members after the first ``number`` entries of the log."""
         return self._by(number).active

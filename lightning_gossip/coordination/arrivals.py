@@ -1,0 +1,108 @@
+"""The list of arrivals at a barrier, or of votes after it: one key of the run's store, to which each rank appends.
+
+``Store.append`` waits for no answer, so a rank appends and reads the list in one round trip. The list only grows, and
+the result depends only on its shortest beginning that is complete. So all ranks compute the same result, whenever they
+read, and no rank has to decide for the others.
+
+* The first entry gives the barrier's reason. Entries with another reason do not count.
+* An entry says how much of the log of members its rank has read. A beginning is complete if it has an arrival of every
+  member after the longest such log. A rank that reads of a loss while it waits therefore appends again.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from torch.distributed import Store
+
+from lightning_gossip.coordination.store.server import value_of
+
+_LONGEST_VALUE = 2048
+"""Characters of a value that travels with an arrival. Waiting ranks read the whole list again and again."""
+
+
+class Arrival(NamedTuple):
+    """One entry of the list.
+
+    Attributes:
+        rank: that appended it.
+        reason: of the barrier.
+        process: the name of the rank's process; empty for a claim of the barrier, after which the rank still arrives.
+        log_length: number of entries of the log of members that the rank has read.
+        clock, skipped, ending: see :class:`~.barrier.Barrier`.
+        value: see :func:`as_text`.
+    """
+
+    rank: int
+    reason: str
+    process: str = ""
+    log_length: int = 0
+    clock: int = 0
+    skipped: bool = False
+    ending: bool = False
+    value: str | None = None
+
+
+def key_of(barrier: int, name: str = "arrivals") -> str:
+    """Return the store key ``name`` of the barrier with that number."""
+    return f"meet/{barrier}/{name}"
+
+
+def append(store: Store, key: str, arrival: Arrival) -> None:
+    """Append to a list, without waiting for the store."""
+    store.append(key, json.dumps(arrival) + "\n")
+
+
+def read(store: Store, key: str) -> list[Arrival]:
+    """Return a list as it is now."""
+    return [Arrival(*json.loads(line)) for line in (value_of(store, key) or b"").splitlines()]
+
+
+def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]]) -> list[Arrival] | None:
+    """Return the arrivals that count in the shortest complete beginning of a list; None if it has none yet.
+
+    Args:
+        arrivals: the list.
+        awaited: returns the processes that must arrive, after that many entries of the log of members.
+    """
+    counted = [arrival for arrival in arrivals if arrival.process and arrival.reason == arrivals[0].reason]
+    there, log_length, missing = set(), -1, set[str]()
+    for number, arrival in enumerate(counted, start=1):
+        there.add(arrival.process)
+        if arrival.log_length > log_length:
+            log_length = arrival.log_length
+            missing = set(awaited(log_length)) - there
+        missing.discard(arrival.process)
+        if not missing:
+            return counted[:number]
+    return None
+
+
+def as_text(value: Any) -> str | None:
+    """Return a small value of Python's plain types as text for :func:`from_text`; None for any other value."""
+    parts = [value]
+    for part in parts:
+        if type(part) in (list, tuple, dict, set) and len(parts) + len(part) <= _LONGEST_VALUE:
+            parts += [*part, *part.values()] if type(part) is dict else part
+        elif not _is_literal(part):
+            return None
+    text = repr(value)
+    brackets = sum(map(text.count, "([{"))  # Python's parser refuses more than 200 within each other
+    return text if len(text) <= _LONGEST_VALUE and brackets < 200 else None
+
+
+def from_text(text: str) -> Any:
+    """Return the value of :func:`as_text`. This runs no code."""
+    return ast.literal_eval(text)
+
+
+def _is_literal(value: Any) -> bool:
+    if type(value) in (str, bytes):
+        return len(value) <= _LONGEST_VALUE
+    if type(value) in (int, float):
+        return abs(value) < math.inf if type(value) is float else value.bit_length() <= 1024
+    return value is None or type(value) is bool
