@@ -209,6 +209,7 @@ def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, stored):
     def body(rank):
         saved = torch.load(folder / f"replica_{rank}_of_2.pt")
         progress = saved["progress"] or {part: torch.load(folder / f"{part}.pt") for part in ("optimizer", "scheduler")}
+        random_state = torch.load(folder / f"rng_state_{rank}.pth", weights_only=False)
         steps = []
 
         def compare(state, control, model):
@@ -218,7 +219,7 @@ def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, stored):
                 expected = dict(tensors_in({name: (saved | progress)[name] for name in parts}))
                 assert_equal({place: found[place] for place in expected}, expected)
                 assert trainer.lr_scheduler.get_last_lr() == progress["scheduler"]["_last_lr"]
-                assert torch.equal(torch.get_rng_state(), saved["rng"]["torch"])
+                assert torch.equal(torch.get_rng_state(), random_state["cpu"])
             steps.append(state.global_step)
 
         callback = ReplicaCallback(DiLoCo, **stored.ROUNDS)
