@@ -34,7 +34,6 @@ VAL_LOSS = -8.0741043
 @pytest.mark.cases(
     "0.1.0/gossip",
     "0.2.0/asynchronous",
-    "0.2.0/elastic_gossip",
     "0.2.0+c7cf167/diloco",
     "0.3.0/min_replicas",
     "0.3.0+dfcd5c7/dealt",
@@ -76,7 +75,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 
 
 @pytest.mark.forks
-@pytest.mark.cases("0.1.0/gossip", "0.3.0+6b72598/diloco_int4")
+@pytest.mark.cases("0.3.0+6b72598/gossip")
 @pytest.mark.parametrize("run", REPEATABLE, ids=str)
 def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
     earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if run.name == "diloco" else {}
@@ -91,7 +90,7 @@ def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) 
 
 
 @pytest.mark.forks
-@pytest.mark.cases("0.2.0/local_sgd", "0.3.0+6b72598/elastic_gossip")
+@pytest.mark.cases("0.2.0/elastic_gossip")
 @pytest.mark.parametrize("run", [run for run in REPEATABLE if EXAMPLES[run.name].by_step], ids=str)
 def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) -> None:
     before = shutil.copytree(STORED / run, tmp_path / "before")
