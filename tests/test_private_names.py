@@ -24,18 +24,19 @@ LIGHTNING: dict[str, str] = {
     """,
     "fabric.strategies.launchers.multiprocessing": "_check_bad_cuda_fork _check_missing_main_guard",
     "fabric.utilities.data": "_set_sampler_epoch",
-    "fabric.utilities.distributed": "_init_dist_connection _set_num_threads_if_needed",
+    "fabric.utilities.distributed": "_init_dist_connection _sampler _set_num_threads_if_needed",
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
     "pytorch.callbacks.model_checkpoint": "_every_n_train_steps _monitor_candidates _train_time_interval",
+    "pytorch.callbacks.timer": "_check_time_remaining _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model",
     "pytorch.core.module": "_device_mesh _trainer",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_epoch_start
     """,
     "pytorch.loops.fit_loop": """
-        _combined_loader _data_fetcher _last_train_dl_reload_epoch _load_combined_loader_states _results
-        _should_accumulate
+        _can_stop_early _combined_loader _data_fetcher _last_train_dl_reload_epoch _load_combined_loader_states
+        _results _should_accumulate
     """,
     "pytorch.loops.optimization.automatic": "_training_step",
     "pytorch.loops.training_epoch_loop": """

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler
+from torch.utils.data import DataLoader, DistributedSampler, Sampler, SubsetRandomSampler, WeightedRandomSampler
 from typing_extensions import override
 
 _MARKED = 100
@@ -43,6 +43,12 @@ class BatchesOnDemand(Sampler[Any]):
     def sampler(self) -> Any:
         """Sampler of the batch sampler; Lightning sets its epoch."""
         return getattr(self.batches, "sampler", self.placed)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return a public attribute of the original, such as ``batch_size`` or ``set_epoch``: programs use them."""
+        if name.startswith("_") or "batches" not in vars(self):
+            raise AttributeError(name)
+        return getattr(self.batches, name)
 
     def all(self, epoch: int, seed: int) -> list[Any]:
         """Return all batches of an epoch, in the same order on all ranks.
@@ -115,6 +121,17 @@ def place_in(sampler: DistributedSampler[Any], ranks: int, rank: int) -> None:
 def mark_of(batches: list[Any]) -> int:
     """Return a checksum of batches that must be the same on all ranks."""
     return zlib.crc32(repr((len(batches), batches[:_MARKED])).encode())
+
+
+def mark_of_draws(sampler: Any) -> int | None:
+    """Return a checksum of what one of torch's random samplers draws from; None for a sampler of another kind.
+
+    These draw the same within :func:`seeded`, unless they have their own generator.
+    """
+    if type(sampler) not in (WeightedRandomSampler, SubsetRandomSampler) or sampler.generator is not None:
+        return None
+    drawn_from = sampler.weights if type(sampler) is WeightedRandomSampler else sampler.indices
+    return zlib.crc32(torch.as_tensor(drawn_from).cpu().numpy().tobytes(), len(sampler))
 
 
 def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str) -> None:

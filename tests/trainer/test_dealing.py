@@ -14,7 +14,7 @@ import pytest
 import torch
 from dealt import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, samples, train
 from forked import recorded
-from lightning.pytorch.callbacks import LearningRateFinder
+from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
@@ -224,7 +224,9 @@ def test_fast_dev_run(tmp_path: Path) -> None:
 UNSUPPORTED = {
     "iterable": (lambda: DataLoader(Rows(), 2), "Rows is iterable"),
     "sampler": (
-        lambda: DataLoader(Numbered(24), 2, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 24, 24)),
+        lambda: DataLoader(
+            Numbered(24), 2, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 24, 24, generator=torch.Generator())
+        ),
         "a sampler of its own, a DistributedSamplerWrapper",
     ),
     "distributed": (
@@ -266,15 +268,15 @@ def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name:
     ("kwargs", "option"),
     [
         ({"use_distributed_sampler": False}, "use_distributed_sampler=False"),
-        ({"max_time": timedelta(hours=1)}, "max_time"),
+        ({"callbacks": [ModelCheckpoint(train_time_interval=timedelta(hours=1))]}, "train_time_interval"),
     ],
-    ids=str,
+    ids=["use_distributed_sampler", "train_time_interval"],
 )
 def test_dealt_true_with_unsupported_trainer_options_is_an_error(
     tmp_path: Path, kwargs: dict[str, Any], option: str
 ) -> None:
     results = train(tmp_path, Walk(24), devices=2, max_epochs=1, **kwargs)
-    assert batches(results, 0) == ([12, 12] if "use" in option else [6, 6])
+    assert batches(results, 0) == ([12, 12] if option.startswith("use") else [6, 6])
     with pytest.raises(Exception, match=f"`dealt=True` needs .*{option}"):
         train(tmp_path, Walk(24), downpour(dealt=True), devices=2, max_epochs=1, **kwargs)
 

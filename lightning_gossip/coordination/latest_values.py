@@ -1,0 +1,36 @@
+"""The latest values that ranks have logged. The helper thread passes them on, so no step waits for another rank."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from typing import SupportsFloat
+
+from torch.distributed import Store
+
+
+class LatestValues:
+    """One rank's view of the values: those of others are a fraction of a second old.
+
+    Args:
+        rank: of this process.
+        members: returns the ranks that take part.
+    """
+
+    def __init__(self, rank: int, members: Callable[[], Sequence[int]]) -> None:
+        self._rank, self._members = rank, members
+        self._own: dict[str, SupportsFloat] = {}  # a tensor stays one, so that a step does not wait for its device
+        self._others: list[dict[str, float]] = []
+
+    def swap(self, name: str, value: SupportsFloat) -> list[float]:
+        """Offer this rank's ``value``; return those of the other members that have logged ``name`` so far."""
+        self._own[name] = value
+        return [theirs[name] for theirs in self._others if name in theirs]
+
+    def poll(self, store: Store) -> None:
+        """Publish this rank's values, and read those of others; for the helper thread, with its own connection."""
+        if own := dict(self._own):
+            store.set(f"latest/{self._rank}", json.dumps({name: float(value) for name, value in own.items()}))
+            keys = [f"latest/{rank}" for rank in self._members() if rank != self._rank]
+            if not keys or store.check(keys):  # `multi_get` would wait for a missing key
+                self._others = list(map(json.loads, store.multi_get(keys))) if keys else []
