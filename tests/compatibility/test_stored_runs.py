@@ -102,7 +102,7 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
 
 @pytest.mark.forks
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
-def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
+def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / "loops_6b72598.zip", tmp_path)
     ended = write_loops.train(tmp_path, kind, resume=True)
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
@@ -184,13 +184,14 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
 
 
 @pytest.mark.forks
-@pytest.mark.cases("shards")
+@pytest.mark.cases("shards-6b72598")
+@pytest.mark.parametrize("version", ["dfcd5c7", "6b72598"])
 @pytest.mark.parametrize("kind", write_shared_replicas.KINDS)
-def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
+def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     """Their files leave out the frozen layer, and what the replica's first rank has.
 
     Processors differ in the last bits of float64 here. Every gradient is far above that, so AdamW does not amplify it.
     """
-    shutil.unpack_archive(STORED / "shared_replicas_dfcd5c7.zip", tmp_path)
+    shutil.unpack_archive(STORED / f"shared_replicas_{version}.zip", tmp_path)
     ended = write_shared_replicas.train(tmp_path, kind, ckpt_path=tmp_path / kind / "epoch=0.ckpt")
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt"), rtol=1e-9, atol=0)

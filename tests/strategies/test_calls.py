@@ -81,5 +81,5 @@ def test_the_step_in_which_a_partner_is_lost_stays_short(tmp_path: Path) -> None
     """Counts functions, because the number of calls depends on how long the rank waits."""
     torch.save(None, tmp_path / "rank_1.pt")
     found = calls(tmp_path, Fault(1, hook="on_train_batch_start", epoch=0, batch=MEASURED), min_replicas=1)
-    assert ("/transport/link_transport.py", "_PostedOnLinks._drop_if_lost") in found
+    assert ("/transport/pairwise/link_transport.py", "_PostedOnLinks._drop_if_lost") in found
     assert len(found) <= 160, found
