@@ -13,6 +13,7 @@ from forked import Linear, regression
 from processes import run_processes
 from torch.distributed import Store
 from torch.utils.data import DataLoader
+from waiting import until
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
 from lightning_gossip.coordination.store import connections
@@ -90,6 +91,7 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
 def test_epochs_leave_no_keys(tmp_path, strategy):
     class Counted(Linear):
         def on_train_epoch_start(self):
+            until(lambda: not self.trainer.strategy.coordinator._obsolete)  # a helper thread deletes them
             self.trainer.strategy.barrier()
             self.waits.append(sum("/await/" in key for key in store().list_keys()))
             self.trainer.strategy.barrier()
