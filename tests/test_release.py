@@ -47,7 +47,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_installed_wheel_trains_and_runs_its_command(tmp_path: Path) -> None:

@@ -88,6 +88,7 @@ def test_ranks_cannot_reach_the_hosts_loopback(network: Any) -> None:
     assert b"refused" in error, "each rank has its own loopback"
 
 
+@pytest.mark.cases("15")
 @pytest.mark.faults
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
 def test_no_namespace_or_process_is_left_after_a_signal(network: Any, number: signal.Signals) -> None:

@@ -134,7 +134,7 @@ def test_rows_get_their_times_from_the_measured_steps(tmp_path: Path) -> None:
     assert own.seconds[-1] == pytest.approx(Link(0.02, payload("nano")).seconds(Row("ddp"), 200))
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(750)
 def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:

@@ -51,6 +51,7 @@ def test_a_command_line_selects_the_same_strategy(line: str) -> None:
         assert type(make_strategy(parsed)).__name__ == strategy.strip()
 
 
+@pytest.mark.cases("local-sgd-3")
 @pytest.mark.forks
 @pytest.mark.parametrize(("strategy", "epochs"), [("gossip", 3), ("local-sgd", 3), ("downpour", 8)])
 def test_an_example_trains(tmp_path: Path, strategy: str, epochs: int) -> None:

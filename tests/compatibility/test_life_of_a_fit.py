@@ -265,6 +265,7 @@ class Fails(Callback):
         self.seconds = time.monotonic() - begin
 
 
+@pytest.mark.cases("on_train_end")
 @pytest.mark.faults
 @pytest.mark.parametrize("hook", ["on_train_batch_end", "on_train_end"])
 def test_collectives_after_an_exception_do_not_wait_for_other_ranks(tmp_path: Path, hook: str) -> None:
@@ -325,6 +326,7 @@ class BroadcastsInSetup(Recorder):
         self.seen["rejoined"] = self.rejoined
 
 
+@pytest.mark.long
 @pytest.mark.faults
 def test_a_joining_rank_gets_the_values_broadcast_at_the_start(tmp_path: Path) -> None:
     strategy = ElasticGossipStrategy(restarts=1, **SURVIVING)

@@ -50,6 +50,7 @@ def loop(folder, replicas, rank):
         until((folder / "enough").exists, 60, look=0.1)
 
 
+@pytest.mark.cases("pull-None")
 @pytest.mark.parametrize("min_replicas", [None, 1])
 @pytest.mark.parametrize("strategy", KINDS)
 def test_one_machine_listens_on_loopback(machines, tmp_path, strategy, min_replicas):
@@ -58,6 +59,7 @@ def test_one_machine_listens_on_loopback(machines, tmp_path, strategy, min_repli
     assert listening_in_training(machines, [launcher]) == [{"127.0.0.1"}, set()]
 
 
+@pytest.mark.cases("elastic-1")
 @pytest.mark.parametrize("min_replicas", [1, None])
 @pytest.mark.parametrize("strategy", KINDS)
 def test_several_machines_listen_towards_the_main_address(machines, tmp_path, strategy, min_replicas):
@@ -76,6 +78,7 @@ def test_a_main_machine_that_finds_loopback_for_its_name_uses_the_named_interfac
     assert listening_in_training(machines, nodes) == [{machines.address(0)}, {machines.address(1)}]
 
 
+@pytest.mark.cases("Gossip")
 @pytest.mark.parametrize("kind", [Gossip, LocalSGD])
 def test_a_plain_loop_and_its_store_listen_on_loopback(machines, tmp_path, kind):
     def train(rank):
@@ -87,6 +90,7 @@ def test_a_plain_loop_and_its_store_listen_on_loopback(machines, tmp_path, kind)
     assert listening_in_training(machines, ranks) == [{"127.0.0.1"}, set()]
 
 
+@pytest.mark.cases("1")
 @pytest.mark.parametrize("min_replicas", [None, 1])
 def test_fabric_listens_on_loopback(machines, tmp_path, min_replicas):
     def train(fabric):
@@ -106,8 +110,11 @@ def test_workers_on_one_machine_reach_a_shard_on_another(machines, tmp_path):
     assert listening_in_training(machines, [launcher]) == [{"127.0.0.1", machines.address(0)}, {machines.address(1)}]
 
 
+@pytest.mark.cases("address-None")
 @pytest.mark.parametrize("min_replicas", [None, 1])
-@pytest.mark.parametrize("public", [{"MASTER_ADDR": "203.0.113.1"}, {"GLOO_SOCKET_IFNAME": "eth1"}])
+@pytest.mark.parametrize(
+    "public", [{"MASTER_ADDR": "203.0.113.1"}, {"GLOO_SOCKET_IFNAME": "eth1"}], ids=["address", "interface"]
+)
 def test_all_ranks_refuse_a_public_address(machines, tmp_path, public, min_replicas):
     nodes = machines.nodes(training(tmp_path, "elastic", nodes=2, min_replicas=min_replicas), range(2), **public)
     assert machines.exit_codes(nodes, 30) == [1, 1]
@@ -116,6 +123,7 @@ def test_all_ranks_refuse_a_public_address(machines, tmp_path, public, min_repli
         assert "LIGHTNING_GOSSIP_ALLOW_PUBLIC=1" in node.printed()
 
 
+@pytest.mark.cases("None")
 @pytest.mark.parametrize("min_replicas", [1, None])
 def test_the_variable_allows_public_addresses(machines, tmp_path, min_replicas):
     train = training(tmp_path, "downpour", nodes=2, min_replicas=min_replicas)

@@ -37,6 +37,7 @@ def start_ranks(machines, strategy, **options):
     return ranks
 
 
+@pytest.mark.cases("elastic-1-cut off")
 @pytest.mark.parametrize("fault", ["cut off", "stopped"])
 @pytest.mark.parametrize("min_replicas", [1, None])
 @pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local sgd, every step", "downpour, every step"])
@@ -59,6 +60,7 @@ def test_all_processes_end(tmp_path, strategy, min_replicas, fault):
         until(lambda: not any(map(machines.processes, range(3))), HANGS, look=0.2)
 
 
+@pytest.mark.cases("1-15")
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("min_replicas", [None, 1])
 def test_a_signal_ends_ranks_that_wait_for_the_store(tmp_path, ending, min_replicas):

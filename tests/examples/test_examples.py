@@ -270,7 +270,7 @@ def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
     assert summary["strategy_arguments"]["period"] == 2
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.faults
 @pytest.mark.processes
 @pytest.mark.timeout(600)

@@ -56,6 +56,7 @@ def loss_of(model: Any, tokenizer: Any, text: str, context: int) -> float:
         return float(model(input_ids=windows, labels=windows).loss)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lora", "period"), [(8, "auto"), (8, "15"), (0, "15")])
 def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, period: str) -> None:
     model, data = tiny_model(tmp_path / "pretrained"), texts(tmp_path / "texts")
@@ -76,7 +77,7 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, pe
     assert loss_of(loaded, AutoTokenizer.from_pretrained(saved), (data / "0.txt").read_text(), 16) < before - 0.2
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_a_model_of_hugging_face_learns_as_a_user_starts_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RES_OPTIONS")  # the download needs the name lookups that conftest.py turns off

@@ -96,6 +96,7 @@ def test_text_is_memory_mapped_and_every_window_is_in_one_part(tmp_path: Path, m
     assert limited.data.tobytes() == whole[:5000]
 
 
+@pytest.mark.long
 def test_the_default_text_is_the_standard_library() -> None:
     files = text_files.Texts(None).files
     assert len(files) > 100
@@ -180,12 +181,13 @@ def test_an_automatic_period_takes_batches_on_demand_unless_shares_are_given(
         assert message in capsys.readouterr().err
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("strategy", "as_a_user"),
     [
-        pytest.param("diloco", False, marks=pytest.mark.long),
-        pytest.param("diloco", True, marks=pytest.mark.long),
-        pytest.param("elastic-gossip", True, marks=pytest.mark.long),
+        ("diloco", False),
+        ("diloco", True),
+        ("elastic-gossip", True),
     ],
 )
 def test_a_run_from_the_command_line(

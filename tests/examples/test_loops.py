@@ -17,7 +17,7 @@ from processes import run_program
 pytestmark = pytest.mark.forks
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-RUN = pytest.mark.parametrize("as_a_user", [False, pytest.param(True, marks=pytest.mark.long)])
+RUN = pytest.mark.parametrize("as_a_user", [False, pytest.param(True, marks=pytest.mark.soak)])
 
 
 def run(folder: Path, command: list[str], arguments: list[Any]) -> list[str]:
@@ -42,6 +42,7 @@ def check_learning_and_resuming(run: Callable[[list[Any]], list[str]], folder: P
     assert float(resumed[-1].split()[-1]) > 0.9
 
 
+@pytest.mark.long
 @RUN
 def test_the_plain_loop_learns_and_resumes(tmp_path: Path, as_a_user: bool) -> None:
     program = EXAMPLES / "plain_loop.py"
@@ -50,6 +51,7 @@ def test_the_plain_loop_learns_and_resumes(tmp_path: Path, as_a_user: bool) -> N
     check_learning_and_resuming(partial(run, tmp_path, torchrun) if as_a_user else forked, tmp_path)
 
 
+@pytest.mark.long
 @RUN
 def test_the_fabric_loop_learns_and_resumes(tmp_path: Path, as_a_user: bool) -> None:
     """Fabric's launcher needs ten seconds to end."""

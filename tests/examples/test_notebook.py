@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "replicas_in_a_notebook.ipynb"
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_the_notebook_runs_and_its_killed_rank_rejoins(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
     pytest.importorskip("ipykernel")

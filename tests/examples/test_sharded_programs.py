@@ -19,9 +19,10 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = pytest.mark.processes
 
 
+@pytest.mark.soak
 def test_the_program_of_the_guide_runs_on_two_nodes(tmp_path):
     page = (Path(__file__).parents[2] / "docs" / "howto" / "gpu_machines.md").read_text()
     [program] = [block for block in re.findall(r"```python no-run\n(.*?)```", page, re.S) if "fully_shard" in block]
@@ -83,6 +84,7 @@ def fit_test_and_save(rank, folder):
     return [tested["loss"], loaded["loss"]]
 
 
+@pytest.mark.soak
 def test_lora_on_a_sharded_base_in_several_calls_of_a_trainer(tmp_path):
     before = Adapted().training_step(TOKENS).item()
     losses = run_processes(tmp_path, 4, lambda rank: fit_test_and_save(rank, tmp_path), timeout=150)

@@ -54,6 +54,7 @@ def removed(kind, optimizer, dtype, rank):
     return 1 - float((model[0].detach() - target).square().sum() / (start - target).square().sum())
 
 
+@pytest.mark.cases("DiLoCo-Copies")
 @pytest.mark.parametrize("optimizer", [Copies, Kahan])
 @pytest.mark.parametrize("kind", [LocalSGD, partial(LocalSGD, wire_dtype="int4", delay=3), DiLoCo])
 def test_rounds_lose_no_progress_to_bfloat16(tmp_path, kind, optimizer):

@@ -75,6 +75,7 @@ def test_a_checkpoint_has_the_evaluated_model_and_continues_exactly(tmp_path: Pa
     assert loss_of(saved) == pytest.approx(evaluated, rel=1e-6)
 
 
+@pytest.mark.long
 def test_the_best_adapter_is_loaded_on_all_ranks_after_early_stopping(tmp_path: Path) -> None:
 
     def body(rank: int) -> Any:
@@ -99,6 +100,7 @@ def test_the_best_adapter_is_loaded_on_all_ranks_after_early_stopping(tmp_path: 
     assert not list((tmp_path / "1").rglob("*.safetensors"))
 
 
+@pytest.mark.cases("on_prediction_step")
 @pytest.mark.parametrize("event", ["on_pre_optimizer_step", "on_prediction_step"])
 def test_an_exception_ends_the_other_process_with_its_cause(tmp_path: Path, event: str) -> None:
     def fail(args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -83,6 +83,7 @@ def test_a_truncated_replica_file_gets_a_warning_and_all_resume_from_the_consens
     assert began == [[5, pytest.approx(loss_of(saved), rel=1e-6)]] * 2
 
 
+@pytest.mark.long
 def test_save_on_each_node_with_a_store_has_one_writer_on_each_disk(tmp_path):
     stores = [dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) for _ in range(2)]
 
@@ -109,6 +110,7 @@ def steps_of(folder, resume=True, **settings):
     return trained(folder, resume, note, **settings), began[0]
 
 
+@pytest.mark.long
 def test_a_writer_that_was_killed_never_gets_the_optimizer_of_another(tmp_path):
     settings = {"options": {"independent": True}, "save_on_each_node": True, "save_steps": 5}
 
@@ -126,6 +128,7 @@ def test_a_writer_that_was_killed_never_gets_the_optimizer_of_another(tmp_path):
     run_ranks(tmp_path, body)
 
 
+@pytest.mark.long
 def test_rank_0_decides_on_the_checkpoint_and_its_limit_and_may_rename_it(tmp_path):
     def body(rank):
         disk, limit = tmp_path / str(rank), (2, None)[rank]

@@ -123,6 +123,7 @@ def test_collectives_of_a_step(tmp_path):
     assert run_ranks(tmp_path, body) == [[1, 0], [1, 0]]
 
 
+@pytest.mark.long
 def test_unequal_batch_sizes_divide_the_rows_in_proportion(tmp_path):
     def body(rank):
         found = []
@@ -195,6 +196,7 @@ def test_on_save_sees_the_model_of_the_checkpoint(tmp_path):
     assert losses == pytest.approx([loss_of(saved)] * 2, rel=1e-6)
 
 
+@pytest.mark.long
 def test_decisions_of_independent_processes_fall_on_the_same_steps(tmp_path):
     """Both ask for an evaluation at step 3. Then rank 1 alone asks for one, and rank 0 alone for a save and the end."""
 
@@ -240,6 +242,7 @@ has_jit = pytest.mark.skipif(
 )
 
 
+@pytest.mark.long
 @has_jit
 @pytest.mark.faults
 def test_sigterm_saves_one_checkpoint_that_resumes_exactly(tmp_path):

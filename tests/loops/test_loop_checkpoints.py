@@ -63,6 +63,7 @@ def assert_same_ends(ours, theirs):
     torch.testing.assert_close([rank["end"] for rank in ours], [rank["end"] for rank in theirs], rtol=0, atol=0)
 
 
+@pytest.mark.cases("local sgd-aa-aa")
 @pytest.mark.parametrize(
     ("scheme", "saved_on", "resumed_on"),
     [("diloco, unrounded", "abb", "abb"), ("local sgd", "aa", "aa"), ("outer step, delay", "ab", "ba")],
@@ -74,7 +75,8 @@ def test_a_resumed_loop_equals_an_unbroken_one(tmp_path, scheme, saved_on, resum
     assert {len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in saved_on} == {1}
 
 
-@pytest.mark.parametrize(("disks", "kept"), [("ab", [1, 2]), ("aa", [1, 1])])
+@pytest.mark.cases("own disks")
+@pytest.mark.parametrize(("disks", "kept"), [("ab", [1, 2]), ("aa", [1, 1])], ids=["own disks", "one disk"])
 def test_a_folder_that_is_copied_on_the_first_machine_resumes_exactly(tmp_path, disks, kept):
     unbroken = on_disks(tmp_path, disks, "diloco, unrounded", 9)
     shutil.copytree(tmp_path / "a/saved", tmp_path / "a/best")
@@ -96,6 +98,7 @@ def test_no_tensor_is_stored_twice(tmp_path):
     torch.testing.assert_close(files[0]["module"]["4.weight"], mean, rtol=0, atol=1e-3)  # it travels in 4 bits
 
 
+@pytest.mark.cases("abc-saved by 2 ranks")
 @pytest.mark.parametrize(("disks", "why"), [("ac", "rank_1.pt is missing"), ("abc", "saved by 2 ranks")])
 def test_a_machine_with_an_empty_disk_takes_part(tmp_path, disks, why):
     on_disks(tmp_path, "ab", "diloco, unrounded", 4)
@@ -179,6 +182,7 @@ def die_at(killed, number, log, rank):
     LocalSGD.save = save
 
 
+@pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.parametrize(
     ("killed", "numbers"),

@@ -51,6 +51,7 @@ class InOrder(pl.LightningDataModule):
         return share(trainer.global_rank, trainer.world_size)
 
 
+@pytest.mark.cases("push, links")
 @pytest.mark.parametrize("name", IN_LOOPS)
 def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: Path, name: str) -> None:
     scheme = SCHEMES[name]
@@ -217,6 +218,7 @@ def goal(rank: int, step: int) -> Tensor:
     return torch.arange(5, dtype=torch.float64) * (rank + 1) + step % 7
 
 
+@pytest.mark.cases("elastic-optimizer")
 @pytest.mark.parametrize("by_hand", [False, True], ids=["optimizer", "by hand"])
 @pytest.mark.parametrize("variant", ["elastic", "pull"])
 def test_asynchronous_gossip_equals_its_replay_at_unequal_speeds(tmp_path: Path, variant: Any, by_hand: bool) -> None:

@@ -40,7 +40,12 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "plain_members.py"
 LONG = 120.0  # seconds
 
 
-@pytest.mark.parametrize("scheme", [{"alpha": 0.3}, {"period": 2, "delay": 1, "outer_lr": 0.7, "outer_momentum": 0.9}])
+@pytest.mark.cases("elastic")
+@pytest.mark.parametrize(
+    "scheme",
+    [{"alpha": 0.3}, {"period": 2, "delay": 1, "outer_lr": 0.7, "outer_momentum": 0.9}],
+    ids=["elastic", "outer step"],
+)
 def test_training_with_min_replicas_equals_training_without_it(tmp_path: Path, scheme: dict[str, Any]) -> None:
     def body(rank: int) -> Any:
         results = []
@@ -121,6 +126,7 @@ def test_a_killed_rank_of_the_example_rejoins(tmp_path: Path) -> None:
         free.bind(("127.0.0.1", port))
 
 
+@pytest.mark.long
 @pytest.mark.faults
 def test_a_replica_of_two_ranks_rejoins_after_it_has_lost_one(tmp_path: Path) -> None:
     """Its other rank gets `DeclaredLost`, and joins again with a new `Gossip`."""

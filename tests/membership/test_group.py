@@ -78,6 +78,7 @@ def before(first: Callable[[], None], called: Callable[..., Any]) -> Callable[..
     return call
 
 
+@pytest.mark.cases("between_barrier_and_collective-False")
 @pytest.mark.parametrize(
     ("moment", "new_group"),
     [

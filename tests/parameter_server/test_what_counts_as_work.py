@@ -101,6 +101,7 @@ class Searched(Linear):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("server_lr", [0.5, None])
 def test_parameters_that_the_program_sets_itself_move_as_under_ddp(tmp_path: Path, server_lr: float | None) -> None:
     """The policy rests in the last epoch, in which each worker pulls. A shard's boundary lies within it."""
@@ -138,6 +139,7 @@ class Unused(Linear):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
+@pytest.mark.cases("unfrozen-layer.bias")
 @pytest.mark.parametrize(("when", "named"), [("added", "head.weight"), ("unfrozen", "layer.bias")])
 def test_parameters_trained_only_later_are_refused_by_name(tmp_path: Path, when: str, named: str) -> None:
     with pytest.raises(Exception, match=f"parameter '{named}' is trained now"):
@@ -212,6 +214,7 @@ class Counted(Linear):
         return torch.optim.SGD(self.parameters(), lr=0.02)
 
 
+@pytest.mark.cases("downpour, two shards-5")
 @pytest.mark.parametrize("at_step", [1, 5, 12])
 @pytest.mark.parametrize("name", KINDS)
 def test_all_ranks_adopt_the_parameters_of_rank_0(tmp_path: Path, name: str, at_step: int) -> None:

@@ -94,6 +94,7 @@ def check_access(ranks: list[dict[str, Any]], every_batch_is_a_step: bool = True
         assert not never & set(rank["readable"])
 
 
+@pytest.mark.cases("2")
 @pytest.mark.parametrize("devices", [2, 4])
 def test_fast_ranks_do_not_wait_and_only_optimizers_change_the_mean(tmp_path: Path, devices: int) -> None:
     rows = 160 * devices
@@ -111,6 +112,7 @@ def test_fast_ranks_do_not_wait_and_only_optimizers_change_the_mean(tmp_path: Pa
     assert max(lags) > 3, "rank 0 falls behind"
 
 
+@pytest.mark.cases("push")
 @pytest.mark.parametrize("variant", ["pull", "push"])
 def test_gossip_pulls_and_pushes(tmp_path: Path, variant: str) -> None:
     strategy = asynchronous(GossipStrategy, variant=variant, period=2)
@@ -122,8 +124,11 @@ def test_gossip_pulls_and_pushes(tmp_path: Path, variant: str) -> None:
     assert (weights - weights.mean(0)).abs().max() < 1
 
 
+@pytest.mark.cases("accumulation")
 @pytest.mark.parametrize(
-    "options", [{"accumulate_grad_batches": 3}, {"gradient_clip_val": 0.5}, {"precision": "64-true"}]
+    "options",
+    [{"accumulate_grad_batches": 3}, {"gradient_clip_val": 0.5}, {"precision": "64-true"}],
+    ids=["accumulation", "clipping", "precision"],
 )
 def test_trainer_options(tmp_path: Path, options: dict[str, Any]) -> None:
     ranks = fit(tmp_path, Uneven(0.002), asynchronous(period=2), max_epochs=2, **options)

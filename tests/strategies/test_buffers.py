@@ -78,6 +78,7 @@ def test_statistics_and_named_buffers_are_averaged_and_others_come_from_rank_zer
         torch.testing.assert_close(validated["norm.running_mean"], statistics.mean(0))
 
 
+@pytest.mark.cases("running_mean")
 @pytest.mark.parametrize("name", ["running_mean", "missing"])
 def test_averaged_buffers_must_name_floating_point_buffers(tmp_path: Path, name: str) -> None:
     class Wrong(Kinds):
@@ -87,6 +88,7 @@ def test_averaged_buffers_must_name_floating_point_buffers(tmp_path: Path, name:
         fit(tmp_path, Wrong(), elastic(), max_epochs=1, val=loader())
 
 
+@pytest.mark.cases("hook")
 @pytest.mark.parametrize("how", ["parametrization", "hook"])
 def test_the_validated_consensus_keeps_the_spectral_norm(tmp_path: Path, how: str) -> None:
     class Spectral(Buffers):
@@ -112,6 +114,7 @@ def test_the_validated_consensus_keeps_the_spectral_norm(tmp_path: Path, how: st
         assert 0.9 < rank["largest"] < 1.5
 
 
+@pytest.mark.cases("True")
 @pytest.mark.parametrize("persistent", [True, False])
 def test_buffers_that_grow_unequally_stay_with_each_rank(tmp_path: Path, persistent: bool) -> None:
     class Grows(Buffers):
@@ -179,6 +182,7 @@ class Renames(Buffers):
                 nn.utils.parametrize.register_parametrization(self.layer, "weight", nn.Identity())
 
 
+@pytest.mark.cases("parametrize")
 @pytest.mark.parametrize("how", ["prune", "parametrize"])
 def test_renamed_parameters_are_still_exchanged(tmp_path: Path, how: str) -> None:
     ranks = fit(tmp_path, Renames(how, (0, 1)), elastic(alpha=0.5), max_epochs=3, val=loader())
@@ -188,6 +192,7 @@ def test_renamed_parameters_are_still_exchanged(tmp_path: Path, how: str) -> Non
         assert ranks[0]["validated"]["layer.weight_mask"].sum() == 2
 
 
+@pytest.mark.cases("prune")
 @pytest.mark.parametrize("how", ["prune", "parametrize"])
 def test_parameters_that_are_renamed_on_one_rank_are_refused(tmp_path: Path, how: str) -> None:
     with pytest.raises(Exception, match=r"parameter 'layer.*missing on rank.*renamed in training"):

@@ -33,6 +33,7 @@ REASONS = {
 }
 
 
+@pytest.mark.cases("elastic, period-Sharded", "outer step-Sharded")
 @pytest.mark.parametrize("module", list(REASONS))
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_parts_that_span_replicas_are_refused(tmp_path, scheme, module):
@@ -40,6 +41,7 @@ def test_parts_that_span_replicas_are_refused(tmp_path, scheme, module):
         fit(tmp_path, module(), strategy_of(scheme, dealt=False), max_epochs=1)
 
 
+@pytest.mark.cases("DiLoCo-Sharded")
 @pytest.mark.parametrize("module", list(REASONS))
 @pytest.mark.parametrize("kind", [Gossip, LocalSGD, DiLoCo])
 def test_parts_that_span_replicas_are_refused_in_a_loop(tmp_path, kind, module):

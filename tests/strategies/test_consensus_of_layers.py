@@ -110,6 +110,7 @@ class Swaps(Caches):
         return nn.Module.train(self, mode)
 
 
+@pytest.mark.cases("elastic, period-Caches")
 @pytest.mark.parametrize("layer", [Caches, Merges])
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_eval_computes_comes_from_the_consensus_model(tmp_path, scheme, layer):
@@ -125,6 +126,7 @@ def test_what_eval_computes_comes_from_the_consensus_model(tmp_path, scheme, lay
         torch.testing.assert_close(expected, train(tmp_path, layer(), None)[0]["validated"])
 
 
+@pytest.mark.cases("LocalSGD")
 @pytest.mark.parametrize("kind", LOOPS)
 def test_a_loop_may_call_eval_before_the_consensus_or_within_it(tmp_path, kind):
     mean = torch.tensor([0.8125, 0.8125, 1], dtype=torch.float64)
@@ -161,6 +163,7 @@ class Clamps(Caches):
         return self.a.data.clamp_(max=0.5)
 
 
+@pytest.mark.cases("push, period-Renorms")
 @pytest.mark.parametrize("layer", [Renorms, Clamps])
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_a_validation_leaves_no_trace_in_training(tmp_path, scheme, layer):
@@ -174,6 +177,7 @@ def test_the_sanity_check_may_initialize_weights_as_under_ddp(tmp_path):
     torch.testing.assert_close(ours[0]["state"], ddp[0]["state"])
 
 
+@pytest.mark.cases("Gossip")
 @pytest.mark.parametrize("kind", LOOPS)
 def test_an_evaluation_leaves_no_trace_in_a_loop_but_a_loaded_model_stays(tmp_path, kind):
     def body(rank):
@@ -193,6 +197,7 @@ def test_an_evaluation_leaves_no_trace_in_a_loop_but_a_loaded_model_stays(tmp_pa
     run_processes(tmp_path, 2, body)
 
 
+@pytest.mark.cases("local sgd")
 @pytest.mark.parametrize("scheme", ["diloco", "elastic, period", "outer step", "local sgd"])
 def test_weights_that_are_clamped_after_the_batch_keep_their_limits(tmp_path, scheme):
     class Limited(Caches):
@@ -240,6 +245,7 @@ def logged(tmp_path):
     handler.close()
 
 
+@pytest.mark.cases("downpour")
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme, logged):
     expected = train(tmp_path, Maintained(), None, max_epochs=3)[0]
@@ -253,6 +259,7 @@ def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path,
     assert "Only some ranks" not in logged()
 
 
+@pytest.mark.cases("asynchronous-{'frozen': False}", "diloco-{'frozen': False}")
 @pytest.mark.parametrize("options", [{"frozen": False}, {"by": 1}], ids=str)
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_the_rule_cannot_decide_is_named_once(tmp_path, scheme, options, logged):
@@ -262,6 +269,7 @@ def test_what_the_rule_cannot_decide_is_named_once(tmp_path, scheme, options, lo
     assert "`_ddp_params_and_buffers_to_ignore`" in line
 
 
+@pytest.mark.cases("LocalSGD")
 @pytest.mark.parametrize("kind", LOOPS)
 def test_what_only_rank_zero_changes_is_rank_zeros_in_a_loop(tmp_path, kind):
     def body(rank):

@@ -92,6 +92,7 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
 
 
+@pytest.mark.cases("local sgd")
 @pytest.mark.parametrize("scheme", ALL)
 def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str) -> None:
     error = 0 if fixed_shares(scheme).scheme.synchronous else 1e-12
@@ -126,6 +127,7 @@ class SlowWhileAlone(Pace):
             super().on_train_batch_start()
 
 
+@pytest.mark.cases("elastic, period-returns")
 @pytest.mark.faults
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "stays away"])
 @pytest.mark.parametrize("scheme", ALL)
@@ -170,6 +172,7 @@ def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme:
         assert rank["losses"][-1] < rank["losses"][0]
 
 
+@pytest.mark.cases("push, period")
 @pytest.mark.faults
 @pytest.mark.parametrize("scheme", ALL)
 def test_a_non_finite_replica_ends_the_run_by_default(tmp_path: Path, scheme: str) -> None:

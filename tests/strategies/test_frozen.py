@@ -79,6 +79,7 @@ def small_tensors_count(monkeypatch: Any) -> None:
 BASE = {"base.weight", "base.bias"}
 
 
+@pytest.mark.cases("diloco-replica")
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("name", ["elastic", "diloco", "downpour"])
 def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Path, name: str, evaluate: str) -> None:

@@ -96,6 +96,7 @@ def replicas(folder, scheme, optimizer, devices=2, **options):
     return torch.stack([rank["state"]["weight"] for rank in ranks])
 
 
+@pytest.mark.cases("local sgd-InState")
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
 @pytest.mark.parametrize("scheme", [name for name in BY_STEPS if name not in ("asynchronous", "downpour")])
 def test_copies_train_like_the_parameters_themselves(tmp_path, scheme, optimizer):
@@ -126,6 +127,7 @@ class Halves(Linear):
         return self.optimizer(list(self.parameters()))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
 @pytest.mark.parametrize("scheme", ["downpour, every step", "asynchronous"])
 def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, optimizer):
@@ -138,6 +140,7 @@ def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, opt
         torch.testing.assert_close(rank["state"], expected[0]["state"], rtol=0, atol=0.2)
 
 
+@pytest.mark.cases("asynchronous")
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
     strategy = strategy_of(scheme, dealt=False)
@@ -171,6 +174,7 @@ class Clipped(nn.Linear):
         self.weight.data.clamp_(-0.01, 0.01)
 
 
+@pytest.mark.cases("Gossip")
 @pytest.mark.parametrize("kind", [Gossip, partial(LocalSGD, period=2), partial(DiLoCo, period=2, outer_warmup=0)])
 def test_a_module_that_undoes_exchanges_ends_the_run_but_limits_do_not(tmp_path, kind):
     def train(layer, rank):
@@ -225,6 +229,7 @@ def test_schedule_free_equals_a_replay_also_after_a_resume_far_from_its_copy(tmp
         torch.testing.assert_close(results, [y[rank]] * 4)
 
 
+@pytest.mark.cases("Gossip")
 @pytest.mark.parametrize("kind", [Gossip, partial(LocalSGD, period=1), partial(DiLoCo, period=4)])
 def test_a_loop_tells_gradients_that_undo_exchanges_from_hidden_copies(tmp_path, kind):
     """Near the end, each update moves a replica back by as much as the exchange has moved it."""
@@ -238,6 +243,7 @@ def test_a_loop_tells_gradients_that_undo_exchanges_from_hidden_copies(tmp_path,
         assert "The optimizer Hidden overwrites exchanges" in str(error)
 
 
+@pytest.mark.cases("LocalSGD")
 @pytest.mark.parametrize("kind", [Gossip, LocalSGD])
 def test_healing_and_adopting_reach_the_copies(tmp_path, kind):
     def train(rank, optimizer):

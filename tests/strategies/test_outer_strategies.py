@@ -81,6 +81,7 @@ class SetsScale(TwoLayers):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
+@pytest.mark.cases("outer step, delay")
 @pytest.mark.parametrize("scheme", ["diloco, unrounded", "local sgd, delay", "outer step, delay"])
 def test_a_parameter_that_the_module_sets_ends_as_under_ddp(tmp_path: Path, scheme: str) -> None:
     [ddp, _] = run(tmp_path, "ddp_fork_find_unused_parameters_true", module=SetsScale())
@@ -88,6 +89,7 @@ def test_a_parameter_that_the_module_sets_ends_as_under_ddp(tmp_path: Path, sche
         torch.testing.assert_close(rank["state"]["scale"], ddp["state"]["scale"], rtol=0, atol=1e-12)
 
 
+@pytest.mark.cases("local sgd, delay")
 @pytest.mark.parametrize("scheme", KINDS)
 def test_a_resume_is_exact_during_a_round_and_a_transfer(tmp_path: Path, scheme: str) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", filename="{epoch}", save_top_k=-1)
@@ -133,6 +135,7 @@ def test_outer_lr_1_and_momentum_0_equal_plain_elastic_gossip_bit_for_bit(tmp_pa
         assert torch.equal(parameters(one), parameters(other))
 
 
+@pytest.mark.cases("None")
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 def test_four_ranks_share_global_parameters_and_exchange_fragments_in_turn(tmp_path: Path, wire_dtype: Any) -> None:
     strategy = DiLoCoStrategy(period=4, delay=3, fragments=2, wire_dtype=wire_dtype, start_method="fork")
@@ -144,6 +147,7 @@ def test_four_ranks_share_global_parameters_and_exchange_fragments_in_turn(tmp_p
         assert rank["stats"].exchanges == 24 // 4 + (24 + 2) // 4
 
 
+@pytest.mark.cases("local_sgd_fork")
 @pytest.mark.parametrize("name", ["local_sgd_fork", "diloco_fork"])
 def test_strategies_can_be_selected_by_name(tmp_path: Path, name: str) -> None:
     seen = run(tmp_path, name, max_epochs=20)
@@ -296,6 +300,7 @@ class Beginning(Callback):
         }
 
 
+@pytest.mark.cases("diloco, 16 bits")
 @pytest.mark.parametrize("name", KINDS)
 def test_rare_exchanges_continue_from_a_ddp_checkpoint(tmp_path: Path, name: str) -> None:
     """docs/howto/slow_links.md recommends this for a model that is not trained yet."""

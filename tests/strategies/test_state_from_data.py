@@ -61,6 +61,7 @@ class Flow(Linear):
         return torch.optim.SGD(self.parameters(), lr=1e-9)
 
 
+@pytest.mark.cases("accumulation")
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -73,6 +74,7 @@ class Flow(Linear):
             for name in ("outer step", "asynchronous", "downpour, every step")
         ),
     ],
+    ids=["elastic", "diloco", "warm-up", "accumulation", "outer step", "asynchronous", "downpour"],
 )
 def test_parameters_initialised_from_data_get_rank_0s_values(
     tmp_path: Path, name: str, options: dict[str, Any]

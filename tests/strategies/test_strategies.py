@@ -81,6 +81,7 @@ def replayed(accumulate: int, clip: float | None, epochs: int) -> list[dict[str,
     return [module.state_dict() for module in modules]
 
 
+@pytest.mark.cases("1-None")
 @pytest.mark.parametrize(("accumulate", "clip"), [(1, None), (1, 0.5), (3, None)])
 def test_a_fit_equals_its_replay(tmp_path: Path, accumulate: int, clip: float | None) -> None:
     pl.seed_everything(3, verbose=False)
@@ -110,6 +111,7 @@ def test_manual_optimization_counts_one_step_per_batch_and_exchanges_both_networ
         assert (first - second).abs().max() < 0.2
 
 
+@pytest.mark.cases("gossip_fork")
 @pytest.mark.parametrize("name", ["gossip_fork", "gossip_notebook", "elastic_gossip_fork", "elastic_gossip_notebook"])
 def test_registered_names_that_fork_fit_and_test(tmp_path: Path, name: str) -> None:
     """The other names need new processes, see test_launch.py."""
@@ -434,6 +436,7 @@ def test_hyperparameters_hold_every_argument() -> None:
     }
 
 
+@pytest.mark.cases("time")
 @pytest.mark.parametrize(
     ("kwargs", "message"),
     [
@@ -441,6 +444,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         ({"val_check_interval": "00:00:01:00"}, "time-based `val_check_interval`"),
         ({"callbacks": [BatchSizeFinder()]}, "Batch size finder is not supported with distributed"),
     ],
+    ids=["sync_batchnorm", "time", "batch size"],
 )
 def test_trainer_options_that_replicas_do_not_support_are_refused(
     tmp_path: Path, kwargs: dict[str, Any], message: str
@@ -450,6 +454,7 @@ def test_trainer_options_that_replicas_do_not_support_are_refused(
         fit(tmp_path, Linear(), elastic(), max_epochs=1, val=val, **kwargs)
 
 
+@pytest.mark.cases("0.5-False")
 @pytest.mark.parametrize(("alpha", "warns"), [(0.9, True), (0.5, False)])
 def test_an_unstable_alpha_causes_a_warning(tmp_path: Path, alpha: float, warns: bool, monkeypatch: Any) -> None:
     warned = tmp_path / "warned"
@@ -500,6 +505,7 @@ class Different(Linear):
                 self.extra = nn.Linear(1, 1)
 
 
+@pytest.mark.cases("shape")
 @pytest.mark.parametrize(
     ("how", "message"),
     [
@@ -507,6 +513,7 @@ class Different(Linear):
         ("dtype", "'layer.weight' is .*float64.* on rank 0 but .*float32.* on rank 1"),
         ("name", "parameter 'extra.weight' is missing on rank 0 but shape .* on rank 1"),
     ],
+    ids=["shape", "dtype", "name"],
 )
 def test_different_models_are_reported_at_the_start(tmp_path: Path, how: str, message: str) -> None:
     with pytest.raises(Exception, match=f"(?s)the ranks have different models: .*{message}"):

@@ -35,6 +35,7 @@ class Synchronous(Linear):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lost", "scheme"),
     [
@@ -66,6 +67,7 @@ def test_a_replica_returns_after_it_has_lost_one_or_all_of_its_ranks(
         assert other["losses"][-1] == seen[0]["losses"][-1]
 
 
+@pytest.mark.long
 def test_the_others_finish_without_a_replica_that_does_not_return(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -55,6 +55,7 @@ def case(strategy, models, long=False, **arguments):
     return pytest.param(strategy, arguments, models, id=name, marks=[pytest.mark.long] * long)
 
 
+@pytest.mark.cases("LocalSGDStrategy-period")
 @pytest.mark.parametrize(
     ("strategy", "arguments", "models"),
     [
@@ -75,6 +76,7 @@ def test_one_model_for_each_epoch(tmp_path, monkeypatch, strategy, arguments, mo
         assert torch.equal(seen["state"]["layer.weight"], saved)
 
 
+@pytest.mark.long
 def test_replicas_of_several_ranks_send_differences_too(tmp_path, monkeypatch):
     def finals(wire_dtype):
         strategy = LocalSGDStrategy(period=100, wire_dtype=wire_dtype, replica_size=2, start_method="fork")

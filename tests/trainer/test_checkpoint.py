@@ -66,6 +66,7 @@ def train(
     )
 
 
+@pytest.mark.cases("push-0-False")
 @pytest.mark.parametrize("ema", [False, True])
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("name", ["elastic", "pull", "push"])
@@ -130,6 +131,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "saved"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("devices", [2, 6])
 def test_resuming_on_another_world_size_warns_and_starts_from_the_consensus(
     tmp_path: Path, saved: Path, devices: int, monkeypatch: Any
@@ -239,6 +241,7 @@ def test_a_missing_replica_file_is_named(tmp_path: Path, saved: Path, monkeypatc
     assert "rank_1.pt is missing" in damaged(tmp_path, saved, Path.unlink, monkeypatch)
 
 
+@pytest.mark.cases("0")
 @pytest.mark.parametrize("part", [0, 0.5, 0.99])
 def test_a_truncated_replica_file_is_named(tmp_path: Path, saved: Path, monkeypatch: Any, part: float) -> None:
     def truncate(file: Path) -> None:
@@ -331,6 +334,7 @@ def test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file(tmp_path
     }
 
 
+@pytest.mark.cases("AsyncCheckpointIO")
 @pytest.mark.parametrize("plugin", [TorchCheckpointIO, AsyncCheckpointIO])
 def test_checkpoint_plugins_keep_working(tmp_path: Path, plugin: Any) -> None:
     checkpoint = ModelCheckpoint(dirpath=tmp_path / "saved", filename="last")
@@ -397,6 +401,7 @@ class SavesAfterFit(Recorder):
         assert torch.equal(pl_module.layer.weight, self.seen["state"]["layer.weight"]), "the replica is restored"
 
 
+@pytest.mark.cases("replica")
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 def test_a_checkpoint_saved_after_fit_holds_the_consensus_and_the_step_counter(
     tmp_path: Path, evaluate: str, monkeypatch: Any

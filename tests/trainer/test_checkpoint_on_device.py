@@ -38,6 +38,7 @@ class Merges(Wide):
         checkpoint["merged"] = checkpoint["state_dict"]["layer.2.bias"] + self.layer[2].bias.detach()
 
 
+@pytest.mark.long
 def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
     def train():
         options = {"accelerator": Accelerator(), "max_epochs": 1, "recorder": Measures(tmp_path)}
@@ -49,6 +50,7 @@ def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
     assert torch.equal(merged, 2 * bias)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("evaluate", "plugins"), [("consensus", [AsyncCheckpointIO]), ("replica", [])])
 def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, evaluate, plugins):
     def train():

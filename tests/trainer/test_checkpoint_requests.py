@@ -74,6 +74,7 @@ def test_ranks_of_unequal_speed_take_part_in_saves(
     assert strategy.get("dealt") is False or samples(resumed, 1) == list(range(160))
 
 
+@pytest.mark.cases("elastic, period-on_train_end-consensus")
 @pytest.mark.parametrize(
     ("hook", "evaluate"),
     [("on_train_epoch_end", "consensus"), ("on_train_epoch_start", "replica"), ("on_train_end", "consensus")],

@@ -39,6 +39,7 @@ class FailingIO(files.AtomicCheckpointIO):
         super().save_checkpoint(checkpoint, path, storage_options)
 
 
+@pytest.mark.cases("last.ckpt")
 @pytest.mark.parametrize("suffix", ["rank_1.pt", "last.ckpt"])
 def test_a_failing_save_ends_the_run_and_leaves_the_last_checkpoint_intact(tmp_path: Path, suffix: str) -> None:
     checkpoint = ModelCheckpoint(dirpath=tmp_path / "saved", filename="last", enable_version_counter=False)
@@ -71,6 +72,7 @@ def save_at_every_step(folder: Path) -> None:
     )  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("kills", [4, pytest.param(15, marks=pytest.mark.long)])
 def test_a_kill_at_any_moment_leaves_checkpoints_intact(tmp_path: Path, kills: int) -> None:

@@ -105,6 +105,7 @@ def check_alike(results: list[dict[str, Any]], *names: str) -> None:
         assert all(torch.equal(value, result["state"][key]) for result in results), "all have the consensus"
 
 
+@pytest.mark.cases("unsized")
 @pytest.mark.parametrize("sized", [True, False], ids=["sized", "unsized"])
 def test_validations_within_an_epoch(tmp_path: Path, sized: bool) -> None:
     results = train(tmp_path, Uneven([(8, 12)], sized), val_check_interval=5, max_epochs=2)
@@ -119,6 +120,7 @@ def test_max_steps_counts_the_steps_of_the_rank_with_most_batches(tmp_path: Path
     assert (results[0]["global_step"], [result["batches"] for result in results]) == (20, [16, 20])
 
 
+@pytest.mark.cases("unsized")
 @pytest.mark.parametrize("sized", [True, False], ids=["sized", "unsized"])
 def test_checkpoints_every_n_steps(tmp_path: Path, sized: bool) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", filename="{step}", every_n_train_steps=10, save_top_k=-1)
@@ -185,6 +187,7 @@ def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path) -> None:
     assert results[0]["epoch"] == 1
 
 
+@pytest.mark.cases("push, period-1")
 @pytest.mark.parametrize("empty", [0, 1])
 @pytest.mark.parametrize("name", ["elastic", "push, period", "downpour, warm-up"])
 def test_a_rank_without_batches_is_done(tmp_path: Path, empty: int, name: str) -> None:
@@ -210,6 +213,7 @@ def test_a_rank_without_batches_in_some_epochs(tmp_path: Path) -> None:
     assert [result["batches"] for result in results] == [8, 9, 13]
 
 
+@pytest.mark.cases("train_time_interval")
 @pytest.mark.parametrize(
     ("kwargs", "named"),
     [({"max_time": timedelta(hours=1)}, "max_time"), ({}, "train_time_interval")],

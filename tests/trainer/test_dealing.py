@@ -42,6 +42,7 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
     assert len({tuple(result["validated"]) for result in results}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "loader",
     [
@@ -251,6 +252,7 @@ class Unsupported(Walk):
         return super().training_step(batch[0] if isinstance(batch, list) and len(batch) == 2 else batch, batch_idx)
 
 
+@pytest.mark.cases("sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None:
     results = train(tmp_path, Unsupported(name), devices=2, max_epochs=2)
@@ -258,12 +260,14 @@ def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None
     assert counts == {"iterable": [12, 12], "few": [1, 1], "plain": [8, 8]}.get(name, [6, 6])
 
 
+@pytest.mark.cases("few", "sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(Exception, match=f"`dealt=True` needs .* but .*{UNSUPPORTED[name][1]}"):
         train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
 
 
+@pytest.mark.cases("use_distributed_sampler")
 @pytest.mark.parametrize(
     ("kwargs", "option"),
     [

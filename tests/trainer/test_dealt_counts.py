@@ -52,6 +52,7 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
     assert all(step % 15 == 0 for _, step in results[0]["validated"])
 
 
+@pytest.mark.cases("False")
 @pytest.mark.parametrize("dealt", [None, False])
 def test_the_first_rank_at_max_steps_ends_training_for_all(tmp_path: Path, dealt: bool | None) -> None:
     results = train(

@@ -118,6 +118,7 @@ def assert_same_steps(with_swaps: list[dict[str, Any]], without: list[dict[str, 
         torch.testing.assert_close(torch.stack(ours["steps"]), torch.stack(theirs["steps"]), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.cases("on_validation_epoch_start-on_validation_end-copy")
 @pytest.mark.parametrize("by", ["copy", "exchange", "memory"])
 @pytest.mark.parametrize(("start", "end"), PAIRS)
 def test_a_callback_that_swaps_in_an_average_does_not_change_training(
@@ -132,6 +133,7 @@ def test_a_callback_that_swaps_in_an_average_does_not_change_training(
     assert not torch.equal(ranks[0]["steps"][-1], ranks[1]["steps"][-1]), "the test needs replicas that differ"
 
 
+@pytest.mark.cases("on_validation_epoch_start-on_validation_epoch_end")
 @pytest.mark.parametrize(("start", "end"), PAIRS)
 def test_a_module_that_swaps_weights_in_its_hooks_trains_as_without(tmp_path: Path, start: str, end: str) -> None:
     class Swaps(Replicas):
@@ -169,6 +171,7 @@ class ScheduleFree(torch.optim.SGD):
                 p.data.lerp_(anchor, weight)
 
 
+@pytest.mark.cases("on_validation_model_eval-on_validation_model_train")
 @pytest.mark.parametrize(("start", "end"), [*PAIRS[:2], ("on_validation_model_eval", "on_validation_model_train")])
 def test_validation_does_not_change_training_with_schedule_free_optimizers(
     tmp_path: Path, start: str, end: str
@@ -198,6 +201,7 @@ def test_validation_does_not_change_training_with_schedule_free_optimizers(
         torch.testing.assert_close(ours["steps"][-1], theirs["steps"][-1], rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.cases("on_validation_epoch_start-on_validation_epoch_end")
 @pytest.mark.parametrize(("start", "end"), PAIRS[:2])
 def test_downpour_validates_the_mean_of_averages_and_restores_the_replica(tmp_path: Path, start: str, end: str) -> None:
     class Checks(AverageCallback):
@@ -221,6 +225,7 @@ def test_downpour_validates_the_mean_of_averages_and_restores_the_replica(tmp_pa
         torch.testing.assert_close(rank["validated"], mean, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.cases("on_validation_start-on_validation_end")
 @pytest.mark.parametrize(("start", "end"), PAIRS[:2])
 def test_the_validated_average_is_built_once_and_saved(tmp_path: Path, start: str, end: str) -> None:
     class Counts(Replicas):
@@ -327,6 +332,7 @@ class Late(Callback):
         self.callback.on_exception(*args)
 
 
+@pytest.mark.cases("None")
 @pytest.mark.faults
 @pytest.mark.usefixtures("hooks_of_exceptions")
 @pytest.mark.parametrize("pair", [None, PAIRS[0], PAIRS[2]])
@@ -359,6 +365,7 @@ def test_a_save_on_an_exception_in_validation_holds_the_replica(tmp_path: Path) 
     assert torch.equal(torch.cat([value.view(-1) for value in state.values()]), replica)
 
 
+@pytest.mark.cases("test-replica", "validate-consensus")
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("fn", ["validate", "test"])
 def test_standalone_evaluation_keeps_the_weights_that_a_callback_sets(tmp_path: Path, fn: str, evaluate: Any) -> None:

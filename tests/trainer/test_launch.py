@@ -61,13 +61,13 @@ def test_gossip_starts_the_program_again_and_fits_twice(ended: Ended) -> None:
     assert_fitted_twice(ended, "elastic_gossip")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @program("--strategy", "downpour", "--devices", 2, "--fits", 2, as_a_user=True)
 def test_downpour_starts_the_program_again_and_fits_twice(ended: Ended) -> None:
     assert_fitted_twice(ended, "downpour")
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @program("--strategy", "gossip_spawn", "--devices", 2, as_a_user=True)
 def test_gossip_spawn_fits_and_tests(ended: Ended) -> None:
     """Only the launching process survives the first fit, and Lightning refuses a second one."""
@@ -86,7 +86,7 @@ def assert_fitted_and_tested(ended: Ended, strategy: str) -> None:
     assert launching["accuracy"] > 0.9
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @program("--strategy", "elastic_gossip", "downpour", "--devices", 2, "--nodes", 2, nodes=2)
 def test_torchrun_with_two_nodes_of_two_processes(ended: Ended) -> None:
     for strategy in ("elastic_gossip", "downpour"):

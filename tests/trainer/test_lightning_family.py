@@ -142,7 +142,7 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
     [
         "strategies/test_strategies.py::test_a_fit_equals_its_replay",
         *(
-            pytest.param(part, marks=pytest.mark.long)
+            pytest.param(part, marks=pytest.mark.soak)
             for part in (
                 "strategies/test_strategies.py",
                 "trainer/test_evaluation_window.py",

@@ -77,6 +77,7 @@ class Warned(Linear):
             trainer.callbacks[-1].seen["warned"] = found
 
 
+@pytest.mark.cases("ElasticGossipStrategy-accumulation", "LocalSGDStrategy-fits")
 @pytest.mark.parametrize(
     ("period", "limits", "most"),
     [
@@ -87,6 +88,7 @@ class Warned(Linear):
         (4, {"max_epochs": 1, "accumulate_grad_batches": 2}, 3),
         (3, {"max_epochs": 1, "accumulate_grad_batches": 2}, None),
     ],
+    ids=["too long", "fits", "two epochs", "max_steps", "accumulation", "fits accumulation"],
 )
 @pytest.mark.parametrize("strategy", [ElasticGossipStrategy, LocalSGDStrategy])
 def test_a_period_longer_than_the_training_causes_a_warning(
@@ -132,6 +134,7 @@ def test_two_runs_on_one_port(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_store_on_a_port_that_is_taken() -> None:
     with socket.socket() as other:
         other.bind(("0.0.0.0", 0))

@@ -88,6 +88,7 @@ def referred(disk):
     return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in disk.glob("saved/*.ckpt")}
 
 
+@pytest.mark.cases("elastic")
 @pytest.mark.parametrize(
     ("ckpt_path", "scheme"),
     [
@@ -137,6 +138,7 @@ def test_a_checkpoint_is_evaluated_on_own_disks(tmp_path, train):
     assert trainer.validate(Wide(), data, "saved/last.ckpt") == [pytest.approx(expected)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("keep", "disks"), [(shutil.move, "ab"), (shutil.copy, "aa")], ids=["mv", "cp"])
 def test_a_checkpoint_under_another_name_keeps_its_replicas(tmp_path, train, keep, disks):
     """Until it is removed."""
@@ -170,6 +172,7 @@ class SlowIO(TorchCheckpointIO):
         super().save_checkpoint(checkpoint, path, storage_options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("disks", ["aa", pytest.param("ab", marks=pytest.mark.long)])
 def test_late_writes_with_a_link_to_the_last_checkpoint(tmp_path, train, disks):
     saving = {"filename": "{step}", "every_n_train_steps": 1, "save_last": "link"}
@@ -220,6 +223,7 @@ class Kills(AtomicCheckpointIO):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.cases("last.ckpt-True")
 @pytest.mark.faults
 @pytest.mark.parametrize("after", [True, False])
 @pytest.mark.parametrize("file", ["last.ckpt", "rank_0.pt", "rank_1.pt"])
@@ -248,6 +252,7 @@ def test_removing_a_checkpoint_of_an_earlier_run_leaves_the_others_in_its_direct
     assert list(tmp_path.glob("b/earlier/epoch=1.ckpt.replicas/*/rank_1.pt"))
 
 
+@pytest.mark.cases("0")
 @pytest.mark.faults
 @pytest.mark.parametrize("lost", [0, 1])
 def test_the_remaining_ranks_save_again_what_a_lost_rank_was_to_store(tmp_path, train, lost):

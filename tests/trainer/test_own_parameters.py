@@ -60,6 +60,7 @@ class Own(Recorder):
         self.seen["before"] = teachers[0].models["teacher"].weight.detach().clone()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True], ids=["private", "share_memory"])
 @pytest.mark.parametrize(
     ("name", "start_method"),

@@ -104,7 +104,7 @@ def test_modules_metrics_and_callbacks_can_be_pickled_during_training(tmp_path: 
     subprocess.run([sys.executable, "-c", LOAD, *paths], check=True, env=environment)
 
 
-@pytest.mark.long
+@pytest.mark.soak
 def test_a_spawned_loader_worker_can_use_a_method_of_the_module(tmp_path: Path) -> None:
     class Loads(Callback):
         def on_train_start(self, trainer: Any, pl_module: Any) -> None:

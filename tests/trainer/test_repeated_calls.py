@@ -55,6 +55,7 @@ def loop(folder, **arguments):
         pass
 
 
+@pytest.mark.cases("fit")
 @pytest.mark.parametrize(
     ("ranks", "call", "arguments"),
     [
@@ -64,6 +65,7 @@ def loop(folder, **arguments):
         pytest.param(4, fit, {"strategy": LocalSGDStrategy, "replica_size": 2}, marks=long),
         (2, loop, {}),
     ],
+    ids=["validate", "fit", "asynchronous", "replica_size", "loop"],
 )
 def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, arguments):
     def body(rank):

@@ -18,6 +18,7 @@ def assert_both_finished(ranks: list[dict[str, Any]], attempt: int = 1) -> None:
     assert ranks[0]["state"] == ranks[1]["state"], "both hold the consensus model"
 
 
+@pytest.mark.long
 def test_a_restarted_training_equals_an_unbroken_one(tmp_path: Path) -> None:
     unbroken = run_attempts(tmp_path / "unbroken", "restarted.py")
     restarted = run_attempts(tmp_path / "restarted", "restarted.py", *KILLED)
@@ -26,7 +27,7 @@ def test_a_restarted_training_equals_an_unbroken_one(tmp_path: Path) -> None:
     assert restarted[0]["state"] == unbroken[0]["state"]
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [

@@ -68,6 +68,7 @@ class Seen(Callback):
         return self.folder / f"seen_{rank}.pt"
 
 
+@pytest.mark.cases("elastic-True")
 @pytest.mark.parametrize("at_epoch_end", [True, False])
 @pytest.mark.parametrize("scheme", ["elastic", "downpour"])
 def test_hooks_see_the_consensus_and_the_replica_file_gets_the_replica(
@@ -114,8 +115,9 @@ class HalfPrecision(Linear):
             checkpoint["state_dict"] = {name: value.half() for name, value in state.items()}
 
 
+@pytest.mark.cases("second")
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("on", [(0,), (1,), (0, 1)])
+@pytest.mark.parametrize("on", [(0,), (1,), (0, 1)], ids=["first", "second", "both"])
 def test_a_hook_that_replaces_entries_on_some_ranks_does_not_block_others(tmp_path: Path, on: tuple[int, ...]) -> None:
     _, saved, replicas = train(tmp_path, HalfPrecision(on))
     assert saved["state_dict"]["layer.weight"].dtype == (torch.float16 if 0 in on else torch.float64)

@@ -186,6 +186,7 @@ def test_a_rank_without_batches_may_miss_a_metric(tmp_path: Path) -> None:
     train(tmp_path, module, gossip(), devices=2, use_distributed_sampler=False, max_epochs=2)
 
 
+@pytest.mark.cases("due before the first validation")
 @pytest.mark.parametrize("interval", [20, 30], ids=["together", "due before the first validation"])
 def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path, interval: int) -> None:
     def no_better(optimizer: Any, _: int) -> Any:

@@ -63,6 +63,7 @@ def assert_alike(ours, theirs, atol=1e-12, keys=("steps", "state", "distances"))
         torch.testing.assert_close([rank[key] for rank in ours], [rank[key] for rank in theirs], rtol=0, atol=atol)
 
 
+@pytest.mark.cases("pull, period")
 @pytest.mark.parametrize("scheme", SHARDED)
 def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
     ranks = train(tmp_path, module := Network(), scheme)
@@ -187,6 +188,7 @@ class Normalized(Network):
         return nn.Sequential(Adapted(), nn.BatchNorm1d(5), nn.Linear(5, 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic, delay", "outer step"])
 def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate, monkeypatch):
@@ -256,6 +258,7 @@ def test_a_folder_of_model_parallel_strategy_resumes(tmp_path, monkeypatch):
         assert len(rank["steps"]) > 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Normalized, Tied])
 def test_plain_lightning_loads_the_validated_model(tmp_path, kind):
     ranks = train(tmp_path, kind(), callbacks=[ModelCheckpoint(tmp_path, "last", monitor="val_loss")], max_epochs=1)
@@ -318,6 +321,7 @@ class InALoop(Network):
         Gossip(self.layer, replica_size=2)
 
 
+@pytest.mark.cases("min_replicas")
 @pytest.mark.parametrize(
     ("kind", "make", "arguments", "message"),
     [
@@ -331,6 +335,18 @@ class InALoop(Network):
         (Network, DiLoCoStrategy, {"replica_size": 2, "static_graph": True}, "Remove `static_graph`"),
         (Network, ElasticGossipStrategy, {"asynchronous": True}, "`asynchronous=True` cannot train"),
         (Network, DownpourStrategy, {}, "Downpour and"),
+    ],
+    ids=[
+        "partly",
+        "over all",
+        "tensor parallel",
+        "loop",
+        "replica_size",
+        "heal",
+        "min_replicas",
+        "static_graph",
+        "asynchronous",
+        "downpour",
     ],
 )
 def test_what_cannot_work_is_refused(tmp_path, caplog, kind, make, arguments, message):

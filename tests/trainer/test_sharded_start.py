@@ -47,6 +47,7 @@ class WithNewLayer(Network):
         super().configure_model()
 
 
+@pytest.mark.long
 def test_layers_on_the_meta_device_start_like_whole_layers_beside_pretrained_ones(tmp_path):
     module = WithNewLayer()
     expected = {name: value.clone() for name, value in module.state_dict().items()}
@@ -66,6 +67,7 @@ class LoadsLate(Network):
         super().configure_model()
 
 
+@pytest.mark.long
 def test_an_empty_module_is_initialized_except_for_what_was_loaded(tmp_path):
     with Trainer(accelerator="cpu", devices=4, strategy=strategy(), logger=False).init_module(empty_init=True):
         module = LoadsLate()
@@ -91,6 +93,7 @@ class Tied(Network):
         super().configure_model()
 
 
+@pytest.mark.long
 def test_tied_weights_buffers_and_attention_are_initialized(tmp_path):
     start = {name.removeprefix("layer.5.parts."): value for name, value in train(tmp_path, Tied())[0].items()}
     assert torch.equal(start["0.weight"], start["3.weight"])
@@ -111,6 +114,7 @@ def test_a_parameter_that_nothing_initializes_is_named(tmp_path):
         train(tmp_path, WithoutReset())
 
 
+@pytest.mark.long
 def test_cpu_offload_changes_nothing_on_the_cpu_and_is_refused_elsewhere(tmp_path, monkeypatch):
     offloaded = {"offload_policy": CPUOffloadPolicy(pin_memory=False)}
     torch.testing.assert_close(train(tmp_path, Network(**offloaded)), train(tmp_path, Network()), rtol=0, atol=0)

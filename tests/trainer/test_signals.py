@@ -108,6 +108,7 @@ def saved(folder: Path) -> tuple[Path, list[dict[str, Any]]]:
     return path, [replica_of(path, rank) for rank in range(2)]
 
 
+@pytest.mark.cases("elastic-{0: 0.0, 1: 1.2}")
 @pytest.mark.parametrize("after", [{0: 0.0, 1: 0.0}, {0: 0.05}, {1: 0.05}, {0: 0.0, 1: 1.2}], ids=str)
 @pytest.mark.parametrize("name", ["elastic", "pull", "downpour"])
 def test_ranks_save_at_the_end_of_one_step_and_requeue_once(
@@ -121,7 +122,7 @@ def test_ranks_save_at_the_end_of_one_step_and_requeue_once(
         assert len({replica[files.KEY]["state"]["step"] for replica in replicas}) == 1
 
 
-@pytest.mark.long
+@pytest.mark.soak
 @pytest.mark.parametrize("name", ["elastic", "downpour"])
 def test_signals_at_random_times_during_validations_and_checkpoints(tmp_path: Path, scontrol: Path, name: str) -> None:
     for attempt in range(6):

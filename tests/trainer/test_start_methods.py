@@ -33,6 +33,7 @@ class Started(forked.Linear):
         forked.recorded(self)["inherited"] = (here, os.getcwd(), torch.backends.cudnn.benchmark)
 
 
+@pytest.mark.cases("forkserver-1")
 @pytest.mark.parametrize(
     ("start_method", "min_replicas"),
     [("forkserver", 1), ("forkserver", None), ("spawn", 1), ("spawn", None), ("fork", 1), ("fork", None)],
@@ -58,6 +59,7 @@ def test_ranks_continue_from_the_launching_process_and_return_the_weights(
     assert all(torch.equal(value, returned[name]) for name, value in ranks[0]["state"].items())
 
 
+@pytest.mark.cases("True")
 @pytest.mark.parametrize("with_hydra", [True, False])
 def test_a_script_is_started_again_in_the_folder_of_its_first_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_hydra: bool

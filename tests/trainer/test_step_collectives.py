@@ -75,6 +75,7 @@ def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(asynchronous=True, start_method="fork", **kwargs)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "options"),
     [
@@ -104,6 +105,7 @@ def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Pat
     assert time.monotonic() - begin < 60
 
 
+@pytest.mark.cases("downpour")
 @pytest.mark.parametrize("make", [downpour, asynchronous])
 def test_ranks_with_collectives_in_callbacks_get_equal_numbers_of_batches(tmp_path: Path, make: Any) -> None:
     results = train(tmp_path, Walk(10), make(), devices=2, max_epochs=1, callbacks=[Probe()])

@@ -100,6 +100,7 @@ def fits(tmp_path, strategies, epochs=(1, 1)):
     return run_processes(tmp_path, 2, body, expect_errors=True)
 
 
+@pytest.mark.cases("period", "replica_size", "strategy")
 @pytest.mark.parametrize(
     ("other", "epochs", "message"),
     [
