@@ -67,8 +67,10 @@ def mark_unnamed_as_long(cases: list[Any]) -> None:
     if (mark := cases[0].get_closest_marker("cases")) is None:
         return
     test, ids = cases[0].nodeid.partition("[")[0], [case.callspec.id for case in cases]
-    if not has(cases[0], "processes"):
-        raise pytest.UsageError(f"{test} starts no process, so all its cases run. Remove the mark `cases`.")
+    if not has(cases[0], "processes") and not has(cases[0], "slow"):
+        raise pytest.UsageError(
+            f"{test} starts no process and is not `slow`, so all its cases run. Remove the mark `cases`."
+        )
     if unknown := [name for name in mark.args if name not in ids]:
         raise pytest.UsageError(f"{test} has no case {unknown[0]!r}. Its cases are {ids}.")
     for case in cases:

@@ -45,6 +45,7 @@ def run(program: str) -> None:
         runpy.run_path(str(ROOT / program), run_name="__main__")
 
 
+@pytest.mark.filterwarnings("ignore:.*found in sys.modules after import")  # other tests import the benchmarks
 @pytest.mark.parametrize("command", commands(), ids=" ".join)
 def test_a_documented_command_has_valid_arguments(
     command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -50,6 +50,11 @@ def test_long_runs_each_value_once_and_soak_runs_the_rest(collect):
     assert sorted(collect(source, "--soak")) == ["test[a-2]", "test[b-1]", "test[c-2]"]
 
 
+def test_long_runs_every_case_of_a_slow_test_without_processes(collect):
+    source = COMBINED.format(named="'b-2'").replace("forks", "slow")
+    assert (collect(source), len(collect(source, "--long"))) == (["test[b-2]"], 6)
+
+
 def test_a_case_that_the_command_names_runs_whatever_its_suite(collect):
     assert collect(COMBINED.format(named="'b-2'"), "test_it.py::test[a-2]") == ["test[a-2]"]
 
@@ -58,7 +63,7 @@ def test_a_case_that_the_command_names_runs_whatever_its_suite(collect):
     ("source", "message"),
     [
         (COMBINED.format(named="'b-3'"), "has no case 'b-3'"),
-        (COMBINED.format(named="'b-2'").replace("forks", "slow"), "starts no process"),
+        (COMBINED.format(named="'b-2'").replace("forks", "faults"), "starts no process"),
     ],
     ids=["unknown", "without processes"],
 )

@@ -102,7 +102,7 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
 
 @pytest.mark.forks
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
-def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
+def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / "loops_6b72598.zip", tmp_path)
     ended = write_loops.train(tmp_path, kind, resume=True)
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)

@@ -213,6 +213,7 @@ def mnist_options(folder: Path, run_id: str, epochs: int) -> list[str]:
     return [*options, "--run-id", run_id, "--epochs", str(epochs), "--summary", str(folder / f"{run_id}.json")]
 
 
+@pytest.mark.filterwarnings("ignore:The number of training batches", "ignore:Checkpoint directory .* exists")
 def test_a_resumed_run_equals_an_uninterrupted_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -179,6 +179,8 @@ def check_end(world: World) -> None:
             assert sum(exchange in applied for applied in living) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.cases("0-0", "1-0")
 @pytest.mark.parametrize("leaves", [0, 1])
 @pytest.mark.parametrize("deaths", [0, 1])
 def test_two_ranks_that_always_request_each_other_agree(deaths: int, leaves: int) -> None:
@@ -218,6 +220,8 @@ def test_three_ranks_agree_when_one_is_killed_or_leaves(
     assert states > 1000
 
 
+@pytest.mark.slow
+@pytest.mark.cases("requests1")
 @pytest.mark.parametrize("requests", [((1, 1), (0, 0)), ((1,), (2,), (0,)), ((1,), (0,), (1,)), ((2,), (2,), (0,))])
 def test_ranks_agree_when_requests_are_withdrawn(requests: tuple[tuple[int, ...], ...]) -> None:
     states, ends, _ = walk(begin(requests, withdrawals=2))

@@ -128,6 +128,8 @@ def check_pairs(runs: list[Run]) -> int:
     return len(sides) // 2
 
 
+@pytest.mark.slow
+@pytest.mark.cases("elastic-sgd")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("rule", RULES)
 def test_replicas_equal_the_replay_of_their_records(rule: str, optimizer: str) -> None:
@@ -220,6 +222,8 @@ def bfloat16(x: np.ndarray) -> np.ndarray:
     return torch.tensor(x).to(torch.bfloat16).to(torch.float64).numpy()
 
 
+@pytest.mark.slow
+@pytest.mark.cases("elastic-4 bits", "pull-16 bits", "push-8 bits")
 @pytest.mark.parametrize(
     ("wire_dtype", "rounding"),
     [(torch.bfloat16, bfloat16), (torch.int8, to_blocks(8)), (torch.int4, around(initial(0)))],

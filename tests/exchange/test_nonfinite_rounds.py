@@ -53,6 +53,8 @@ def outer_state(rounds: Rounds) -> dict[str, Tensor]:
     return state["starts"] | {f"momentum of {name}": value for name, value in state["velocities"].items()}
 
 
+@pytest.mark.slow
+@pytest.mark.cases("nan-b.double-3-1-full precision", "nan-b.double-3-2-4 bits", "inf-a.single-0-1-16 bits")
 @pytest.mark.parametrize("wire_dtype", [None, torch.float16, torch.int4], ids=["full precision", "16 bits", "4 bits"])
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("delay", [0, 3])

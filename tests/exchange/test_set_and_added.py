@@ -146,6 +146,8 @@ def rule_of(name: str, outer: OuterStep) -> dict[str, float]:
     return {"lr": 1.0, "momentum": 0.0} if name == "target" else {"lr": outer.lr, "momentum": outer.momentum}
 
 
+@pytest.mark.slow
+@pytest.mark.cases("LocalSGD-0")
 @pytest.mark.parametrize("delay", [0, 2])
 @pytest.mark.parametrize("scheme", OUTER_STEPS)
 def test_rounds_take_the_mean_of_copies_and_start_added_layers_from_a_common_value(scheme: str, delay: int) -> None:

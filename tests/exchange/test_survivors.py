@@ -110,6 +110,7 @@ def test_a_longer_random_walk_keeps_the_invariants(seed: int) -> None:
     test_a_random_walk_keeps_the_invariants(seed)
 
 
+@pytest.mark.cases("18", "29", "26", "27", "30", "59")
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_random_walk_keeps_the_invariants(seed: int) -> None:
     rng = np.random.default_rng([19, seed])

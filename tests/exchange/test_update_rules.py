@@ -127,6 +127,10 @@ def bfloat16(x: np.ndarray) -> np.ndarray:
     return (((bits + half - np.uint64(1) + odd) >> np.uint64(45)) << np.uint64(45)).view(np.float64)
 
 
+@pytest.mark.slow
+@pytest.mark.cases(
+    "shared memory-pull-adam", "shared memory-push-sgd-weight-decay", "links-elastic-adamw", "links-pull-nesterov"
+)
 @pytest.mark.parametrize("optimizer", Optimizers)
 @pytest.mark.parametrize("rule", RULES)
 def test_rules_equal_their_replay(rule: str, optimizer: str) -> None:
@@ -139,6 +143,8 @@ def test_rules_equal_their_replay(rule: str, optimizer: str) -> None:
     np.testing.assert_allclose(train(optimizer, RULES[rule], schedule), expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.cases("shared memory-elastic-sgd-weight-decay", "shared memory-pull-sgd-weight-decay", "links-push-adamw")
 @pytest.mark.parametrize("optimizer", ["sgd-weight-decay", "adamw"])
 @pytest.mark.parametrize("rule", RULES)
 def test_delayed_rules_equal_their_replay(rule: str, optimizer: str) -> None:
@@ -149,6 +155,8 @@ def test_delayed_rules_equal_their_replay(rule: str, optimizer: str) -> None:
     np.testing.assert_allclose(train(optimizer, RULES[rule], schedule, delay=3), expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
+@pytest.mark.cases("shared memory-pull-16 bits", "shared memory-elastic-4 bits", "links-push-8 bits")
 @pytest.mark.parametrize(
     ("wire_dtype", "rounding"),
     [(torch.bfloat16, bfloat16), (torch.int8, to_blocks(8)), (torch.int4, around(initial(0)))],
@@ -189,6 +197,14 @@ def random_walk(
     return history
 
 
+@pytest.mark.slow
+@pytest.mark.cases(
+    "shared memory-rule1-matching-None",
+    "shared memory-rule1-matching-wire_dtype3",
+    "shared memory-rule1-matching-wire_dtype4",
+    "shared memory-rule2-matching-wire_dtype2",
+    "links-rule0-uniform-wire_dtype1",
+)
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16, torch.float16, torch.int8, torch.int4])
 @pytest.mark.parametrize(
     ("rule", "peers"), [(ElasticMixing(0.3), "uniform"), (ElasticMixing(0.5), "matching"), (PullMixing(), "matching")]

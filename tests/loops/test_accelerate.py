@@ -38,6 +38,7 @@ def test_ddp_around_a_replica_gets_a_warning_and_the_advice_works(tmp_path):
     assert found == [[(2.5, 1), (2.5, 1), (own, 0), (own, 0)] for own in (2.0, 3.0)]
 
 
+@pytest.mark.filterwarnings("ignore:fan_in_fan_out is set to False")
 def test_adalora_is_refused(tmp_path):
     peft = pytest.importorskip("peft")
     model = peft.get_peft_model(made(), peft.AdaLoraConfig(total_step=10, target_modules=["c_attn"]))

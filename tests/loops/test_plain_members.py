@@ -41,6 +41,7 @@ def test_training_without_lost_ranks_equals_its_replay(monkeypatch: pytest.Monke
     assert {stay.members for stay in stays} == {(0, 1, 2, 3)}
 
 
+@pytest.mark.cases("within the collective-2")
 @pytest.mark.parametrize("rank", [0, 2])
 @pytest.mark.parametrize("point", [*IN_A_STEP, *AT_A_CONSENSUS])
 def test_other_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPatch, point: str, rank: int) -> None:
@@ -184,6 +185,7 @@ def test_asynchronous_ranks_continue_without_a_killed_rank(monkeypatch: pytest.M
         np.testing.assert_allclose(stay.ends_with, theta[stay.rank], rtol=0, atol=1e-12)
 
 
+@pytest.mark.cases("elastic")
 @pytest.mark.parametrize("variant", ["elastic", "pull", "push"])
 def test_asynchronous_ranks_are_killed_and_rejoin(monkeypatch: pytest.MonkeyPatch, variant: str) -> None:
     lives: dict[int, Any] = {0: [(15, "posted"), None], 2: [(2 * EVERY, "within the collective"), None]}
@@ -242,6 +244,7 @@ SEEDS = 6
 """Number of random runs; twenty times as many in ``make soak``."""
 
 
+@pytest.mark.cases("3")
 @pytest.mark.parametrize(
     "seed", [pytest.param(k, marks=[pytest.mark.soak] if k >= SEEDS else []) for k in range(20 * SEEDS)]
 )

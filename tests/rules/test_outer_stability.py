@@ -152,6 +152,15 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
+@pytest.mark.cases(
+    "4-matching-1.0-0.5-optima differ",
+    "128-ring-0.02-0.99-optima differ",
+    "8-exponential-1.0-0.9-optima differ",
+    "2-exponential-0.5-0.99-optima differ",
+    "32-uniform-0.1-0.9-optima agree",
+    "4-asynchronous-1.0-0.9-optima differ",
+)
 @pytest.mark.parametrize("apart", APART, ids=["optima agree", "optima differ"])
 @pytest.mark.parametrize(("count", "peers", "probability", "gamma"), CASES)
 def test_the_distance_between_replicas_stays_bounded(
@@ -162,6 +171,8 @@ def test_the_distance_between_replicas_stays_bounded(
     assert last < 60, "it settles far from where noise and springs alone would hold the replicas"
 
 
+@pytest.mark.slow
+@pytest.mark.cases("4-0.5-optima differ", "8-1.0-optima differ", "32-0.1-optima differ", "128-0.02-optima differ")
 @pytest.mark.parametrize(("apart", "allowed"), [(0.0, 1.2), (5.0, 2.0)], ids=["optima agree", "optima differ"])
 @pytest.mark.parametrize(
     ("count", "probability"), [(4, 1.0), (4, 0.5), (8, 1.0), (8, 0.5), (32, 1.0), (32, 0.1), (128, 0.02)]

@@ -32,6 +32,8 @@ def test_choices_are_other_ranks(peers: str, world_size: int) -> None:
     assert (idle == (world_size % 2 if peers in ("matching", "ring", "exponential") else 0)).all()
 
 
+@pytest.mark.slow
+@pytest.mark.cases("0.125-matching", "0.6-uniform")
 @pytest.mark.parametrize("peers", ["matching", "uniform", "weighted", "ring", "exponential"])
 @pytest.mark.parametrize("probability", [0.125, 0.6])
 def test_probability_is_the_frequency_of_taking_part(peers: str, probability: float) -> None:
@@ -45,6 +47,8 @@ def test_probability_is_the_frequency_of_taking_part(peers: str, probability: fl
         assert abs(together - probability**2) < 4 * (probability**2 / count) ** 0.5
 
 
+@pytest.mark.slow
+@pytest.mark.cases("uniform")
 @pytest.mark.parametrize("peers", ["matching", "uniform", "weighted"])
 def test_partners_are_drawn_with_their_weights(peers: str) -> None:
     count, n, seed = 40_000, 5, 11

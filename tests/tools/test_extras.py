@@ -13,10 +13,10 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools.extras import PACKAGES, without_missing
 
 IMPORTED_BY = {
-    "matplotlib": ("report_png", "plan_plots"),
-    "pandas": ("report", "event_files"),
-    "plotly": ("report_page",),
-    "tbparse": ("report", "event_files"),
+    "matplotlib": ("report.png", "plan.plots"),
+    "pandas": ("report.command", "event_files"),
+    "plotly": ("report.page",),
+    "tbparse": ("report.command", "event_files"),
 }
 PLAN = ("plan", "--parameters", "1k", "--ranks", "4", "--mbit", "200", "--step-ms", "28.4")
 TABLES = {"summary.csv", "summary.md"}

@@ -247,6 +247,8 @@ def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
 # Recommendations
 
 
+@pytest.mark.slow
+@pytest.mark.cases("LAN")
 @pytest.mark.parametrize(
     ("workload", "recommended"),
     [(LAN, '"ddp"'), (SLOW_LINK, "ElasticGossipStrategy(period=32, delay=31)"),
@@ -284,6 +286,7 @@ def plan() -> Plan:
     return make_plan(SLOW_LINK)
 
 
+@pytest.mark.long
 def test_the_command_prints_a_table_and_writes_files(
     plan: Plan, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

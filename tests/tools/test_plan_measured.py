@@ -92,6 +92,8 @@ def deviations(cell: tuple[str, str]) -> list[float]:
 CELLS = sorted({(row["rate_mbit"], row["setup"]) for row, _ in measured()})
 
 
+@pytest.mark.slow
+@pytest.mark.cases("0, ddp", "0, downpour", "1000, ddp", "1000, downpour", "200, ddp", "200, downpour")
 @pytest.mark.parametrize("cell", [cell for cell in CELLS if cell not in OUTSIDE], ids=lambda cell: ", ".join(cell))
 def test_planned_steps_match_the_measured_ones(cell: tuple[str, str]) -> None:
     assert max(map(abs, deviations(cell))) <= TOLERANCE, deviations(cell)

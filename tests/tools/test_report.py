@@ -234,6 +234,8 @@ def without_scalars(run: Path) -> None:
     write_rank(run / "rank_0", {})
 
 
+@pytest.mark.slow
+@pytest.mark.cases("flip_a_bit-is damaged or cut off at byte")
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

@@ -125,6 +125,7 @@ def test_machines_that_swap_their_ranks_keep_the_files_of_earlier_checkpoints(tm
     assert save_ids(tmp_path / "b") > earlier
 
 
+@pytest.mark.filterwarnings("ignore:The dirpath has changed")
 def test_a_checkpoint_is_evaluated_on_own_disks(tmp_path, train):
     train("ab", 1)
 

@@ -117,6 +117,7 @@ def test_a_spawned_loader_worker_can_use_a_method_of_the_module(tmp_path: Path) 
     assert [rank["rows"] for rank in ranks] == [8, 8]
 
 
+@pytest.mark.filterwarnings("ignore:Attribute .* is already saved")
 def test_metrics_copied_during_training_aggregate_over_all_ranks(tmp_path: Path) -> None:
     class Tracks(Measured):
         def __init__(self) -> None:

@@ -19,7 +19,7 @@ import lightning.pytorch.strategies as strategies
 registered = strategies.StrategyRegistry.available_strategies()
 print(*(name for name in registered if name.partition("_")[0] in ("gossip", "elastic", "downpour")))
 print("ddp" in registered, inspect.getsource(strategies)[:3] != "")
-print([finder.distribution for finder in sys.meta_path if "lightning_gossip" in type(finder).__module__])
+print([finder.distribution for finder in sys.meta_path if type(finder).__module__.endswith(".registration")])
 trainer = pl.Trainer(strategy="elastic_gossip_spawn", accelerator="cpu", devices=2, logger=False, barebones=True)
 print(type(trainer.strategy).__name__, trainer.strategy._start_method)
 """
