@@ -54,7 +54,8 @@ def key_of(barrier: int, name: str = "arrivals") -> str:
 
 def append(store: Store, key: str, arrival: Arrival) -> None:
     """Append to a list, without waiting for the store."""
-    store.append(key, json.dumps(arrival) + "\n")
+    untyped: Any = store  # torch's types lack `append`
+    untyped.append(key, json.dumps(arrival) + "\n")
 
 
 def read(store: Store, key: str) -> list[Arrival]:
