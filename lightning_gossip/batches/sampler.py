@@ -130,8 +130,9 @@ def mark_of_draws(sampler: Any) -> int | None:
     """
     if type(sampler) not in (WeightedRandomSampler, SubsetRandomSampler) or sampler.generator is not None:
         return None
-    drawn_from = sampler.weights if type(sampler) is WeightedRandomSampler else sampler.indices
-    return zlib.crc32(torch.as_tensor(drawn_from).cpu().numpy().tobytes(), len(sampler))
+    source = sampler.weights if type(sampler) is WeightedRandomSampler else sampler.indices
+    values = source.tolist() if isinstance(source, torch.Tensor | np.ndarray) else list(source)
+    return zlib.crc32(repr((len(sampler), values)).encode())
 
 
 def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str) -> None:

@@ -1,6 +1,7 @@
 """What ordinary programs do keeps batches on demand, and gives what it gives under DDP."""
 
 import multiprocessing
+from datetime import timedelta
 
 import pytest
 import torch
@@ -10,6 +11,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint, Timer
 from schemes import strategy_of
 from torch.utils.data import DataLoader, SubsetRandomSampler, WeightedRandomSampler
 from waiting import until
+
+from lightning_gossip.batches.sampler import mark_of_draws
 
 pytestmark = pytest.mark.forks
 
@@ -100,6 +103,29 @@ def test_max_time_ends_all_ranks_with_one_validation_and_a_checkpoint_of_the_fin
     for each in ranks:
         assert (len(each["validated"]), len(each["saved"]), list(each["epochs"])) == (1, 1, [0])
         torch.testing.assert_close(each["state"], saved, rtol=0, atol=0)
+
+
+class Reduces(Walk):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        self.all_gather(loss)
+        return loss
+
+
+@pytest.mark.parametrize(
+    ("module", "devices", "options"),
+    [(Reduces, 2, {}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
+    ids=["collective", "fixed shares", "replica_size"],
+)
+def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
+    strategy = strategy_of("local sgd, auto", timeout=timedelta(seconds=20), **options)
+    ranks = train(tmp_path, module(400), strategy, devices=devices, callbacks=[Expires(0)], max_epochs=2)
+    assert [(len(rank["epochs"][0]), len(rank["validated"])) for rank in ranks] == [(12, 1)] * devices
+
+
+def test_indices_of_any_type_have_a_checksum():
+    marks = [mark_of_draws(SubsetRandomSampler(keys)) for keys in (["a", "b"], ["a", "b"], [("a", 1), "c"])]
+    assert marks[0] == marks[1] != marks[2]
 
 
 SAMPLERS = {
