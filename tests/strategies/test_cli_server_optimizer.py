@@ -20,6 +20,9 @@ from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 
 pytestmark = pytest.mark.forks
 
+EXPECTED = pytest.mark.filterwarnings("ignore:No seed found", r"ignore:\s*Instantiating a subclass spec")
+"""jsonargparse 5 will pass `server_optimizer` on as a mapping, which the strategy accepts, too."""
+
 
 class Model(Linear):
     def train_dataloader(self) -> Any:
@@ -50,7 +53,7 @@ FORMS = {
 
 @pytest.mark.cases("import path")
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.filterwarnings("ignore:No seed found")
+@EXPECTED
 def test_from_yaml_and_from_the_saved_configuration(tmp_path: Path, form: str) -> None:
     strategy = {"n_push": 2, "server_optimizer": FORMS[form], "start_method": "fork"}
     config = {
@@ -86,7 +89,7 @@ def test_from_yaml_and_from_the_saved_configuration(tmp_path: Path, form: str) -
     assert (expected is None) == (FORMS[form] is None)
 
 
-@pytest.mark.filterwarnings("ignore:No seed found")
+@EXPECTED
 def test_from_the_command_line(tmp_path: Path) -> None:
     arguments = ["--trainer.strategy=lightning_gossip.DownpourStrategy", "--trainer.accelerator=cpu"]
     as_json = json.dumps({"class_path": "torch.optim.SGD", "init_args": {"lr": 0.5}})

@@ -90,6 +90,7 @@ class Writes(Callback):
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(3))
+@pytest.mark.filterwarnings("ignore:Attribute .* is already saved")
 def test_modules_metrics_and_callbacks_can_be_pickled_during_training(tmp_path: Path, number: int) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", "last", monitor=None)
     by_steps = ModelCheckpoint(tmp_path / "by_steps", every_n_train_steps=5)

@@ -260,6 +260,7 @@ def test_a_folder_of_model_parallel_strategy_resumes(tmp_path, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Normalized, Tied])
+@pytest.mark.filterwarnings("ignore:Be aware that when using", "ignore:You defined a `validation_step` but")
 def test_plain_lightning_loads_the_validated_model(tmp_path, kind):
     ranks = train(tmp_path, kind(), callbacks=[ModelCheckpoint(tmp_path, "last", monitor="val_loss")], max_epochs=1)
     saved = torch.load(path := tmp_path / "last.ckpt", weights_only=True)["state_dict"]

@@ -48,6 +48,7 @@ class WithNewLayer(Network):
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*copying from a non-meta parameter")
 def test_layers_on_the_meta_device_start_like_whole_layers_beside_pretrained_ones(tmp_path):
     module = WithNewLayer()
     expected = {name: value.clone() for name, value in module.state_dict().items()}
@@ -68,6 +69,7 @@ class LoadsLate(Network):
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:`trainer.init_module` cannot fully")
 def test_an_empty_module_is_initialized_except_for_what_was_loaded(tmp_path):
     with Trainer(accelerator="cpu", devices=4, strategy=strategy(), logger=False).init_module(empty_init=True):
         module = LoadsLate()
