@@ -60,7 +60,14 @@ struct Hooks : at::PrivateUse1HooksInterface {
   }
 };
 
-struct Guard : c10::impl::NoOpDeviceGuardImpl<TYPE> {
+struct Guard : c10::impl::DeviceGuardImplInterface {  // torch 2.9 forbids to derive from NoOpDeviceGuardImpl
+  c10::DeviceType type() const override { return TYPE; }
+  c10::DeviceIndex deviceCount() const noexcept override { return 1; }
+  void setDevice(c10::Device) const override {}
+  void uncheckedSetDevice(c10::Device) const noexcept override {}
+  c10::Stream getNewStream(c10::Device device, int) const override { return getStream(device); }
+  bool queryStream(const c10::Stream&) const override { return true; }
+  void synchronizeStream(const c10::Stream&) const override {}
   c10::Device getDevice() const override { return DEVICE; }
   c10::Device exchangeDevice(c10::Device) const override { return DEVICE; }
   c10::Stream getStream(c10::Device) const noexcept override { return c10::Stream(c10::Stream::DEFAULT, DEVICE); }
