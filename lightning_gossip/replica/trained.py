@@ -50,7 +50,7 @@ class Trained:
         """
         if not self.names:
             self.names.update(name for name, p in parameters.items() if p.requires_grad)
-        self._parameters = parameters
+        self._parameters = dict(parameters)  # a copy: optimizers of other threads read it, too
         self._others = {name: parameters[name] for name in parameters.keys() - self.names}
         if self._unhook is None and not self._knows_all():
             self._unhook = before_updates(self._before_update)

@@ -18,6 +18,7 @@ from torch import nn
 
 from benchmarks.shared.outer_replay import AllReduced, Gossip
 from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.replica import trained
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
@@ -172,6 +173,23 @@ def test_elastic_gossip_makes_no_outer_step_with_copies(delay: int) -> None:
         return Gossip(initial, choices, alpha=0.3, delay=delay, **rule_of(name, outer))
 
     assert_equal(train(gossip(outer, delay)), replay(make, as_rows=True))
+
+
+def test_an_update_in_another_thread_is_not_disturbed_by_a_parameter_that_is_added(monkeypatch: Any) -> None:
+    """torch calls the hook for every optimizer of the process, also while this replica's own thread adds a layer."""
+    module, watching = Networks(), trained.Trained()
+    watching.among(module._parameters)
+
+    def adding(parameter: nn.Parameter) -> nn.Parameter:
+        module.added = nn.Parameter(torch.zeros(1))
+        return parameter
+
+    monkeypatch.setattr(trained, "whole", adding)
+    try:
+        module.optimizer.step()
+    finally:
+        watching.close()
+    assert watching.owned == {"network"}
 
 
 def test_a_closed_exchange_does_not_follow_later_updates() -> None:
