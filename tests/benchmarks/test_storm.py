@@ -95,6 +95,7 @@ MINUTES = float(os.environ.get("MINUTES", "60"))
 @pytest.mark.faults
 @pytest.mark.soak
 @pytest.mark.storm
+@pytest.mark.skipif(MINUTES < 5, reason="growth needs five minutes of measurements: `make soak MINUTES=20`")
 @pytest.mark.timeout(1400 + 60 * MINUTES)
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
 def test_an_hour_of_faults_leaks_no_resources(scheme: str, tmp_path: Path) -> None:
