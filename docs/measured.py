@@ -237,8 +237,8 @@ def mapped(scheme: str, lora: int, ranks: int = 2, steps: int = 100) -> float:
 
 
 def faster(setup: str, link: str = "100", which: Any = median) -> float:
-    """Return how many times as fast as one machine several train the same samples."""
-    return float(which(ratios.faster(_file("second_machine_samples"), setup, link)))
+    """Return how many times as fast as one machine several train the same samples; the case is "setup:link"."""
+    return float(which(ratios.faster(_file("second_machine_samples"), f"{setup}:{link}")))
 
 
 def sooner(setup: str, which: Any = median) -> float:

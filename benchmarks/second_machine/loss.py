@@ -11,7 +11,10 @@ from __future__ import annotations
 
 import argparse
 import copy
+import subprocess
+import tempfile
 from functools import partial
+from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
@@ -24,9 +27,9 @@ from token_data import windows
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import AutoTokenizer
 
-from benchmarks import RESULTS
+from benchmarks import RESULTS, ROOT
 from benchmarks.finetune.text import keep_tokens
-from benchmarks.second_machine.machines import Paced, on_machines, timed_fit
+from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
 from benchmarks.second_machine.ratios import alone, best, sooner
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
@@ -36,8 +39,14 @@ from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
 
 FILE = RESULTS / "second_machine_loss.csv"
-PAIRS = {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
-"""How many times slower the second machine is, and how many steps of the first one a transfer takes."""
+PAIRS = {"far:10": (1, 10), "far:50": (1, 50), "before:50": (1, 50), "far:1": (1, 1), "far-slower:1": (3, 1)}
+PAIRS |= {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
+"""How many times slower the second machine is, and how many steps of the first one a transfer takes; by importance.
+
+"far" has a round trip of 40 ms. So has "before", which trains with the commit ``BEFORE``, whose rounds are all whole.
+"""
+
+BEFORE, ROUND_TRIP_MS = "6b72598", 40
 
 LENGTHS = (1, 1.4, 2)
 """Steps of one machine alone, relative to those of the first machine of two."""
@@ -80,6 +89,20 @@ def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], 
     return {"seconds": seconds, "loss": fmean(losses)}
 
 
+def link_of(setup: str, mbit: float) -> Link:
+    """Return the link of a set-up. The usual bucket would let a whole part of this small model pass at once."""
+    return Link(mbit, ROUND_TRIP_MS, burst=16_000) if setup.startswith(("far", "before")) else Link(mbit)
+
+
+def unpack(commit: str, folder: Path) -> Path:
+    """Write the package of a commit of this repository into ``folder``, and return that."""
+    archive = subprocess.run(
+        ["git", "archive", commit, "lightning_gossip"], cwd=ROOT, stdout=subprocess.PIPE, check=True
+    )
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
 def measure(args: argparse.Namespace) -> None:
     """Append the rows that are missing."""
     torch.set_num_threads(1)
@@ -95,7 +118,10 @@ def measure(args: argparse.Namespace) -> None:
         for setup, batches, lr, steps, mbit in trainings:
             key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
             if setup in args.setups and not find(read(args.out), key):
-                result = on_machines(partial(fit, task, batches, lr, seed), steps, mbit)
+                with tempfile.TemporaryDirectory() as folder:
+                    package = unpack(BEFORE, Path(folder)) if setup.startswith("before") else None
+                    train = partial(fit, task, batches, lr, seed)
+                    result = on_machines(train, steps, link_of(setup, mbit), package=package)
                 append(args.out, [row := {"setup": setup, "seed": seed, "batches": batches, "lr": lr} | result], 6)
                 print(row, flush=True)
 
@@ -107,7 +133,10 @@ def figure(rows: list[Row]) -> Figure:
     losses = np.array([[float(row["loss"]) for row in some] for some in found])
     axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster machine alone, three lengths of training")
     axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
-    for (name, (slower, transfer)), colour in zip(PAIRS.items(), COLOURS, strict=False):
+    far = [name for name in PAIRS if name.startswith("far") and find(rows, {"setup": name})]
+    axes.set_title(f"round trip of {ROUND_TRIP_MS} ms" if far else "no added latency")
+    for name, colour in zip(far or [name for name in PAIRS if find(rows, {"setup": name})], COLOURS, strict=False):
+        slower, transfer = PAIRS[name]
         if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
             took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
             second = "an equal machine" if slower == 1 else f"one {slower} times slower"

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
 import multiprocessing
 import os
+import sys
 import tempfile
 import threading
 import time
 import warnings
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +24,27 @@ import torch
 
 from benchmarks.shared.namespaces import ENVIRONMENT, INTERFACE, Network
 from benchmarks.shared.ranks import environment, watch
-from lightning_gossip import LocalSGDStrategy
+from lightning_gossip.coordination.store.server import VARIABLE, listen
 
 Fit = Callable[[dict[str, Any], float], dict[str, Any]]
 """Trains one rank, given arguments of the Trainer and the rank's seconds a step; returns values for a row."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """The link of each machine.
+
+    Attributes:
+        mbit: its rate, each way.
+        round_trip_ms: added between the second machine and the others.
+        loss: share of the packets that are lost there.
+        burst: bytes that pass at once after a pause; None for the usual bucket.
+    """
+
+    mbit: float = 0
+    round_trip_ms: float = 0
+    loss: float = 0
+    burst: int | None = None
 
 
 class Paced(pl.LightningModule):
@@ -49,14 +70,23 @@ def timed_fit(trainer: pl.Trainer, *arguments: Any) -> float:
     return time.monotonic() - start
 
 
-def on_machines(fit: Fit, steps: Sequence[float], mbit: float, falls_after: float | None = None) -> dict[str, Any]:
-    """Return the values of the first machine, with the ``seconds`` of the one that took longest.
+def on_machines(
+    fit: Fit,
+    steps: Sequence[float],
+    link: Link,
+    falls_after: float | None = None,
+    elastic: bool = False,
+    package: Path | None = None,
+) -> dict[str, Any]:
+    """Return the values of the first machine, with the ``seconds`` of the one that took longest, and all ``batches``.
 
     Args:
         fit: runs on every machine.
         steps: seconds of a step on each machine.
-        mbit: rate of each machine's link, each way.
+        link: of each machine.
         falls_after: seconds after which the links have a quarter of their rate.
+        elastic: whether the strategy has ``min_replicas=1``. A process on the first machine then holds the store.
+        package: a folder with another version of ``lightning_gossip``, which then trains.
 
     Raises:
         RuntimeError: if a rank failed.
@@ -64,12 +94,19 @@ def on_machines(fit: Fit, steps: Sequence[float], mbit: float, falls_after: floa
     """
     fork = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
-        network.set_rate(mbit)
+        network.set_rate(link.mbit, link.burst)
+        if link.round_trip_ms or link.loss:
+            network.delay(1, link.round_trip_ms / 2, link.loss)
+        if elastic:
+            listens = fork.Event()
+            fork.Process(target=_store, args=(network, listens.set), daemon=True).start()  # ends with the network
+            if not listens.wait(30):
+                raise RuntimeError("the store did not start within 30 s")
         folders = [Path(name) / str(rank) for rank in range(len(steps))]
-        ranks = [fork.Process(target=_rank, args=(fit, network, steps, folder)) for folder in folders]
+        ranks = [fork.Process(target=_rank, args=(fit, network, steps, path, elastic, package)) for path in folders]
         for process in ranks:
             process.start()
-        fall = threading.Timer(falls_after or 0, network.set_rate, [mbit / 4 if falls_after else mbit])
+        fall = threading.Timer(falls_after or 0, network.set_rate, [link.mbit / (4 if falls_after else 1), link.burst])
         fall.start()
         try:
             watch(lambda: [process.exitcode for process in ranks], 3600)
@@ -77,10 +114,32 @@ def on_machines(fit: Fit, steps: Sequence[float], mbit: float, falls_after: floa
             fall.cancel()
             fall.join()
         results = [json.loads((folder / "result.json").read_text()) for folder in folders]
-    return results[0] | {"seconds": max(result["seconds"] for result in results)}
+    total = {"batches": sum(result["batches"] for result in results)} if "batches" in results[0] else {}
+    return results[0] | total | {"seconds": max(result["seconds"] for result in results)}
 
 
-def _rank(fit: Fit, network: Network, steps: Sequence[float], folder: Path) -> None:
+def _store(network: Network, on_listening: Callable[[], None]) -> None:
+    network.enter(0)
+    _held = listen(network.address(0), 29500, timedelta(minutes=5))
+    on_listening()
+    time.sleep(3600)
+
+
+def _strategy(package: Path | None) -> Any:
+    """Return ``LocalSGDStrategy``, of the version in ``package`` if that is given."""
+    if package is not None:
+        for name in [name for name in sys.modules if name.partition(".")[0] == "lightning_gossip"]:
+            del sys.modules[name]
+        sys.path.insert(0, str(package))
+    module = importlib.import_module("lightning_gossip")
+    if package is not None and not Path(str(module.__file__)).is_relative_to(package):
+        raise RuntimeError(f"lightning_gossip was imported from {module.__file__}, not from {package}")
+    return module.LocalSGDStrategy
+
+
+def _rank(
+    fit: Fit, network: Network, steps: Sequence[float], folder: Path, elastic: bool, package: Path | None
+) -> None:
     rank, machines = int(folder.name), len(steps)
     network.enter(rank)
     folder.mkdir()
@@ -91,6 +150,6 @@ def _rank(fit: Fit, network: Network, steps: Sequence[float], folder: Path) -> N
     options |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     if machines > 1:
         os.environ |= ENVIRONMENT | environment(rank, machines, 1, network.address(0), 29500)
-        os.environ["TORCHELASTIC_RUN_ID"] = "second-machine"
-        options["strategy"] = LocalSGDStrategy(period="auto", wire_dtype="int4")
+        os.environ |= {"TORCHELASTIC_RUN_ID": "second-machine"} | ({VARIABLE: "True"} if elastic else {})
+        options["strategy"] = _strategy(package)(period="auto", wire_dtype="int4", min_replicas=1 if elastic else None)
     (folder / "result.json").write_text(json.dumps(fit(options, steps[rank])))

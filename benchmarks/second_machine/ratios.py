@@ -10,10 +10,14 @@ import numpy as np
 from benchmarks.shared.rows import Row, find
 
 
-def faster(rows: list[Row], setup: str, link: str) -> list[float]:
-    """Return how many times as fast as one machine a set-up was, in each repetition."""
-    own = [float(row["seconds"]) for row in find(rows, {"setup": "alone"})]
-    return [median(own) / float(row["seconds"]) for row in find(rows, {"setup": setup, "link": link})]
+def faster(rows: list[Row], case: str) -> list[float]:
+    """Return how many times as many batches a second as one machine a case has trained, in each repetition."""
+
+    def speeds(name: str) -> list[float]:
+        return [int(row["batches"]) / float(row["seconds"]) for row in find(rows, {"case": name})]
+
+    own = speeds("short:alone" if case.startswith("short:") else "alone")
+    return [speed / median(own) for speed in speeds(case)] if own else []
 
 
 def best(rows: list[Row], **where: Any) -> list[Row]:

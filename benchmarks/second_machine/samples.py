@@ -1,7 +1,8 @@
-"""The same samples: how much sooner do several machines end three epochs than the fastest one alone?
+"""The same samples: how much sooner do several machines end a training than the fastest one alone?
 
-    sudo python -m benchmarks.second_machine.samples     # all set-ups and links, three times
-    python -m benchmarks.second_machine.samples --table  # print existing results
+    sudo python -m benchmarks.second_machine.samples                   # all cases, the most important ones first
+    sudo python -m benchmarks.second_machine.samples --cases 'short:*' # some of them
+    python -m benchmarks.second_machine.samples --table                # print existing results
 
 The Trainer has its defaults: a sanity check, and a validation and a checkpoint after each epoch. A step changes all
 weights, and sleeps for the rest of its time.
@@ -10,28 +11,73 @@ weights, and sleeps for the rest of its time.
 from __future__ import annotations
 
 import argparse
+import itertools
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from fnmatch import fnmatch
 from functools import partial
+from statistics import median
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from benchmarks import RESULTS
-from benchmarks.second_machine.machines import Paced, bytes_sent, on_machines, timed_fit
+from benchmarks.second_machine.machines import Link, Paced, bytes_sent, on_machines, timed_fit
 from benchmarks.second_machine.ratios import faster
 from benchmarks.shared.namespaces import exiting
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.options import at_least, csv_file, listed, make_parser
+from benchmarks.shared.rows import Row, append, find, read, write
 from benchmarks.shared.tables import median_and_range, show
+from lightning_gossip.tools.plan.gain import Training, gains
+from lightning_gossip.tools.plan.predict import Workload
 
-SETUPS = {"alone": (1,), "equal": (1, 1), "3 times slower": (1, 3), "10 times slower": (1, 10), "three": (1, 1, 1)}
-"""The step time of each machine, relative to the first one's."""
 
-LINKS = {"100": 100, "1000": 1000, "falling": 100}
-"""Mbit/s at the start. The last one falls to a quarter half-way."""
+@dataclass(frozen=True)
+class Case:
+    """One training.
 
+    Attributes:
+        machines: the step time of each, relative to the first one's.
+        link: of each machine.
+        falls: whether the rate falls to a quarter half-way.
+        program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas".
+        layers: of a million weights each.
+        epochs, batches: number of epochs, and of batches in each.
+        step: seconds of a step on the first machine.
+    """
+
+    machines: tuple[int, ...] = (1, 1)
+    link: Link = Link(100)  # noqa: RUF009 - frozen
+    falls: bool = False
+    program: tuple[str, ...] = ()
+    layers: int = 20
+    epochs: int = 3
+    batches: int = 600
+    step: float = 0.1
+
+
+SETUPS = {"equal": (1, 1), "3 times slower": (1, 3), "10 times slower": (1, 10), "three": (1, 1, 1)}
+SHORT, FAR = Case((1, 3), Link(30), layers=4, epochs=1, batches=700, step=0.08), Case(link=Link(100, 40))
+CASES = {
+    "short:alone": replace(SHORT, machines=(1,)),
+    "short:plain": SHORT,
+    **{f"short:{name}": replace(SHORT, program=(name,)) for name in ("sync_dist", "max_time", "sampler", "stream")},
+    "alone": Case((1,)),
+    "far:plain": FAR,
+    "far:logger": replace(FAR, program=("logger", "sync_dist")),
+    "far:min_replicas": replace(FAR, program=("min_replicas",)),
+    "far:150ms": Case(link=Link(100, 150)),
+    "far:loss": Case(link=Link(100, 40, 0.001)),
+    **{f"{name}:{mbit}": Case(machines, Link(mbit)) for mbit in (100, 1000) for name, machines in SETUPS.items()},
+    **{f"{name}:falling": Case(machines, falls=True) for name, machines in SETUPS.items()},
+}
+"""By importance. A case is compared with "short:alone" or with "alone"."""
+
+PHASES = ("start", "steps", "validations", "checkpoints_and_end")
 WIDTH = 1024
 
 
@@ -45,16 +91,35 @@ class Noise(torch.optim.Optimizer):
             parameter.detach().add_(noise)
 
 
-class Layers(Paced):
-    """Linear layers of a million weights each. Counts the bytes that leave the machine outside its steps."""
+class Endless(IterableDataset[float]):
+    """A stream without an end."""
 
-    def __init__(self, layers: int) -> None:
+    def __iter__(self) -> Iterator[float]:
+        return itertools.repeat(0.0)
+
+
+class Layers(Paced):
+    """Linear layers of a million weights each. Counts the seconds and the sent bytes of each phase."""
+
+    def __init__(self, layers: int, sync_dist: bool) -> None:
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(layers))
-        self.in_steps = self.rounds = 0
+        self.sync_dist, self.batches, self.rounds = sync_dist, 0, 0
+        self.spent, self.sent = dict.fromkeys(PHASES, 0.0), dict.fromkeys(PHASES, 0)
+        self.current: tuple[str, float, int] | None = None
+
+    def begin(self, phase: str) -> None:
+        """End the current phase, and begin another one."""
+        if self.current is not None:
+            name, since, sent = self.current
+            self.spent[name] += time.monotonic() - since
+            self.sent[name] += bytes_sent() - sent
+        self.current = phase, time.monotonic(), bytes_sent()
 
     def training_step(self, batch: Tensor, index: int) -> Tensor:
-        return self.layers[0].bias.sum()
+        self.batches += 1
+        self.log("loss", loss := self.layers[0].bias.sum(), sync_dist=self.sync_dist)
+        return loss
 
     def validation_step(self, batch: Tensor, index: int) -> None:
         self.log("val", self.layers[0].bias.sum(), sync_dist=True, batch_size=1)
@@ -63,57 +128,88 @@ class Layers(Paced):
         return Noise(self.parameters(), {"lr": 1.0})
 
     def on_train_epoch_start(self) -> None:
-        self.in_steps -= bytes_sent()
+        self.begin("steps")
 
     def on_validation_model_zero_grad(self) -> None:
-        self.in_steps += bytes_sent()
+        self.begin("validations")
+
+    def on_train_epoch_end(self) -> None:
+        self.begin("checkpoints_and_end")
 
     def on_train_end(self) -> None:
         self.rounds = len(getattr(getattr(self.trainer.strategy, "exchange", None), "record", ()))
 
 
-def fit(args: argparse.Namespace, options: dict[str, Any], seconds: float) -> dict[str, Any]:
+def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     """Train one rank."""
     torch.manual_seed(0)
-    module = Layers(args.layers)
-    module.seconds, before = seconds, bytes_sent()
+    module = Layers(case.layers, "sync_dist" in case.program)
+    module.seconds = seconds
     torch.seed()
-    loaders = (DataLoader(torch.zeros(rows)) for rows in (args.batches, 4))
-    seconds = timed_fit(pl.Trainer(max_epochs=3, **options), module, *loaders)
-    outside = (bytes_sent() - before - module.in_steps) / sum(p.nbytes for p in module.parameters())
-    return {"seconds": seconds, "rounds": module.rounds, "models_outside_rounds": outside}
+    sampler = WeightedRandomSampler([1.0] * case.batches, case.batches) if "sampler" in case.program else None
+    loader: DataLoader[Any] = DataLoader(torch.zeros(case.batches), sampler=sampler)
+    options = options | {"max_epochs": case.epochs, "logger": "logger" in case.program}
+    if "max_time" in case.program:
+        options["max_time"] = {"hours": 10}
+    if "stream" in case.program:
+        loader, steps = DataLoader(Endless()), case.batches // len(case.machines)
+        options |= {"max_steps": case.epochs * steps, "val_check_interval": steps}
+    trainer = pl.Trainer(**options)
+    module.begin("start")
+    seconds = timed_fit(trainer, module, loader, DataLoader(torch.zeros(4)))
+    module.begin("start")
+    outside = (sum(module.sent.values()) - module.sent["steps"]) / sum(p.nbytes for p in module.parameters())
+    counts = {"batches": module.batches, "rounds": module.rounds, "models_outside_rounds": outside}
+    return {"seconds": seconds} | counts | module.spent
 
 
-def measure(args: argparse.Namespace) -> None:
-    """Append the rows that are missing. One machine alone has no link."""
-    for repetition in range(args.repetitions):
-        for link, setup in [("", "alone"), *((link, setup) for link in args.links for setup in args.setups)]:
-            if find(read(args.out), key := {"repetition": repetition, "link": link, "setup": setup}):
-                continue
-            steps = [args.step * factor for factor in SETUPS[setup]]
-            half = 1.5 * args.batches / sum(1 / step for step in steps) if link == "falling" else None
-            append(args.out, [row := key | on_machines(partial(fit, args), steps, LINKS.get(link, 0), half)])
+def planned(case: Case) -> float:
+    """Return the planner's ratio to one machine; it knows neither lost packets nor a rate that changes."""
+    step_ms, weights = [1e3 * case.step * factor for factor in case.machines], case.layers * WIDTH * (WIDTH + 1)
+    workload = Workload(weights, len(step_ms), case.link.mbit, step_ms[0], case.link.round_trip_ms / 2, 1, "int4")
+    return gains(workload, Training(step_ms, case.epochs * case.batches, case.epochs))[-1].same_samples
+
+
+def measure(names: list[str], args: argparse.Namespace) -> None:
+    """Append the rows that are missing."""
+    if args.again and (rows := read(args.out)):
+        write(args.out, list(rows[0]), [row for row in rows if row["case"] not in names])
+    for repetition, name in itertools.product(range(args.repetitions), names):
+        if not find(read(args.out), key := {"repetition": repetition, "case": name}):
+            case = replace(CASES[name], batches=args.batches or CASES[name].batches)
+            steps = [case.step * factor for factor in case.machines]
+            half = case.epochs / 2 * case.batches / sum(1 / step for step in steps) if case.falls else None
+            row = key | on_machines(partial(fit, case), steps, case.link, half, "min_replicas" in case.program)
+            append(args.out, [row])
             print(row, flush=True)
+
+
+def cells(rows: list[Row], name: str) -> list[str]:
+    """Return the table's row of a case."""
+    case, own = CASES[name], [row for row in find(rows, {"case": name}) if row["start"]]
+    seconds = [f"{median(float(row[phase]) for row in own):.1f}" if own else "" for phase in PHASES]
+    plan = "" if len(case.machines) == 1 or case.falls or case.link.loss else f"{planned(case):.2f}"
+    return [name, median_and_range(faster(rows, name)), plan, *seconds]
 
 
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
-    add, several = parser.add_argument, list(SETUPS)[1:]
-    add("--setups", type=listed(one_of(several)), default=several, help="the other machines")
-    add("--links", type=listed(one_of(LINKS)), default=list(LINKS), help="Mbit/s")
+    add = parser.add_argument
+    add("--cases", type=listed(str), default=["*"], help=f"names or patterns, of: {', '.join(CASES)}")
     add("--repetitions", type=at_least(1), default=3, help="of every training")
-    add("--layers", type=at_least(1), default=20, help="of a million weights each")
-    add("--batches", type=at_least(4), default=600, help="of an epoch")
-    add("--step", type=float, default=0.1, help="seconds of a step on the first machine")
+    add("--batches", type=at_least(4), help="of an epoch, in place of each case's own number")
+    add("--again", action="store_true", help="first remove the existing rows of these cases")
     add("--out", type=csv_file, default=RESULTS / "second_machine_samples.csv", help="existing rows are kept")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
+    if unknown := [pattern for pattern in args.cases if not any(fnmatch(name, pattern) for name in CASES)]:
+        parser.error(f"--cases: {unknown[0]!r} matches none of {', '.join(CASES)}")
     if not args.table:
         with exiting():
-            measure(args)
+            measure([name for name in CASES if any(fnmatch(name, pattern) for pattern in args.cases)], args)
     rows = read(args.out)
-    cells = [[setup, *(median_and_range(faster(rows, setup, link)) for link in LINKS)] for setup in several]
-    show("times as fast as one machine alone", ("other machines", *LINKS), cells)
+    table = [cells(rows, name) for name in CASES if find(rows, {"case": name})]
+    show("times as fast as one machine alone, and seconds", ("case", "measured", "planned", *PHASES), table)
 
 
 if __name__ == "__main__":

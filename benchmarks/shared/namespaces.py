@@ -17,6 +17,7 @@ import contextlib
 import ctypes
 import os
 import re
+import select
 import shlex
 import shutil
 import signal
@@ -107,32 +108,44 @@ class Network:
         """Return the IPv4 address of ``rank``."""
         return f"{_SUBNET}.{rank + 1}"
 
-    def set_rate(self, megabits: float) -> None:
-        """Limit each rank's uplink and downlink to ``megabits`` · 10⁶ bits a second; 0 removes the limit."""
+    def set_rate(self, megabits: float, burst: int | None = None) -> None:
+        """Limit each rank's uplink and downlink to ``megabits`` · 10⁶ bits a second; 0 removes the limit.
+
+        ``burst`` is the size of the buckets in bytes, by default :func:`burst_bytes`.
+        """
         for rank in range(self.ranks):
             for namespace, device in ((self._of(rank), INTERFACE), (self._switch, f"rank{rank}")):
                 bucket = ["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root"]
                 if megabits:
-                    shape = f"rate {megabits * 1e6:.0f}bit burst {burst_bytes(megabits)} latency {LATENCY_MS}ms"
+                    shape = (
+                        f"rate {megabits * 1e6:.0f}bit burst {burst or burst_bytes(megabits)} latency {LATENCY_MS}ms"
+                    )
                     _run(*bucket, "tbf", *shape.split())
                 else:
                     _run(*bucket, "pfifo_fast")
 
-    def delay(self, rank: int, milliseconds: float, folder: Path) -> None:
-        """Delay both directions of the link of ``rank``, once, with a socket in ``folder``.
-
-        It needs vde_switch and wirefilter, which work without the kernel's netem, and end with the network.
-        """
-        near, far, hub = f"near{rank}", f"far{rank}", shlex.quote(str(folder / f"hub{rank}"))
+    def delay(self, rank: int, milliseconds: float, loss: float = 0.0) -> None:
+        """Delay both directions of the link of ``rank``, and lose a share of its packets; once for each rank."""
+        near, far = f"near{rank}", f"far{rank}"
         script = f"""
             ip link add delay{rank} type bridge; ip link set delay{rank} up; ip link set rank{rank} master delay{rank}
-            ip tuntap add {near} mode tap; ip link set {near} master delay{rank} up
-            ip tuntap add {far} mode tap; ip link set {far} master bridge up
-            exec < /dev/null > {hub}.log 2>&1
-            vde_switch --daemon --hub --tap {near} --sock {hub}
-            sleep infinity | wirefilter -v {hub}:tap://{far} -d {milliseconds:g} &
+            ip tuntap add {near} mode tap; ip link set {near} master delay{rank} txqueuelen 5000 up
+            ip tuntap add {far} mode tap; ip link set {far} master bridge txqueuelen 5000 up
         """
         _run("ip", "netns", "exec", self._switch, "bash", "-ec", script)
+        command = [
+            sys.executable,
+            "-I",
+            str(Path(__file__).with_name("line.py")),
+            near,
+            far,
+            str(milliseconds),
+            str(loss),
+        ]
+        line = self._start(self._switch, command, os.environ, stdout=subprocess.PIPE)
+        with line.stdout or contextlib.nullcontext() as output:
+            if output is None or not select.select([output], [], [], 30)[0] or not output.readline():
+                raise NetworkUnavailable("cannot delay packets: it needs /dev/net/tun")
 
     def set_link(self, rank: int, up: bool) -> None:
         """Disconnect or reconnect the link of ``rank``: data sent in between are lost, without an error."""
@@ -144,8 +157,13 @@ class Network:
 
     def start(self, rank: int, command: Sequence[str], env: Mapping[str, str], **popen: Any) -> subprocess.Popen[bytes]:
         """Start a process in the namespace of ``rank``; it ends with this process, and with the network."""
+        return self._start(self._of(rank), command, env, **popen)
+
+    def _start(
+        self, space: str, command: Sequence[str], env: Mapping[str, str], **popen: Any
+    ) -> subprocess.Popen[bytes]:
         # a new session: Ctrl-C in a terminal only reaches this process, which ends the others in order
-        wrapped = ["setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec", self._of(rank), *command]
+        wrapped = ["setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec", space, *command]
         process = subprocess.Popen(wrapped, env=dict(env), start_new_session=True, **popen)
         self._processes.append(process)
         return process
