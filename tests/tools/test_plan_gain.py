@@ -52,9 +52,15 @@ def test_the_time_equals_a_replay_batch_by_batch(plan, machines):
 )  # fmt: skip
 def test_the_worth_in_loss_follows_the_simulation(plan, machines, transfer_steps, measured):
     latency = transfer_steps * 100 / 2
-    rows, text = plan(f"--parameters 1k --mbit 1000 --latency-ms {latency} --step-ms {machines} --steps 60000")
+    rows, text = plan(f"--parameters 1k --mbit 1000 --latency-ms {latency} --step-ms {machines} --steps 6000000")
     assert float(rows[1]["same_loss"]) == pytest.approx(measured, abs=0.02)
     assert "estimate from a small simulation" in " ".join(text.split())
+
+
+def test_the_start_and_each_validation_wait_for_round_trips(plan):
+    options = "--parameters 1k --mbit 1000 --step-ms 100 100 --steps 1000 --validations 3 --latency-ms"
+    near, far = (float(plan(f"{options} {ms}")[0][1]["seconds"]) for ms in (0, 20))
+    assert far - near == pytest.approx(0.04 * (30 + 3 * (46 + 1)), abs=0.01)
 
 
 def test_a_slow_machine_delays_validations(plan):

@@ -1,7 +1,8 @@
 """How much sooner several machines finish a training with ``period="auto"`` than the fastest one alone.
 
 Each machine trains batches on demand at its own pace, and rounds overlap with training. The start sends nothing. A
-validation, with the checkpoint and the end that follow it, waits for the last batch and for one transfer.
+validation, with the checkpoint and the end that follow it, waits for the last batch and for one transfer. The start
+and each validation also wait for round trips.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short
 
 WORTHWHILE = 1.05
 """Factor by which further machines must reach the same loss sooner."""
+START_TRIPS, VALIDATION_TRIPS = 30, 46
+"""Waits for other machines at the start, and for a validation with its checkpoint; each counts as a round trip."""
 MOST_MACHINES = 4096
 LEAST_ROUNDS = 4
 """With fewer rounds in the whole training, or with transfers of more than ``HARDLY`` steps, no worth is estimated."""
@@ -99,6 +102,7 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     between = seconds_between_rounds(steps, transfer, own)
     stepping = training.steps * fastest * (1 + own / between)  # the fastest machine's, if it made all steps
     pauses = max(1, training.validations) * (transfer + own + (slowest - fastest) / 2)
+    pauses += (START_TRIPS + training.validations * VALIDATION_TRIPS) * 2 * workload.latency_ms / 1e3
     # Validation data is split evenly, so the slowest machine decides.
     pauses += training.validations * training.validation_seconds * slowest / fastest / len(steps)
     trained = stepping / sum(fastest / step for step in steps)
