@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import copy as shallow_copy
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, host_empty
 from lightning_gossip.replica.tensors import wide
+from lightning_gossip.rules.fragments import Rows
 from lightning_gossip.rules.outer import OuterStep
 
 _copies = ContextVar("copies", default=True)
@@ -31,6 +33,25 @@ def uncopied() -> Iterator[None]:
         yield
     finally:
         _copies.reset(token)
+
+
+class Cut(Mapping[str, Tensor]):
+    """Views of ``rows`` of ``tensors``. They are taken at each use, because a parameter's memory may be replaced."""
+
+    def __init__(self, tensors: Mapping[str, Tensor], rows: Rows) -> None:
+        self._tensors, self.rows = tensors, rows
+
+    def __getitem__(self, name: str) -> Tensor:
+        tensor = self._tensors[name].detach()
+        dim = next((dim for dim, length in enumerate(tensor.shape) if length > 1), None)
+        low, high = self.rows[name]
+        return tensor if dim is None else tensor.narrow(dim, low, high - low)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self.rows if name in self._tensors)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 class OuterState:
@@ -61,6 +82,15 @@ class OuterState:
             self.global_parameters[name] = host_copy(parameter, dtype)
             if self.step.momentum > 0:
                 self.velocities[name] = host_empty(parameter.shape, dtype).zero_()
+
+    def of(self, parameters: Mapping[str, Tensor]) -> OuterState:
+        """Return the state that fits ``parameters``: this one, or views of it for a :class:`Cut`."""
+        if not isinstance(parameters, Cut):
+            return self
+        part = shallow_copy(self)
+        part.global_parameters = dict(Cut(self.global_parameters, parameters.rows))
+        part.velocities = dict(Cut(self.velocities, parameters.rows))
+        return part
 
     def changed(self, pieces: Pieces, name: str, where: slice) -> tuple[Tensor, Tensor | None]:
         """Return a piece of a parameter's global value and of its momentum (None without one), to change in place."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from math import prod
+
+Rows = Mapping[str, Sequence[int]]
+"""By a parameter's name, the start and the end of a range of its first dimension that is longer than 1."""
 
 Sizes = Mapping[str, int]
 """Number of elements by the parameters' names, in the model's order."""
@@ -30,6 +34,23 @@ def strided(sizes: Sizes, parts: int) -> list[tuple[str, ...]]:
         assigned[part] += layer
         filled[part] += sum(sizes[name] for name in layer)
     return [tuple(names) for names in assigned]
+
+
+def rows_of(shapes: Mapping[str, Sequence[int]], first: int, end: int, parts: int) -> Rows:
+    """Return the rows of the parts from ``first`` to before ``end``, of a model that is cut into equal parts.
+
+    The parts follow the model's order. A row belongs to the part in which it begins, so large tensors are divided.
+    """
+    total, position, rows = sum(map(prod, shapes.values())), 0, {}
+    for name, shape in shapes.items():
+        size, length = prod(shape), next((length for length in shape if length > 1), 1)
+        if size:
+            bounds = (-((position - total * part // parts) // (size // length)) for part in (first, end))
+            low, high = (min(max(0, bound), length) for bound in bounds)
+            if low < high:
+                rows[name] = (low, high)
+        position += size
+    return rows
 
 
 def due(step: int, period: int, parts: int) -> list[int]:
