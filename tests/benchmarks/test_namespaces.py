@@ -79,6 +79,16 @@ def test_transfer_time_matches_the_link_rate(network: Any) -> None:
     assert seconds < 1.5 * payload * 8 / (megabits * 1e6), "not much slower on a machine that others use"
 
 
+@pytest.mark.long
+def test_a_delayed_link_answers_no_sooner_than_its_round_trip(network: Any) -> None:
+    network.delay(1, 50)
+    command, arguments = [sys.executable, "-c"], [network.address(0), "100000"]
+    receiver = network.start(0, [*command, RECEIVE, *arguments], os.environ, stdout=subprocess.PIPE)
+    assert receiver.stdout.readline() == b"listening\n"
+    out, _ = network.start(1, [*command, SEND, *arguments], os.environ, stdout=subprocess.PIPE).communicate(timeout=30)
+    assert min(map(float, out.split())) >= 0.1
+
+
 def test_ranks_cannot_reach_the_hosts_loopback(network: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as host:
         port = host.getsockname()[1]
