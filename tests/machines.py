@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 from waiting import until
 
+from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
 
 
@@ -35,7 +36,10 @@ _OF_OTHER_RUNS = ("GLOO_SOCKET_IFNAME", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK
 
 
 class Machines(Network):
-    """A network that skips the test where it cannot be created, or one of the programs in ``needs`` is missing."""
+    """A network that skips the test where it cannot be created, or one of the programs in ``needs`` is missing.
+
+    The forks of each machine have their own process numbers.
+    """
 
     def __init__(self, count, folder, needs=()):
         try:
@@ -45,6 +49,13 @@ class Machines(Network):
         super().__init__(count)
         self.folder = folder
         self.forks = []
+        self._numbers = ProcessNumbers()
+
+    def close(self):
+        super().close()
+        self._numbers.close()
+        for process in self.forks:
+            process.join(10)
 
     def fork(self, machine, function, host_name="127.0.1.1", **environment):
         """Call ``function`` on a machine whose name is the address ``host_name``; its result is the exit code."""
@@ -52,6 +63,7 @@ class Machines(Network):
 
         def become():
             self.enter(machine)
+            mount_own_proc()
             assert ctypes.CDLL(None).unshare(_OWN_HOST_NAME) == 0
             socket.sethostname(host_name)
             for name in _OF_OTHER_RUNS:
@@ -68,7 +80,8 @@ class Machines(Network):
 
         gc.collect()
         process = multiprocessing.get_context("fork").Process(target=become)
-        process.start()
+        with self._numbers.of(machine):
+            process.start()
         process.printed = printed.read_text
         self.forks.append(process)
         return process

@@ -5,8 +5,8 @@
     python -m benchmarks.faults.storm --table            # print existing results; --plot draws them
 
 There are 125 faults per hour, scaled to the run. In each, the process of one rank is killed and restarted, stopped for
-two seconds, or disconnected for so long that the rank counts as lost. Each rank has its own network namespace, and so
-has the store.
+two seconds, or disconnected for so long that the rank counts as lost. Each rank has its own network namespace and
+process numbers, and so has the store.
 
 The same faults are applied to elastic gossip with ``min_replicas``, asynchronous and synchronous; to torchft 0.2's
 LocalSGD in its own loop (optional: the extra ``benchmarks``); and to Lightning's DDP under ``torchrun --max-restarts``,
@@ -25,12 +25,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.faults import storm_report as report
+from benchmarks.faults.process_numbers import OWN_PROC, ProcessNumbers, own_number
 from benchmarks.faults.storm_leaks import Holding, Watch
 from benchmarks.faults.storm_report import Fault, Step
 from benchmarks.faults.storm_schemes import DEFAULT, LOST_AFTER, SCHEMES, WATCHED, Launch, launch_of
@@ -84,8 +86,8 @@ class Plan:
 class Run:
     """The processes of one run, in its network, and the faults that affect them."""
 
-    def __init__(self, plan: Plan, network: Network, folder: Path) -> None:
-        self._plan, self._network, self._folder = plan, network, folder
+    def __init__(self, plan: Plan, network: Network, numbers: ProcessNumbers, folder: Path) -> None:
+        self._plan, self._network, self._numbers, self._folder = plan, network, numbers, folder
         self._launch: Launch = launch_of(plan.scheme, plan.ranks, plan.pace, folder, network.address(plan.ranks))
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._output = (folder / "output").open("ab")
@@ -117,7 +119,8 @@ class Run:
     ) -> subprocess.Popen[bytes]:
         output: Any = {"stdout": self._output, "stderr": self._output}
         whole = {**os.environ, **ENVIRONMENT, "TMPDIR": str(self._folder / "temporary"), **environment}
-        return self._network.start(place, [sys.executable, "-m", *module], whole, cwd=ROOT, **output)
+        with self._numbers.of(place):
+            return self._network.start(place, [*OWN_PROC, sys.executable, "-m", *module], whole, cwd=ROOT, **output)
 
     def hit(self, fault: Fault) -> None:
         """Apply ``fault`` now; a rank to be disconnected that shares its links is stopped instead, for as long."""
@@ -142,8 +145,9 @@ class Run:
     def _pid(self, rank: int) -> int | None:
         """Return the process of a rank that last recorded a step; None if it has ended."""
         last = max((path for path in (self._folder / "steps").glob(f"{rank}_*")), key=lambda p: p.name, default=None)
-        pid = int(last.name.rpartition("_")[2]) if last is not None else 0
-        return pid if pid and Path(f"/proc/{pid}/stat").exists() else None
+        number = int(last.name.rpartition("_")[2]) if last is not None else 0
+        there = self._network.processes(rank if self._launch.are_apart else 0)
+        return next((pid for pid in there if own_number(pid) == number), None)
 
 
 @dataclass(frozen=True)
@@ -179,8 +183,8 @@ def run(plan: Plan, folder: Path, watched: bool = False) -> Seen:
     shutil.rmtree(folder, ignore_errors=True)
     (folder / "steps").mkdir(parents=True)
     (folder / "temporary").mkdir()
-    with Network(plan.ranks + 1) as network:
-        running = Run(plan, network, folder)
+    with closing(ProcessNumbers()) as numbers, Network(plan.ranks + 1) as network:
+        running = Run(plan, network, numbers, folder)
         began = running.begin()
         watch = Watch(network, plan.ranks, folder / "temporary")
 

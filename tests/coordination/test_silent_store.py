@@ -81,13 +81,17 @@ def test_connecting_to_a_stopped_store_ends(tmp_path, first):
         reach = partial(connect, machines.address(0), 29500, timedelta(seconds=2))
         if not first:
             reach = partial(clone, reach())
-        os.kill(store.pid, signal.SIGSTOP)
-        until(lambda: psutil.Process(store.pid).status() == psutil.STATUS_STOPPED)
+        (tmp_path / "ready").touch()
+        until((tmp_path / "stopped").exists)
         reach()
 
     with Machines(2, tmp_path) as machines:
         store = start_store(machines)
         rank = machines.fork(1, join, **{VARIABLE: "True"})
+        until((tmp_path / "ready").exists)
+        os.kill(store.pid, signal.SIGSTOP)
+        until(lambda: psutil.Process(store.pid).status() == psutil.STATUS_STOPPED)
+        (tmp_path / "stopped").touch()
         assert machines.exit_codes([rank], HANGS) == [1]
         assert "has not answered for 2 s" in rank.printed()
 
