@@ -7,12 +7,15 @@ public addresses are refused, unless :data:`ALLOW_PUBLIC` is set.
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import socket
 import time
 from ipaddress import ip_address, ip_network
 
 import psutil
+
+log = logging.getLogger(__name__)
 
 LOOPBACK, EVERYWHERE = "127.0.0.1", "0.0.0.0"
 
@@ -59,6 +62,11 @@ def family_of(address: str) -> socket.AddressFamily:
 def is_loopback(address: str) -> bool:
     """Whether only this machine reaches ``address``."""
     return ip_address(address).is_loopback
+
+
+def is_own_name(address: str) -> bool:
+    """Whether ``address`` is the one of loopback that Debian and Ubuntu give the name of a machine."""
+    return address == "127.0.1.1"
 
 
 def own_address(peer: str) -> str:
@@ -167,6 +175,11 @@ def reachable(main: str, several: bool) -> str:
 
     The main machine may know itself as ``localhost``, or find 127.0.1.1 for its own name, as on Debian.
     """
+    if several and is_own_name(main) and not named_interface():
+        others = [some[0] for some in interfaces().values() if not is_loopback(some[0]) and "%" not in some[0]]
+        if len(others) == 1 and not is_public(others[0]):
+            return others[0]
+        log.warning("the main address is %s here, which no other machine reaches. Set %s", main, INTERFACE)
     return gloo_addresses(named_interface())[0] if several and is_loopback(main) else main
 
 

@@ -68,7 +68,7 @@ that its result counts are effective from there on, whatever their step.
 ==================================  ===================================================================================
 event                               what each of the other ranks does
 ==================================  ===================================================================================
-a process of this host has ended    a rank that sees it appends the loss. The helper thread looks five times a second;
+a process has ended                 a rank that sees it appends the loss. The helper thread looks five times a second;
                                     a broken link or shared buffer triggers a look at once
 no heartbeat for ``lost_after``     the same; its three predecessors among the members watch it, and so does every rank
                                     that waits for it

@@ -19,7 +19,7 @@ warn_of_untested("lightning" if lightning_family.bound() == "lightning.pytorch" 
 if TYPE_CHECKING or lightning_family.bound() == "lightning.pytorch":
     import lightning.pytorch as pl
     from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment, TorchCheckpointIO
-    from lightning.fabric.plugins.environments import TorchElasticEnvironment
+    from lightning.fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
     from lightning.fabric.plugins.environments.lightning import find_free_network_port
     from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
     from lightning.fabric.utilities import move_data_to_device
@@ -54,7 +54,7 @@ if TYPE_CHECKING or lightning_family.bound() == "lightning.pytorch":
 else:
     import pytorch_lightning as pl
     from lightning_fabric.plugins import CheckpointIO, ClusterEnvironment, TorchCheckpointIO
-    from lightning_fabric.plugins.environments import TorchElasticEnvironment
+    from lightning_fabric.plugins.environments import SLURMEnvironment, TorchElasticEnvironment
     from lightning_fabric.plugins.environments.lightning import find_free_network_port
     from lightning_fabric.strategies import DDPStrategy as FabricDDPStrategy
     from lightning_fabric.utilities import move_data_to_device

@@ -1,0 +1,35 @@
+"""The name of a run, by which its store refuses the processes of other runs. It prevents mistakes, not attacks."""
+
+from __future__ import annotations
+
+import os
+
+from torch.distributed import Store
+
+RUN = "LIGHTNING_GOSSIP_RUN"
+"""Environment variable with the name of the run; by default the launcher's name for it."""
+
+_KEY, _UNNAMED = "lightning_gossip/run", "none"  # as torchrun calls a run without `--rdzv-id`
+
+
+def run_name(world_size: int = 1) -> str:
+    """Return the name of this process's run. A launcher's name counts only if it has started all ranks."""
+    if name := os.environ.get(RUN):
+        return name
+    for variable, started in (("TORCHELASTIC_RUN_ID", "WORLD_SIZE"), ("SLURM_JOB_ID", "SLURM_STEP_NUM_TASKS")):
+        if name := os.environ.get(variable):
+            return name if int(os.environ.get(started, 0)) >= world_size else _UNNAMED
+    return _UNNAMED
+
+
+def enter(store: Store, name: str) -> None:
+    """Reserve an unused store for the run ``name``, in one request.
+
+    Raises:
+        RuntimeError: if it belongs to another run.
+    """
+    if (owner := store.compare_set(_KEY, "", name).decode()) != name:
+        raise RuntimeError(
+            f"the store belongs to the run {owner!r}, but this process to {name!r}."
+            f" Give each run its own MASTER_PORT, or set {RUN}={owner} to join that run"
+        )

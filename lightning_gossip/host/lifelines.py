@@ -1,0 +1,96 @@
+"""Idle connections by which a process notices at once that one on another machine has ended.
+
+A process has ended if its connection has closed, and its machine then refuses a new one. Neither suffices alone: a
+router may close a connection, and a firewall may refuse one. Nothing is sent, so a cut closes no connection.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import threading
+import weakref
+from contextlib import suppress
+
+from lightning_gossip.host.addresses import family_of
+
+_all: weakref.WeakSet[Lifelines] = weakref.WeakSet()
+
+
+class Lifelines:
+    """The port at which others watch this process, and its connections to their ports. No call waits."""
+
+    def __init__(self, host: str) -> None:
+        self._listener = socket.create_server((host, 0), family=family_of(host), backlog=socket.SOMAXCONN)
+        self._listener.setblocking(False)
+        self.address = f"{host} {self._listener.getsockname()[1]}"
+        self._lock = threading.Lock()
+        self._watchers: list[socket.socket] = []
+        self._lines: dict[str, socket.socket] = {}
+        self._reached: set[str] = set()  # addresses whose last attempt to connect has succeeded
+        self._gone: set[str] = set()
+        _all.add(self)
+
+    def accept(self) -> None:
+        """Accept new watchers, and drop those that have left; call it now and then."""
+        with self._lock, suppress(OSError):
+            self._watchers = [line for line in self._watchers if _is_open(line)]
+            while True:
+                self._watchers.append(self._listener.accept()[0])
+                self._watchers[-1].setblocking(False)
+
+    def is_gone(self, address: str) -> bool:
+        """Whether the process with this :attr:`address` has ended since an earlier call reached it."""
+        host, port = address.split()
+        with self._lock:
+            while address not in self._gone and self._listener.fileno() >= 0:
+                if (line := self._lines.get(address)) is None:
+                    line = self._lines[address] = socket.socket(family_of(host))
+                    line.setblocking(False)
+                result = line.connect_ex((host, int(port)))  # a repeated call returns the state of the first
+                if result in (errno.EINPROGRESS, errno.EALREADY):
+                    break
+                if result in (0, errno.EISCONN):
+                    self._reached.add(address)
+                    if _is_open(line):
+                        break
+                    del self._lines[address]
+                    continue
+                self._lines.pop(address).close()
+                if result == errno.ECONNREFUSED and address in self._reached:
+                    self._gone.add(address)
+                if result != errno.ECONNRESET:  # an ending process may close its port after its connections
+                    self._reached.discard(address)
+                break
+            return address in self._gone
+
+    def close(self) -> None:
+        """Close the port and all connections: to the others, this process has ended."""
+        with self._lock:
+            for line in (self._listener, *self._watchers, *self._lines.values()):
+                line.close()
+
+
+def _is_open(line: socket.socket) -> bool:
+    """Whether the other end is still there; if not, close this one."""
+    try:
+        if line.recv(1):
+            return True
+    except BlockingIOError:
+        return True
+    except OSError:
+        pass
+    line.close()
+    return False
+
+
+def _close_inherited() -> None:
+    """Keep a forked process, such as a loader's worker, from holding the port of a rank that has ended."""
+    for lifelines in _all:
+        lifelines._lock = threading.Lock()  # a thread of the parent may have held it
+        lifelines.close()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_inherited)
