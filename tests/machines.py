@@ -22,6 +22,7 @@ from waiting import until
 
 from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
+from lightning_gossip.host import process_id
 
 
 def over_links(name, **options):
@@ -64,6 +65,7 @@ class Machines(Network):
         def become():
             self.enter(machine)
             mount_own_proc()
+            process_id._host.cache_clear()  # the test process may have named its own machine
             assert ctypes.CDLL(None).unshare(_OWN_HOST_NAME) == 0
             socket.sethostname(host_name)
             for name in _OF_OTHER_RUNS:
