@@ -160,5 +160,5 @@ def _copied_bytes(flat: Tensor) -> bytes:
 @cache
 def _weights(device: torch.device) -> Tensor:
     """Return odd numbers, so that the weighted sum changes whenever a single word does."""
-    drawn = torch.randint(-(2**62), 2**62, (_WORDS,), generator=torch.Generator().manual_seed(0))
+    drawn = torch.randint(-(2**62), 2**62, (_WORDS,), generator=torch.Generator().manual_seed(0), device="cpu")
     return (2 * drawn + 1).to(device)
