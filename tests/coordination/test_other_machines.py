@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import time
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 
@@ -18,6 +19,7 @@ from waiting import until
 
 from lightning_gossip import Gossip
 from lightning_gossip.__main__ import main
+from lightning_gossip.coordination.store import identity
 from lightning_gossip.coordination.store.server import VARIABLE
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
@@ -131,6 +133,35 @@ def test_a_store_that_is_given_a_run_refuses_the_loop_of_another(tmp_path):
         stranger = machines.fork(0, loop, LIGHTNING_GOSSIP_RUN="second")
         assert machines.exit_codes([stranger], 15) == [1]
         assert "belongs to the run 'first', but this process to 'second'" in stranger.printed()
+
+
+@pytest.mark.parametrize(
+    ("first", "is_admitted"),
+    [(task(17, 0, (1, 1)), True), ({"LIGHTNING_GOSSIP_RUN": "17"}, False)],
+    ids=["job", "given"],
+)
+def test_only_a_given_name_keeps_out_a_process_without_one(monkeypatch, first, is_admitted):
+    """Earlier versions let a process from a shell replace a job's lost rank."""
+    store = dist.HashStore()
+    with monkeypatch.context() as patch:
+        for name, value in first.items():
+            patch.setenv(name, value)
+        identity.enter(store, identity.run_name(2))
+    with nullcontext() if is_admitted else pytest.raises(RuntimeError, match="belongs to the run '17'"):
+        identity.enter(store, identity.run_name(2))
+
+
+@pytest.mark.long
+def test_a_store_that_stays_answers_a_rank_that_starts_after_the_end(tmp_path):
+    with Machines(2, tmp_path) as machines:
+        store, found = start_store(machines, "--stay")
+        train, ranks = start_job(machines, "elastic", found)
+        ranks[1].kill()
+        machines.finish(ranks[:1])
+        assert machines.exit_codes([store], 5) == [None]
+        machines.finish([machines.fork(1, train, **found, **task(17, 1, (1, 1)))], 15)
+        store.terminate()
+        assert machines.exit_codes([store], 5) == [143]
 
 
 def test_nodes_may_have_different_numbers_of_tasks(tmp_path):

@@ -10,6 +10,7 @@ RUN = "LIGHTNING_GOSSIP_RUN"
 """Environment variable with the name of the run; by default the launcher's name for it."""
 
 _KEY, _UNNAMED = "lightning_gossip/run", "none"  # as torchrun calls a run without `--rdzv-id`
+_GIVEN = "lightning_gossip/run_is_given"  # set if the name is that of `RUN`
 
 
 def run_name(world_size: int = 1) -> str:
@@ -23,12 +24,17 @@ def run_name(world_size: int = 1) -> str:
 
 
 def enter(store: Store, name: str) -> None:
-    """Reserve an unused store for the run ``name``, in one request.
+    """Reserve an unused store for the run ``name``.
+
+    A process without a name may enter a run that only its launcher has named, to replace a lost rank from a shell.
 
     Raises:
         RuntimeError: if it belongs to another run.
     """
-    if (owner := store.compare_set(_KEY, "", name).decode()) != name:
+    owner = store.compare_set(_KEY, "", name).decode()
+    if owner == os.environ.get(RUN):
+        store.set(_GIVEN, "1")
+    if owner != name and (name != _UNNAMED or store.check([_GIVEN])):
         raise RuntimeError(
             f"the store belongs to the run {owner!r}, but this process to {name!r}."
             f" Give each run its own MASTER_PORT, or set {RUN}={owner} to join that run"
