@@ -162,8 +162,8 @@ def test_unequal_batch_sizes_make_the_update_of_one_large_batch_and_resume(tmp_p
 
 def test_settings_that_give_other_steps_are_refused(tmp_path):
     def body(rank):
-        with pytest.raises(ValueError, match="`gradient_accumulation_steps` is 1 on rank 0 but 2 on rank 1"):
-            trainer_of(tmp_path, ReplicaCallback(Gossip), gradient_accumulation_steps=1 + rank).train()
+        with pytest.raises(ValueError, match="`max_steps` is 1 on rank 0 but 2 on rank 1"):
+            trainer_of(tmp_path, ReplicaCallback(Gossip), max_steps=1 + rank).train()
         with pytest.raises(ValueError, match=r"`len\(train_dataset\)` is 8 on rank 0 but 12 on rank 1"):
             trainer_of(tmp_path, ReplicaCallback(Gossip), data={"train_dataset": texts(8 + 4 * rank)}).train()
 
