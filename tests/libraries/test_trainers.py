@@ -106,13 +106,33 @@ def test_independent_processes_of_trl_have_no_collective_in_a_step(tmp_path, nam
     assert_equal(one, other)
 
 
+@pytest.mark.parametrize("name", ["SFT", "DPO"])
+def test_unequal_accumulation_in_trl_needs_independent_processes(tmp_path, name):
+    trl = import_trl(name)
+
+    def body(rank):
+        def train(independent):
+            callback = ReplicaCallback(LocalSGD, period=2, independent=independent)
+            trainer = trl_trainer(trl, name, tmp_path, [callback], gradient_accumulation_steps=(3, 1)[rank])
+            trainer.train()
+            return trainer.state.epoch, state_of(trainer.model)
+
+        with pytest.raises(ValueError, match=r"makes a collective in each batch.*`independent=True`"):
+            train(independent=False)
+        return train(independent=True)
+
+    (epoch, one), (same, other) = run_ranks(tmp_path, body)
+    assert epoch == same == 1.5  # three steps take 8 of the 16 rows each
+    assert_equal(one, other)
+
+
 def test_what_grpo_cannot_do_is_refused(tmp_path):
     trl = import_trl("GRPO")
 
     def body(rank):
         with pytest.raises(ValueError, match="cannot use `GRPOTrainer` with `independent` or `min_replicas`"):
             trl_trainer(trl, "GRPO", tmp_path, [ReplicaCallback(LocalSGD, min_replicas=1)])
-        with pytest.raises(ValueError, match=r"`GRPOTrainer` needs equal batch sizes, got \[2, 4\]"):
+        with pytest.raises(ValueError, match=r"`GRPOTrainer` needs equal batch sizes and accumulation, got \[2, 4\]"):
             trl_trainer(
                 trl, "GRPO", tmp_path, [ReplicaCallback(LocalSGD)], per_device_train_batch_size=2 + 2 * rank
             ).train()
