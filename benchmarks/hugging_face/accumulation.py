@@ -98,7 +98,7 @@ def measure(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--steps", type=at_least(1), default=175, help="of the optimizer, each with 4 batches")
+    add("--steps", type=at_least(1), default=200, help="of the optimizer, each with 4 batches")
     add("--repetitions", type=at_least(1), default=3, help="of both trainings")
     add("--out", type=csv_file, default=RESULTS / "hugging_face_accumulation.csv", help="existing rows are kept")
     options = parser.parse_args()
