@@ -1,7 +1,8 @@
 """The queue of an epoch's batches, for ``dealt=True``: each rank claims the next batch when it needs one.
 
 The batches of an epoch are numbered, in the same order on all ranks. The *queue* lists those that are still to be
-trained; a *ticket* is a position in it. The first tickets are fixed: the member at position i has ticket i. Ranks get
+trained; a *ticket* is a position in it. The first tickets are fixed: members have them in turn, as many as a loader
+fetches before its first step, so a rank that starts late still gets its share. Ranks get
 all further ones from a counter in the run's store, by atomic adds. This file describes this as plain data and
 transitions. :mod:`.queue_client` connects it with the store and a helper thread.
 
@@ -24,17 +25,17 @@ left       when a checkpoint is saved before its step     all ranks, after a res
 event                             what the rank does
 ================================  =====================================================================================
 an epoch begins                   writes the queue to the store, unless another rank has; reads the queue that is there,
-                                  and takes its fixed ticket
+                                  and takes its fixed tickets
 its loader requests a batch       issues the next claimed one, once it knows whether there is another after it. So the
                                   last batch of an epoch is known as such before its step
-it has too few claimed batches    adds to the counter in a helper thread. It claims up to two batches ahead, so that the
-                                  answer arrives in time; near the end of the queue only one
+it has too few claimed batches    adds to the counter in a helper thread. It claims up to two batches ahead, near the
+                                  end of the queue one, and in addition what it trains in two round trips
 the counter is past the queue     gets no further batch after its claimed ones
 a loader is iterated again in     issues its claimed batches again, and continues: no batch is lost if a loader is
 the same epoch                    iterated twice, as Lightning does
 it is lost                        its claimed batches are lost with it; the counter continues for the others
 a process joins within an epoch   reads the queue from the store, and gets tickets from the counter only: the fixed
-                                  ticket belongs to the earlier process of its rank
+                                  tickets belong to the earlier process of its rank
 a checkpoint is saved             all ranks wait for each other; the claimed batches and the counter define the next
                                   queue, for any number of ranks that resume
 ================================  =====================================================================================
@@ -49,7 +50,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 AHEAD = 2
-"""Number of batches that a rank claims beyond the issued ones: a request to the counter takes less than a step."""
+"""Number of batches that a rank claims beyond the issued ones, if a request takes much less than a step."""
 
 TAIL = 3
 """Number of tickets that a rank can still expect, at its speed, when it begins to claim only one batch ahead."""
@@ -57,15 +58,16 @@ TAIL = 3
 
 @dataclass(frozen=True)
 class BatchQueue:
-    """The batches of an epoch that ranks can claim, and the first ticket of each member.
+    """The batches of an epoch that ranks can claim, and the first tickets of each member.
 
     Attributes:
         total: batches of the epoch.
-        members: ranks that have one of the first tickets each.
+        members: ranks that have the first tickets.
         first: batches below this number were claimed before a checkpoint, from which this run resumes.
         left: those of them that were not trained, ascending.
         seed: of the order.
         mark: fingerprint of the batches, which must be equal on all ranks.
+        fixed: number of fixed tickets of each member.
     """
 
     total: int
@@ -74,6 +76,7 @@ class BatchQueue:
     left: tuple[int, ...] = ()
     seed: int = 0
     mark: int = 0
+    fixed: int = 1
 
     @property
     def size(self) -> int:
@@ -94,13 +97,14 @@ class BatchQueue:
         draw = number - self.first + len(self.left) if number >= self.first else self.left.index(number)
         return before + draw + 1
 
-    def draw_of(self, rank: int) -> int | None:
-        """Return the fixed ticket of ``rank``; None if it gets tickets from the counter only."""
-        return self.members.index(rank) if rank in self.members else None
+    def draws_of(self, rank: int | None) -> range:
+        """Return the fixed tickets of ``rank``; none if it gets tickets from the counter only."""
+        ranks = len(self.members)
+        return range(self.members.index(rank), self.fixed * ranks, ranks) if rank in self.members else range(0)
 
     def draw_at(self, count: int) -> int:
         """Return the ticket of the ``count``-th add to the counter, from 1."""
-        return len(self.members) + count - 1
+        return self.fixed * len(self.members) + count - 1
 
     def rest(self, count: int, held: Iterable[int]) -> dict[str, Any]:
         """Return the batches that remain, as plain values for the next queue's ``first`` and ``left``.
@@ -109,7 +113,7 @@ class BatchQueue:
             count: adds to the counter.
             held: batches of all ranks that were claimed and not trained.
         """
-        drawn = min(self.size, len(self.members) + count)
+        drawn = min(self.size, self.draw_at(count) + 1)
         left = sorted({*held, *self.left[drawn:]})
         return {"first": min(self.total, self.first + max(0, drawn - len(self.left))), "left": left}
 
@@ -134,6 +138,7 @@ class ClaimedBatches:
     Attributes:
         issued: numbers of the batches that the loader was told to load, in this order.
         asking: whether a request to the counter is in progress.
+        in_flight: number of batches that this rank trains during two requests to the counter.
         exhausted: whether the queue has no further batch for this rank.
     """
 
@@ -142,18 +147,25 @@ class ClaimedBatches:
         self.issued: list[int] = []
         self.asking = False
         self.exhausted = False
+        self.in_flight = 0
         self._held: deque[tuple[int, int]] = deque()  # ticket and number of the claimed batches that are not issued
         self._end = queue.size
         self._last = -1  # the last ticket of this rank
         self._stride = len(queue.members)  # number of tickets from one of this rank to its next one
-        if rank is not None and (draw := queue.draw_of(rank)) is not None:
+        for draw in queue.draws_of(rank):
             self._claim_draw(draw)
 
     @property
-    def wants(self) -> bool:
-        """Whether to request another ticket from the counter."""
+    def wants(self) -> int:
+        """Number of tickets to request from the counter now."""
         in_tail = self._end - 1 - self._last <= TAIL * self._stride
-        return not self.asking and not self.exhausted and len(self._held) < (1 if in_tail else AHEAD)
+        missing = (1 if in_tail else AHEAD) + self.in_flight - len(self._held)
+        return 0 if self.asking or self.exhausted else max(0, min(missing, 1 + self.in_flight))
+
+    @property
+    def upcoming(self) -> int | None:
+        """Number of the batch that is issued next; None if none is claimed."""
+        return self._held[0][1] if self._held else None
 
     @property
     def knows_next(self) -> bool:
@@ -169,10 +181,11 @@ class ClaimedBatches:
         """Note that a request to the counter is in progress."""
         self.asking = True
 
-    def answer(self, count: int) -> None:
-        """Claim the batch for the counter's answer."""
+    def answer(self, count: int, added: int = 1) -> None:
+        """Claim the batches for the counter's answer to a request for ``added`` tickets."""
         self.asking = False
-        self._claim_draw(self.queue.draw_at(count))
+        for earlier in reversed(range(added)):
+            self._claim_draw(self.queue.draw_at(count - earlier))
 
     def issue(self) -> int | None:
         """Return the number of the next batch; None if there is none. Call it only if :attr:`knows_next`."""

@@ -106,6 +106,28 @@ def test_a_rank_claims_few_batches_ahead() -> None:
     assert len(worker.claimed.held(len(worker.claimed.issued))) == 1, "only one batch ahead near the end"
 
 
+def test_a_rank_that_starts_late_gets_as_many_batches_as_its_loader_fetches_ahead() -> None:
+    queue, counter = BatchQueue(20, (0, 1), fixed=18), Counter()
+    early = Worker(queue, 1, counter)
+    assert [early.begin() for _ in range(11)] == [*range(1, 20, 2), None]
+    assert Worker(queue, 0, counter).claimed.held(0) == list(range(0, 20, 2))
+
+
+@pytest.mark.parametrize("trip", [1, 4, 9])
+def test_no_step_waits_for_a_counter_that_is_several_steps_away(trip: int) -> None:
+    claimed, count, answers = ClaimedBatches(BatchQueue(200, (0,), fixed=trip + 2), 0), 0, {}
+    claimed.in_flight = 2 * trip
+    for step in range(200):
+        if step in answers:
+            claimed.answer(*answers[step])
+        assert claimed.issue() == step
+        assert claimed.knows_next
+        if tickets := claimed.wants:
+            claimed.ask()
+            answers[step + trip] = (count := count + tickets), tickets
+    assert claimed.ended
+
+
 def test_only_the_claimed_batches_of_a_lost_rank_are_lost() -> None:
     workers, _ = run(BatchQueue(100, (0, 1, 2)), [1, 1.5, 1.1], dies={1: 20.0})
     left = [worker for rank, worker in enumerate(workers) if rank != 1]
