@@ -27,21 +27,23 @@ LIGHTNING: dict[str, str] = {
     "fabric.utilities.distributed": "_init_dist_connection _sampler _set_num_threads_if_needed",
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
-    "pytorch.callbacks.model_checkpoint": "_every_n_train_steps _monitor_candidates _train_time_interval",
-    "pytorch.callbacks.timer": "_check_time_remaining _verbose",
+    "pytorch.callbacks.model_checkpoint": """
+        _every_n_train_steps _last_time_checked _monitor_candidates _train_time_interval
+    """,
+    "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model",
     "pytorch.core.module": "_device_mesh _trainer",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_epoch_start
     """,
     "pytorch.loops.fit_loop": """
-        _can_stop_early _combined_loader _data_fetcher _last_train_dl_reload_epoch _load_combined_loader_states
-        _results _should_accumulate
+        _can_stop_early _combined_loader _data_fetcher _last_train_dl_reload_epoch _last_val_time
+        _load_combined_loader_states _results _should_accumulate
     """,
     "pytorch.loops.optimization.automatic": "_training_step",
     "pytorch.loops.training_epoch_loop": """
-        _batches_that_stepped _broadcast_sigterm_tensor _num_ready_batches_reached _should_accumulate
-        _should_check_val_epoch _should_check_val_fx _skip_next_val _update_learning_rates
+        _accumulated_batches_reached _batches_that_stepped _broadcast_sigterm_tensor _num_ready_batches_reached
+        _should_accumulate _should_check_val_epoch _should_check_val_fx _skip_next_val _update_learning_rates
     """,
     "pytorch.plugins.io.async_plugin": "_error _executor",
     "pytorch.plugins.io.wrapper": "_WrappingCheckpointIO",
@@ -81,7 +83,7 @@ SINCE = {"_original_sigterm_handler": (5, 0)}
 
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
-    _get_sequence_number_for_group _parameters _reset_parameters _world
+    _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
     _getframe _replace
     _membership _replaced
     _epoch _fork _notebook _of_ _spawn _step

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import zip_longest
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler, Sampler
 from typing_extensions import override
 
 _MARKED = 100
@@ -21,8 +23,9 @@ class BatchesOnDemand(Sampler[Any]):
     """Replaces the batch sampler of a DataLoader, or its sampler if it has no batch sampler.
 
     Args:
-        batches: the original batch sampler or sampler, over the whole dataset.
-        placed: the sampler that Lightning created in it, also over the whole dataset.
+        batches: the original batch sampler or sampler.
+        placed: the sampler that Lightning created in it, over the whole dataset; None if the program's own sampler
+            divides the dataset (:func:`divider_of`).
         share: number of batches in an equal share.
         iterate: starts an iteration over the batches that this rank receives.
     """
@@ -30,7 +33,7 @@ class BatchesOnDemand(Sampler[Any]):
     def __init__(
         self,
         batches: Iterable[Any],
-        placed: DistributedSampler[Any],
+        placed: DistributedSampler[Any] | None,
         share: int,
         iterate: Callable[[BatchesOnDemand], Iterator[Any]],
     ) -> None:
@@ -42,7 +45,12 @@ class BatchesOnDemand(Sampler[Any]):
     @property
     def sampler(self) -> Any:
         """Sampler of the batch sampler; Lightning sets its epoch."""
-        return getattr(self.batches, "sampler", self.placed)
+        return getattr(self.batches, "sampler", self.placed or self.batches)
+
+    @property
+    def seed(self) -> int:
+        """The seed that this rank proposes for the order."""
+        return 0 if self.placed is None else self.placed.seed
 
     def __getattr__(self, name: str) -> Any:
         """Return a public attribute of the original, such as ``batch_size`` or ``set_epoch``: programs use them."""
@@ -55,10 +63,11 @@ class BatchesOnDemand(Sampler[Any]):
 
         A batch sampler with its own random numbers draws them from ``seed`` and ``epoch``.
         """
+        if self.placed is None:
+            return shares_in_turn(self.batches, seed + epoch)
         self.placed.seed = seed
         self.placed.set_epoch(epoch)
-        with seeded(seed + epoch):
-            return list(self.batches)
+        return drawn(self.batches, seed + epoch)
 
     @override
     def __iter__(self) -> Iterator[Any]:
@@ -70,7 +79,7 @@ class BatchesOnDemand(Sampler[Any]):
 
 def install_on_demand(
     loader: DataLoader[Any],
-    placed: DistributedSampler[Any],
+    placed: DistributedSampler[Any] | None,
     share: int,
     iterate: Callable[[BatchesOnDemand], Iterator[Any]],
 ) -> BatchesOnDemand:
@@ -123,16 +132,38 @@ def mark_of(batches: list[Any]) -> int:
     return zlib.crc32(repr((len(batches), batches[:_MARKED])).encode())
 
 
-def mark_of_draws(sampler: Any) -> int | None:
-    """Return a checksum of what one of torch's random samplers draws from; None for a sampler of another kind.
+def drawn(sampler: Iterable[Any], seed: int) -> list[Any]:
+    """Return what a sampler yields with global random numbers from ``seed``."""
+    with seeded(seed):
+        return list(sampler)
 
-    These draw the same within :func:`seeded`, unless they have their own generator.
-    """
-    if type(sampler) not in (WeightedRandomSampler, SubsetRandomSampler) or sampler.generator is not None:
+
+def divider_of(batches: Any) -> Any:
+    """Return the batch sampler or its sampler, whichever has ``rank`` and ``num_replicas``; None for neither."""
+    found = (batches, getattr(batches, "sampler", None))
+    return next((each for each in found if {"rank", "num_replicas"} <= getattr(each, "__dict__", {}).keys()), None)
+
+
+def shares_in_turn(batches: Any, seed: int) -> list[Any]:
+    """Return the batches that the program's own sampler gives to all ranks, in the order of DDP's steps."""
+    divider, shares = divider_of(batches), []
+    own = divider.rank
+    try:
+        for rank in range(divider.num_replicas):
+            divider.rank = rank
+            shares.append(drawn(batches, seed))
+    finally:
+        divider.rank = own
+    return [batch for step in zip_longest(*shares) for batch in step if batch is not None]
+
+
+def mark_of_draws(sampler: Any, dataset: Any, draw: Callable[[Any, int], list[Any]] = drawn) -> int | None:
+    """Return a checksum of what a copy of the sampler draws, which leaves its state alone; None without a copy."""
+    try:
+        twin = copy.deepcopy(sampler, {id(dataset): dataset})
+    except (TypeError, RuntimeError, copy.Error):
         return None
-    source = sampler.weights if type(sampler) is WeightedRandomSampler else sampler.indices
-    values = source.tolist() if isinstance(source, torch.Tensor | np.ndarray) else list(source)
-    return zlib.crc32(repr((len(sampler), values)).encode())
+    return mark_of(draw(twin, 0))
 
 
 def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Sequence
 from typing import SupportsFloat
 
@@ -15,12 +16,16 @@ class LatestValues:
     Args:
         rank: of this process.
         members: returns the ranks that take part.
+
+    Attributes:
+        read_at: when the values of the others were read, by :func:`time.monotonic`.
     """
 
     def __init__(self, rank: int, members: Callable[[], Sequence[int]]) -> None:
         self._rank, self._members = rank, members
         self._own: dict[str, SupportsFloat] = {}  # a tensor stays one, so that a step does not wait for its device
         self._others: list[dict[str, float]] = []
+        self.read_at = 0.0
 
     def swap(self, name: str, value: SupportsFloat) -> list[float]:
         """Offer this rank's ``value``; return those of the other members that have logged ``name`` so far."""
@@ -34,3 +39,4 @@ class LatestValues:
             keys = [f"latest/{rank}" for rank in self._members() if rank != self._rank]
             if not keys or store.check(keys):  # `multi_get` would wait for a missing key
                 self._others = list(map(json.loads, store.multi_get(keys))) if keys else []
+                self.read_at = time.monotonic()

@@ -77,8 +77,8 @@ class ElasticGossipStrategy(ReplicaStrategy):
             ``outer_momentum=0`` give plain elastic gossip.
         outer_warmup: steps at the start of the training in which the outer momentum rises from 0, and the outer
             learning rate goes from 1 to ``outer_lr``; for a start from random weights.
-        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False or None, each
-            rank gets an equal share.
+        dealt: if True, ranks request batches on demand, so that faster ranks train more of them. If False, each
+            rank gets an equal share. None means True with ``asynchronous=True`` if the loader allows it.
         epoch_ends: with equal shares: end the epoch when the ``"first"`` rank or when ``"all"`` ranks have finished
             theirs.
         accelerator, parallel_devices, cluster_environment, checkpoint_io: as for Lightning's ``DDPStrategy``.

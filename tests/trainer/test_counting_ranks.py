@@ -213,20 +213,6 @@ def test_a_rank_without_batches_in_some_epochs(tmp_path: Path) -> None:
     assert [result["batches"] for result in results] == [8, 9, 13]
 
 
-@pytest.mark.cases("train_time_interval")
-@pytest.mark.parametrize(
-    ("kwargs", "named"),
-    [({"max_time": timedelta(hours=1)}, "max_time"), ({}, "train_time_interval")],
-    ids=["max_time", "train_time_interval"],
-)
-def test_time_limits_with_unequal_numbers_of_batches_are_refused(
-    tmp_path: Path, kwargs: dict[str, Any], named: str
-) -> None:
-    callbacks = [ModelCheckpoint(tmp_path / "a", train_time_interval=timedelta(hours=1))] if not kwargs else []
-    with pytest.raises(Exception, match=f"{named}.*unequal numbers of batches, \\[8, 12\\]"):
-        train(tmp_path, Uneven([(8, 12)]), callbacks=callbacks, max_epochs=1, **kwargs)
-
-
 def test_a_collective_in_a_step_fails_if_a_rank_has_no_batches_left(tmp_path: Path) -> None:
     class Pooled(Uneven):
         def training_step(self, batch: Any, batch_idx: int) -> Any:

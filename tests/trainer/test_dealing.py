@@ -5,17 +5,17 @@ from __future__ import annotations
 import gc
 import weakref
 from collections import Counter
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
 import pytest
 import torch
+import torch.distributed as dist
 from dealt import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, samples, train
 from forked import recorded
-from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler
+from lightning.pytorch.callbacks import LearningRateFinder
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 
@@ -216,7 +216,7 @@ def test_warm_up_batches_reduce_the_other_ranks_shares(tmp_path: Path) -> None:
 
 def test_fast_dev_run(tmp_path: Path) -> None:
     results = train(tmp_path, Walk(60), devices=2, fast_dev_run=2)
-    assert max(batches(results, 0)) == 2, "the first rank with two steps ends the run"
+    assert batches(results, 0) == [2, 2]
 
 
 # -- data that cannot be requested on demand --------------------------------------------------------------------------
@@ -225,14 +225,12 @@ def test_fast_dev_run(tmp_path: Path) -> None:
 UNSUPPORTED = {
     "iterable": (lambda: DataLoader(Rows(), 2), "Rows is iterable"),
     "sampler": (
-        lambda: DataLoader(
-            Numbered(24), 2, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 24, 24, generator=torch.Generator())
-        ),
-        "a sampler of its own, a DistributedSamplerWrapper",
+        lambda: DataLoader(Numbered(25), 2, sampler=SubsetRandomSampler(range(25)[dist.get_rank() :][:24])),
+        "draw in different orders",
     ),
     "distributed": (
         lambda: DataLoader(Numbered(24), 2, sampler=torch.utils.data.DistributedSampler(Numbered(24), 2, 0)),
-        "a sampler of its own, a DistributedSampler",
+        "draw in different orders",
     ),
     "two": (lambda: [DataLoader(Numbered(24), 2), DataLoader(Numbered(24), 2)], "2 loaders at once"),
     "few": (lambda: DataLoader(Numbered(2), 2), "1 batches for 2 ranks"),
@@ -267,22 +265,11 @@ def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name:
         train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
 
 
-@pytest.mark.cases("use_distributed_sampler")
-@pytest.mark.parametrize(
-    ("kwargs", "option"),
-    [
-        ({"use_distributed_sampler": False}, "use_distributed_sampler=False"),
-        ({"callbacks": [ModelCheckpoint(train_time_interval=timedelta(hours=1))]}, "train_time_interval"),
-    ],
-    ids=["use_distributed_sampler", "train_time_interval"],
-)
-def test_dealt_true_with_unsupported_trainer_options_is_an_error(
-    tmp_path: Path, kwargs: dict[str, Any], option: str
-) -> None:
-    results = train(tmp_path, Walk(24), devices=2, max_epochs=1, **kwargs)
-    assert batches(results, 0) == ([12, 12] if option.startswith("use") else [6, 6])
-    with pytest.raises(Exception, match=f"`dealt=True` needs .*{option}"):
-        train(tmp_path, Walk(24), downpour(dealt=True), devices=2, max_epochs=1, **kwargs)
+def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
+    assert batches(train(tmp_path, Walk(24), **options), 0) == [12, 12]
+    with pytest.raises(Exception, match=r"`dealt=True` needs .*use_distributed_sampler=False.*Use one DataLoader"):
+        train(tmp_path, Walk(24), downpour(dealt=True), **options)
 
 
 @pytest.mark.parametrize("strategy", [DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy])

@@ -26,7 +26,7 @@ def test_validation_intervals_as_fractions_of_an_epoch(tmp_path: Path, interval:
     for epoch in range(2):
         assert samples(results, epoch) == list(range(400))
         seen = [step for number, step in results[0]["validated"] if number == epoch]
-        assert len(seen) == {0.25: 4, 0.34: 3, 1.0: 1}[interval]
+        assert len(seen) == {0.25: 4, 0.34: 2, 1.0: 1}[interval], "every 12, 17 or 50 of 50 steps, as under DDP"
 
 
 @pytest.mark.long
@@ -38,8 +38,8 @@ def test_the_first_rank_at_a_step_triggers_validations_and_checkpoints(tmp_path:
     results = train(tmp_path, Walk(400, SLOW), callbacks=callbacks, val_check_interval=20, max_epochs=1)
     alike(results)
     assert samples(results, 0) == list(range(400))
-    assert results[0]["validated"] == [(0, 20), (0, 40), *([(0, 60)] if results[0]["global_step"] >= 60 else [])]
-    assert sorted(set(results[0]["saved"])) == [20, 30, 40, *([60] if results[0]["global_step"] >= 60 else [])]
+    assert results[0]["validated"] == [(0, 20), (0, 40)]
+    assert results[0]["saved"] == [20, 30, 40]
     assert {path.name for path in (tmp_path / "a").glob("*.ckpt")} >= {"step=20.ckpt", "step=40.ckpt"}
     assert {path.name for path in (tmp_path / "b").glob("*.ckpt")} >= {"step=30.ckpt"}
 
@@ -52,17 +52,16 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
     assert all(step % 15 == 0 for _, step in results[0]["validated"])
 
 
-@pytest.mark.cases("False")
-@pytest.mark.parametrize("dealt", [None, False])
-def test_the_first_rank_at_max_steps_ends_training_for_all(tmp_path: Path, dealt: bool | None) -> None:
-    results = train(
-        tmp_path, Walk(800, (0.5, 0.02, 0.02)), downpour(dealt=dealt), devices=3, max_steps=40, max_epochs=-1
-    )
+@pytest.mark.long
+@pytest.mark.parametrize("ends", ["all", "first"])
+def test_max_steps_does_not_wait_for_the_steps_of_a_slow_rank(tmp_path: Path, ends: str) -> None:
+    strategy = downpour(dealt=None if ends == "all" else False, epoch_ends=ends)
+    results = train(tmp_path, Walk(800, (0.5, 0.02, 0.02)), strategy, devices=3, max_steps=40, val_check_interval=20)
     alike(results)
-    assert results[0]["global_step"] == 40
+    assert (results[0]["global_step"], results[0]["validated"]) == (40, [(0, 20), (0, 40)])
     counts = batches(results, 0)
-    assert 40 in counts[1:]
-    assert counts[0] < 20, "the slow rank does not train on to its own 40 steps"
+    assert sum(counts) == 120 if ends == "all" else 40 in counts[1:]
+    assert counts[0] < 20
 
 
 @pytest.mark.long
@@ -94,7 +93,7 @@ def test_a_collective_in_every_step_gives_all_ranks_equally_many_batches(tmp_pat
     class Pooled(Walk):
         def training_step(self, batch: Any, batch_idx: int) -> Tensor:
             loss = super().training_step(batch, batch_idx)
-            self.log("loss", loss, sync_dist=True, on_step=True, on_epoch=True)
+            self.all_gather(loss)
             return loss
 
     results = train(tmp_path, Pooled(rows), val_check_interval=0.25, max_epochs=2)

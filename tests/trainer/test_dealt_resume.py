@@ -120,6 +120,7 @@ def test_schedulers_stay_equal_if_a_rank_has_no_batches_after_a_resume(tmp_path:
         """Saves when two batches are left."""
 
         def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+            pl_module.all_gather(torch.zeros(1))  # both ranks have then trained equally many
             if batch_idx == 8 and trainer.current_epoch == 0:
                 trainer.save_checkpoint(tmp_path / "near.ckpt")
 

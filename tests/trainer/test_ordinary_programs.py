@@ -1,15 +1,18 @@
 """What ordinary programs do keeps batches on demand, and gives what it gives under DDP."""
 
+import logging
 import multiprocessing
+import random
+import re
 from datetime import timedelta
 
 import pytest
 import torch
-from dealt import Numbered, Walk, train
+from dealt import Numbered, Rows, Walk, train
 from forked import recorded
-from lightning.pytorch.callbacks import ModelCheckpoint, Timer
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint, Timer
 from schemes import strategy_of
-from torch.utils.data import DataLoader, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, Sampler, Subset, SubsetRandomSampler, WeightedRandomSampler
 from waiting import until
 
 from lightning_gossip.batches.sampler import mark_of_draws
@@ -97,7 +100,7 @@ def test_max_time_ends_all_ranks_with_one_validation_and_a_checkpoint_of_the_fin
     module.pauses = (0.01, 0.01)
     callbacks = [Expires(rank), ModelCheckpoint(tmp_path, "stopped")]
     ranks = train(tmp_path, module, strategy_of(scheme, dealt=True), devices=2, callbacks=callbacks, max_epochs=2)
-    assert len(ranks[rank]["epochs"][0]) == 12
+    assert len(ranks[rank]["epochs"][0]) >= 12
     assert len(rows_of(ranks)) < 4000
     saved = torch.load(tmp_path / "stopped.ckpt", weights_only=True)["state_dict"]
     for each in ranks:
@@ -119,18 +122,65 @@ class Reduces(Walk):
 )
 def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
     strategy = strategy_of("local sgd, auto", timeout=timedelta(seconds=20), **options)
-    ranks = train(tmp_path, module(400), strategy, devices=devices, callbacks=[Expires(0)], max_epochs=2)
-    assert [(len(rank["epochs"][0]), len(rank["validated"])) for rank in ranks] == [(12, 1)] * devices
+    module = module(8000, (0.005,) * devices)
+    ranks = train(tmp_path, module, strategy, devices=devices, callbacks=[Expires(0)], max_epochs=2)
+    ((trained, validations),) = {(len(rank["epochs"][0]), len(rank["validated"])) for rank in ranks}
+    assert (12 <= trained < 1000, validations) == (True, 1)
+
+
+class StopsAfterTwo(Callback):
+    """Ends the training once it has saved or validated twice."""
+
+    def __init__(self, seen):
+        self.seen = seen
+
+    def on_train_batch_start(self, trainer, module, *args):
+        trainer.should_stop |= len(recorded(module)[self.seen]) >= 2 and trainer.global_rank == 0
+
+
+class Uneven(Walk):
+    def train_dataloader(self):
+        return DataLoader(Subset(Numbered(self.rows), range(self.rows if self.global_rank == 0 else 6)), 2)
+
+
+@pytest.mark.cases("local sgd, auto-validated", "unequal shares-saved")
+@pytest.mark.parametrize("seen", ["saved", "validated"])
+@pytest.mark.parametrize("scheme", [*OWN_PACE, "elastic, period", "unequal shares"])
+def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen):
+    interval, callbacks, options = timedelta(seconds=0.2), [StopsAfterTwo(seen)], {"max_epochs": 1}
+    if seen == "saved":
+        callbacks.append(ModelCheckpoint(tmp_path, "{step}", train_time_interval=interval, save_top_k=-1))
+    else:
+        options["val_check_interval"] = interval
+    module = Ahead(8000) if scheme in OWN_PACE else Walk(8000)
+    if scheme == "unequal shares":
+        module, scheme, options["use_distributed_sampler"] = Uneven(8000), "elastic, period", False
+    module.pauses = (0.005, 0.005)
+    first, second = train(tmp_path, module, strategy_of(scheme), devices=2, callbacks=callbacks, **options)
+    assert first[seen][:2] == second[seen][:2]
+    assert first[seen][0] < first[seen][1]
+    assert len(rows_of([first])) < 4000, "the clock has ended the training"
+    assert seen != "saved" or (tmp_path / f"step={first['saved'][1]}.ckpt").exists()
 
 
 def test_indices_of_any_type_have_a_checksum():
-    marks = [mark_of_draws(SubsetRandomSampler(keys)) for keys in (["a", "b"], ["a", "b"], [("a", 1), "c"])]
+    marks = [mark_of_draws(SubsetRandomSampler(keys), None) for keys in (["a", "b"], ["a", "b"], [("a", 1), "c"])]
     assert marks[0] == marks[1] != marks[2]
+
+
+class Odd(Sampler):
+    def __iter__(self):
+        return iter(random.sample(range(1, 120, 2), 60))
+
+    def __len__(self):
+        return 60
 
 
 SAMPLERS = {
     "weighted": lambda: WeightedRandomSampler([row % 2 for row in range(120)], 60, replacement=False),
     "subset": lambda: SubsetRandomSampler(range(1, 120, 2)),
+    "generator": lambda: SubsetRandomSampler(range(1, 120, 2), torch.Generator().manual_seed(1)),
+    "own class": Odd,
 }
 
 
@@ -140,6 +190,7 @@ class Sampled(Ahead):
         return DataLoader(Numbered(120), 2, sampler=self.make_sampler())
 
 
+@pytest.mark.cases("weighted")
 @pytest.mark.parametrize("sampler", SAMPLERS)
 def test_random_samplers_go_on_demand_and_draw_anew_in_each_epoch(tmp_path, sampler):
     module = Sampled()
@@ -148,6 +199,92 @@ def test_random_samplers_go_on_demand_and_draw_anew_in_each_epoch(tmp_path, samp
     assert rows_of(ranks, 0) == rows_of(ranks, 1) == list(range(1, 120, 2))
     first, second = ({tuple(batch) for rank in ranks for batch in rank["epochs"][epoch]} for epoch in (0, 1))
     assert first != second
+
+
+class Buckets(Sampler):
+    """Batches of neighbouring rows in random order, of which it yields those of its rank."""
+
+    def __init__(self, rank):
+        self.rank, self.num_replicas, self.epoch = rank, 2, 0
+
+    def __iter__(self):
+        batches = [[row, row + 1] for row in range(0, 60, 2)]
+        random.Random(self.epoch).shuffle(batches)
+        return iter(batches[self.rank :: self.num_replicas])
+
+    def __len__(self):
+        return 15
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+
+class Bucketed(Ahead):
+    def train_dataloader(self):
+        return DataLoader(Numbered(60), batch_sampler=Buckets(self.global_rank))
+
+    def on_train_epoch_start(self):
+        self.trainer.train_dataloader.batch_sampler.set_epoch(self.current_epoch)
+
+
+def test_a_batch_sampler_that_divides_the_batches_itself_goes_on_demand(tmp_path):
+    ranks = train(tmp_path, Bucketed(), devices=2, max_epochs=2, use_distributed_sampler=False)
+    assert rows_of(ranks, 0) == rows_of(ranks, 1) == list(range(60))
+    assert [ranks[0]["epochs"][epoch][0] for epoch in (0, 1)] == [[6, 7], [52, 53]], "as under DDP"
+
+
+class Mines(Walk):
+    """Each rank changes its sampler's weights after the first epoch."""
+
+    def train_dataloader(self):
+        self.sampler = WeightedRandomSampler(torch.ones(24), 24)
+        return DataLoader(Numbered(24), 2, sampler=self.sampler)
+
+    def on_train_epoch_end(self):
+        self.sampler.weights[self.global_rank :: 2] = 0
+
+
+@pytest.mark.long
+def test_samplers_may_come_to_differ(tmp_path):
+    ranks = train(tmp_path, Mines(), devices=2, max_epochs=2)
+    assert [{row % 2 for row in rows_of([rank], 1)} for rank in ranks] == [{1}, {0}]
+    assert len(rows_of(ranks, 1)) == 24
+
+
+class Streams(Ahead):
+    def train_dataloader(self):
+        return DataLoader(Rows(self.rows), 2)
+
+
+@pytest.mark.long
+def test_a_stream_that_ends_keeps_fixed_shares_from_then_on(tmp_path):
+    ranks = train(tmp_path, Streams(24), devices=2, max_steps=30)
+    assert [[len(batches) for batches in rank["epochs"].values()][:2] for rank in ranks] == [[12, 12]] * 2
+    assert [rank["global_step"] for rank in ranks] == [30, 30]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("module", "options", "told"),
+    [
+        (Streams(24), {}, "slowest rank sets the pace: Rows is iterable. .* or an endless stream and `max_steps`"),
+        (Walk(24), {"use_distributed_sampler": False}, "own data. Use one DataLoader over the whole dataset"),
+        (Reduces(24), {}, r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"),
+    ],
+    ids=["stream", "own data", "collective"],
+)
+def test_the_run_names_what_costs_the_gain(tmp_path, module, options, told):
+    handler = logging.FileHandler(tmp_path / "log")
+    loggers = [logging.getLogger(name) for name in ("lightning_gossip", "lightning.pytorch.utilities.rank_zero")]
+    for logger in loggers:
+        logger.addHandler(handler)
+    try:
+        train(tmp_path, module, devices=2, max_epochs=1, **options)
+    finally:
+        for logger in loggers:
+            logger.removeHandler(handler)
+        handler.close()
+    assert re.search(told, (tmp_path / "log").read_text())
 
 
 class OwnWeights(Walk):

@@ -23,22 +23,22 @@ class Requeue:
     def __init__(self, trainer: pl.Trainer, membership: Membership, is_first: Callable[[], bool]) -> None:
         self._trainer, self._membership, self._is_first = trainer, membership, is_first
         self._has_saved = self._is_requeued = False
-        membership.actions[REQUEUE] = self._save
+        membership.actions.register(REQUEUE, self._save)
         hooks.handle_requeue_signal(trainer, self._receive_signal)
 
     def check(self) -> None:
         """Requeue the job during an evaluation, which has nothing to save."""
-        if self._membership.coordinator.actions.called == REQUEUE and not hooks.is_fitting(self._trainer):
+        if self._membership.actions.called == REQUEUE and not hooks.is_fitting(self._trainer):
             self._requeue()
 
     def _receive_signal(self) -> None:
         if not (self._has_saved or self._is_requeued):
-            self._membership.coordinator.actions.note(REQUEUE)
+            self._membership.actions.note(REQUEUE)
 
     def _save(self) -> None:
         self._membership.barrier(REQUEUE)
         self._has_saved = True  # before the request is finished: a signal may arrive at any time
-        self._membership.coordinator.actions.finish(REQUEUE)
+        self._membership.actions.finish(REQUEUE)
         hooks.save_for_requeue(self._trainer)
         self._requeue()
 

@@ -74,7 +74,7 @@ class TrainingData:
 
     def position_loader(self, loader: Any, donors: EpochPosition | None) -> Any:
         """Record the next loader and return it; with a donor, the loader starts at the donor's position."""
-        length = _length(loader)
+        length = length_of(loader)
         index = len(self._lengths)
         wanted = donors.lengths[index] if donors is not None and index < len(donors.lengths) else None
         if donors is not None and length is not None and wanted is not None:
@@ -104,7 +104,8 @@ def _around(batches: Iterable[Any]) -> Iterator[Any]:
             yield batch
 
 
-def _length(loader: Any) -> int | None:
+def length_of(loader: Any) -> int | None:
+    """Return the number of batches of a loader; None if it is unknown."""
     try:
         return len(loader)
     except (TypeError, NotImplementedError):

@@ -1,0 +1,122 @@
+"""Checkpoints, validations and stops that all ranks run between two batches, outside Lightning's own count.
+
+They are due at a step of the training while batches go on demand (:mod:`.steps`), or by the clock of any rank. For the
+first kind a rank waits at a barrier, at once; the second is a request (:mod:`~lightning_gossip.coordination.actions`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import astuple
+
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.trainer.epochs.lr_schedules import Schedules
+from lightning_gossip.trainer.epochs.steps import TrainingSteps
+from lightning_gossip.trainer.internals import counters as counts
+from lightning_gossip.trainer.internals import hooks
+from lightning_gossip.trainer.internals.counters import VALIDATION
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.internals.timers import STOP, Timers
+
+BY_STEPS = "a checkpoint or a validation at a step of the training"
+BY_CLOCK = "a stop, a checkpoint or a validation by the clock"
+
+
+class Intervals:
+    """Runs these actions on one rank, in a ``fit``.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+        membership: of this rank.
+        schedules: of the learning rates.
+        steps: returns the training's steps while batches go on demand, and else None.
+        acts: the validation and the checkpoints by steps, by name.
+
+    Attributes:
+        is_validated: whether this rank has trained no batch since the last validation.
+    """
+
+    def __init__(
+        self,
+        trainer: pl.Trainer,
+        membership: Membership,
+        schedules: Schedules,
+        steps: Callable[[], TrainingSteps | None],
+        acts: Mapping[str, Callable[[], None]],
+    ) -> None:
+        self._trainer, self._membership, self._actions = trainer, membership, membership.actions
+        self._schedules, self._steps, self._acts = schedules, steps, acts
+        self._timers = Timers(trainer)
+        self._has_timers = bool(self._timers) and trainer.world_size > 1
+        self.is_validated = False
+
+    def install(self) -> None:
+        """Take part in these actions from now on."""
+        self._actions.register(BY_STEPS, self._act_by_steps)
+        self._actions.register(BY_CLOCK, self._act_by_clock)
+        hooks.before_validations(self._trainer, lambda: setattr(self, "is_validated", True))
+        if self._has_timers:
+            self._timers.install()
+
+    def _run(self, names: list[str]) -> None:
+        """Save and validate with all ranks, whose counters are equal."""
+        if self._steps() is not None:
+            self._schedules.catch_up()
+        for what in names:
+            if what == VALIDATION:
+                self._schedules.before_validation(counts.counts_of(self._trainer).batches)
+            self._acts[what]()
+        self._schedules.check_plateaus()
+
+    # -- by the steps of the training ---------------------------------------------------------------------------------
+
+    def run_due(self, steps: TrainingSteps, reached: int = 0) -> None:
+        """Save and validate with all ranks wherever that is due, up to this rank's batches or to ``reached``."""
+        steps.advance(reached)
+        while steps.pending:
+            self._actions.run(BY_STEPS)
+
+    def _act_by_steps(self) -> None:
+        steps = self._steps()
+        votes = list(filter(None, self._membership.gather(steps and (steps.vote, steps.pending), BY_STEPS)))
+        due = [(vote, pending) for vote, pending in votes if pending]
+        if steps is not None and due:  # else the rank that called is lost
+            (done, step, _), pending = min(due)
+            is_news = all(acted < done for (_, _, acted), _ in votes)  # a joining rank may have missed it
+            with steps.at(done, step, acts=True):
+                self._run(pending if is_news else [])
+
+    def end(self, steps: TrainingSteps, validates: bool) -> None:
+        """Count up to the last batch of all ranks, and run what is due; ``validates``: this rank wants a validation."""
+        progress = self._trainer.fit_loop.epoch_loop.batch_progress
+        own = steps.reached, steps.vote[1], progress.is_last_batch, validates, self.is_validated, steps.has_run_dry
+        reached, most, lasts, wanted, validated, dry = zip(*self._membership.gather(own, "the last steps"), strict=True)
+        progress.is_last_batch, self.is_validated, steps.is_finite = all(lasts), all(validated), any(dry)
+        self.run_due(steps, max(reached))
+        with steps.at(max(reached), max(steps.vote[1], *most)):
+            self._run([VALIDATION] * (any(wanted) and not self.is_validated))
+
+    # -- by the clock -------------------------------------------------------------------------------------------------
+
+    def check_clock(self, with_all: bool) -> None:
+        """Request what is due by this rank's clock, or ask all ranks now if ``with_all``; called after every batch."""
+        if self._has_timers and with_all:
+            self._actions.run(BY_CLOCK)
+        elif self._has_timers and self._timers.due():
+            self._actions.request(BY_CLOCK)
+
+    def _act_by_clock(self) -> None:
+        trainer, steps = self._trainer, self._steps()
+        here = astuple(counts.counts_of(trainer)) if steps is None else steps.vote
+        own = self._timers.due(), here, counts.is_last_batch(trainer), self.is_validated, self._actions.called
+        dues, places, lasts, validated, called = zip(*self._membership.collect(own, BY_CLOCK), strict=True)
+        if BY_CLOCK in called:
+            self._actions.finish(BY_CLOCK)
+        if due := set().union(*dues):
+            batches, step, logged = map(max, zip(*places, strict=True))
+            there = counts.Counts(batches, step, logged - 1)
+            with steps.at(batches, step) if steps else counts.counting_as(trainer, there, all(lasts)):
+                self._run([])
+                self._timers.stop_and_save(due)
+                stops = STOP in due and counts.validates_at_end(trainer) and not all(validated)
+                self._run([VALIDATION] * (stops or VALIDATION in due))

@@ -1,0 +1,72 @@
+"""Keeps ranks with fixed shares in step, under schemes in which no rank waits for another.
+
+The slowest rank ends the epoch anyway. If a fast one ran ahead, the slow one would train the end of the epoch alone,
+and its data would outweigh the others'. So a rank that is faster and ahead pauses before each batch. A pause is shorter
+than two of the slow rank's batches, and depends on no answer: ranks cannot wait for each other here.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import threading
+import time
+from collections import deque
+
+from lightning_gossip.coordination.stop import LOOK
+from lightning_gossip.membership.fixed import Membership
+
+FASTER = 0.9
+"""A rank is faster than another if it needs less than this part of its time."""
+
+
+def lead_of(done: float, seconds: float, age: float, others: list[tuple[float, float]]) -> float:
+    """Return the seconds by which a rank is ahead of slower ones; 0 if it is not.
+
+    Args:
+        done, seconds: the part of its share that the rank has trained, and how long the whole takes.
+        age: of ``others``, in seconds.
+        others: ``done`` and ``seconds`` of the other ranks.
+    """
+    return max([0.0, *((done - at) * theirs - age for at, theirs in others if seconds < FASTER * theirs)])
+
+
+class Pace:
+    """One rank's pace, in a ``fit``.
+
+    Args:
+        membership: of this rank.
+
+    Attributes:
+        paused: seconds in the current epoch.
+    """
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership, self._latest = membership, membership.coordinator.latest_values
+        self._durations: deque[float] = deque(maxlen=5)
+        self._began: float | None = None  # of the last batch
+        self.paused = 0.0
+
+    def before_batch(self, batches: int, length: float) -> None:
+        """Pause if this rank is ahead after ``batches`` of its ``length``; that is 1 on all ranks if one is unknown."""
+        if self._membership.place.rank % self._membership.replica_size:
+            self._latest.swap("waits for the first rank of its replica", 1)  # values are read once all ranks have one
+            return
+        if self._began is not None:
+            self._durations.append(time.monotonic() - self._began)
+            seconds = statistics.median(self._durations) * length
+            done, paces = self._latest.swap("share done", batches / length), self._latest.swap("share takes", seconds)
+            age = min(time.monotonic() - self._latest.read_at, 2 * LOOK) + LOOK / 2 + max([0, *paces]) / length / 2
+            if ahead := lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))):
+                pause = min(ahead, 2 * max(paces) / length)
+                with self._membership.waiting():
+                    self._membership.coordinator.wait(threading.Event(), time.monotonic() + pause)
+                self.paused += pause
+        self._began = time.monotonic()
+
+    def end_share(self) -> float:
+        """Hold no rank back until the next batch; return :attr:`paused`, and count from 0."""
+        if self._began is not None:
+            self._latest.swap("share done", math.inf)
+        paused, self.paused, self._began = self.paused, 0.0, None
+        return paused

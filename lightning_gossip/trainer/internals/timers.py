@@ -1,0 +1,82 @@
+"""Access to Lightning's internals that read a clock after every batch.
+
+``max_time``, ``train_time_interval`` and a ``val_check_interval`` in time would ask rank 0 each time, or differ between
+ranks. Here each rank reads its own clock, and all act together once one has found something :meth:`Timers.due`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+from lightning_gossip.trainer.internals.counters import VALIDATION, save_at_step
+from lightning_gossip.trainer.internals.loaders import is_in_batch
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, Timer, pl, rank_zero_info
+from lightning_gossip.trainer.internals.patches import around, changed, patch
+
+STOP = "stop"
+
+
+class Timers:
+    """Takes the clock from Lightning's loop and callbacks, in a ``fit``.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+    """
+
+    def __init__(self, trainer: pl.Trainer) -> None:
+        callbacks: list[Any] = vars(trainer)["callbacks"]
+        self._trainer = trainer
+        self._limits = [c for c in callbacks if isinstance(c, Timer) and c._duration is not None]
+        self._limits = [timer for timer in self._limits if timer._interval == "step"]
+        self._saves = [c for c in callbacks if isinstance(c, ModelCheckpoint) and c._train_time_interval is not None]
+        self._validates_after: float | None = getattr(trainer, "_val_check_time_interval", None)
+
+    def __bool__(self) -> bool:
+        return bool(self._limits or self._saves or self._validates_after is not None)
+
+    def install(self) -> None:
+        """Keep Lightning from acting on its own clock after a batch."""
+
+        def check_limit(check: Callable[[pl.Trainer], None], trainer: pl.Trainer) -> None:
+            if not is_in_batch(trainer):
+                check(trainer)
+
+        def check_validation(check: Callable[[Any], bool], fetcher: Any) -> bool:
+            with changed(self._trainer, "_last_val_time", math.inf):
+                return check(fetcher)
+
+        for timer in self._limits:
+            around(timer, "_check_time_remaining", check_limit)
+        for callback in self._saves:
+            patch(callback, "on_train_batch_end", lambda *args, **kwargs: None)
+        if self._validates_after is not None:
+            around(self._trainer.fit_loop.epoch_loop, "_should_check_val_fx", check_validation)
+
+    def due(self) -> list[str]:
+        """Return the names of what is due by this rank's clock."""
+        trainer, now = self._trainer, time.monotonic()
+        found = {STOP: not trainer.should_stop and any((timer.time_remaining() or 0) <= 0 for timer in self._limits)}
+        for index, callback in enumerate(self._saves):
+            checked, interval = callback._last_time_checked, callback._train_time_interval
+            found[str(index)] = (
+                checked is not None and interval is not None and now - checked >= interval.total_seconds()
+            )
+        if self._validates_after is not None and trainer.fit_loop.epoch_loop._should_check_val_epoch():
+            found[VALIDATION] = now - trainer._last_val_time >= self._validates_after
+        return [name for name, is_due in found.items() if is_due]
+
+    def stop_and_save(self, due: Collection[str]) -> None:
+        """Do these if they are ``due`` on any rank; called on all ranks."""
+        if STOP in due:
+            self._trainer.should_stop = True
+            if any(timer._verbose for timer in self._limits):
+                seconds = self._limits[0].time_elapsed()
+                rank_zero_info(f"Time limit reached after {seconds:.0f} s. Signaling Trainer to stop.")
+        for index, callback in enumerate(self._saves):
+            if str(index) in due:
+                callback._last_time_checked = -math.inf
+                save_at_step(self._trainer, callback)
+                callback._last_time_checked = time.monotonic()

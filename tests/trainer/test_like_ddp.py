@@ -1,0 +1,403 @@
+"""The contract for ranks with their own pace: an ordinary program trains, validates, saves and logs as under DDP.
+
+Each program runs under DDP once, and under every such scheme with equal and unequal ranks.
+"""
+
+# ruff: noqa: RUF012 - programs name their options in class attributes
+
+import math
+import time
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from dealt import Numbered
+from forked import Linear, Recorder, recorded, regression
+from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
+from lightning.pytorch.loggers import Logger
+from schemes import strategy_of
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+pytestmark = pytest.mark.forks
+
+OWN_PACE = ["local sgd, auto", "diloco, auto", "downpour", "asynchronous"]
+PACES = {"equal": (0.004, 0.004), "first slow": (0.012, 0.004), "second slow": (0.004, 0.012)}
+
+
+class Steps(Logger):
+    """Keeps the step of every logged value."""
+
+    name, version = "steps", 0
+
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+
+    def log_hyperparams(self, *args, **kwargs):
+        pass
+
+    def log_metrics(self, metrics, step=None):
+        self.seen += [(name, step) for name in metrics if name != "epoch"]
+
+
+def weights(module):
+    return torch.cat([parameter.detach().flatten() for parameter in module.parameters()]).tolist()
+
+
+class Program(Linear):
+    """Three epochs of 40 batches with a cosine schedule, unless a subclass says otherwise."""
+
+    rows, loader, trainer_options, strategy_options = 80, {}, {"max_epochs": 3}, {}
+
+    def __init__(self, pauses):
+        super().__init__()
+        self.pauses, self.lr = pauses, 0.02
+
+    def callbacks(self, folder):
+        return [ModelCheckpoint(folder, "{step}", save_top_k=-1)]
+
+    def train_dataloader(self):
+        return DataLoader(Numbered(self.rows), 2, shuffle=True, **self.loader)
+
+    def val_dataloader(self):
+        return DataLoader(regression(8), 4)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=self.lr)
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+    def training_step(self, batch, batch_idx):
+        time.sleep(self.pauses[self.global_rank])
+        recorded(self).setdefault("rows", []).extend(batch[2].tolist())
+        recorded(self).setdefault("rates", []).append(self.trainer.optimizers[0].param_groups[0]["lr"])
+        self.log("loss", loss := super().training_step(batch[:2], batch_idx))
+        return loss
+
+    def on_validation_epoch_end(self):
+        recorded(self).setdefault("validated", []).append(self.global_step)
+        recorded(self)["validated model"] = weights(self)
+
+    def on_train_end(self):
+        recorded(self).update(steps=self.global_step, logged=self.logger.seen)
+
+
+class CosineByHand(Program):
+    def configure_optimizers(self):
+        steps = self.trainer.estimated_stepping_batches
+        self.table = [0.01 * (1 + math.cos(math.pi * step / steps)) for step in range(steps)]
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+    def on_train_batch_start(self, *args):
+        self.trainer.optimizers[0].param_groups[0]["lr"] = self.table[self.global_step]
+
+
+class EpochsAndSteps(Program):
+    trainer_options = {"max_epochs": 3, "max_steps": 60}
+
+
+class StepsToSpare(CosineByHand):
+    trainer_options = {"max_epochs": 3, "max_steps": 65}
+
+
+class Stream(IterableDataset):
+    def __init__(self, rank, rows):
+        self.rank, self.rows = rank, rows
+
+    def __iter__(self):
+        data = Numbered(80)
+        return (data[(2 * index + self.rank) % 80] for index in range(self.rows))
+
+
+class OwnStreams(Program):
+    trainer_options = {"max_epochs": 2, "val_check_interval": 10}
+
+    def train_dataloader(self):
+        return DataLoader(Stream(self.global_rank, 40), 2)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+
+class EndlessStream(Program):
+    trainer_options = {"max_steps": 40, "val_check_interval": 20}
+
+    def train_dataloader(self):
+        return DataLoader(Stream(self.global_rank, 10**9), 2)
+
+
+class VirtualEpochs(EndlessStream):
+    trainer_options = {"max_epochs": 2, "limit_train_batches": 20}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+
+class EndsWithinAnEpoch(Program):
+    rows, trainer_options = 400, {"max_steps": 40, "val_check_interval": 20}
+
+
+class EndsWithinFixedShares(EndsWithinAnEpoch):
+    strategy_options = {"dealt": False}
+
+
+class ByQuarters(Program):
+    trainer_options = {"max_epochs": 3, "val_check_interval": 0.25, "log_every_n_steps": 7}
+
+
+class AcrossEpochs(Program):
+    trainer_options = {"max_epochs": 3, "val_check_interval": 15, "check_val_every_n_epoch": None}
+
+    def callbacks(self, folder):
+        return [ModelCheckpoint(folder, "{step}", every_n_train_steps=4, save_top_k=-1)]
+
+
+class GathersOutputs(Program):
+    def on_train_epoch_end(self):
+        own, self.seen = recorded(self)["rows"][getattr(self, "seen", 0) :], len(recorded(self)["rows"])
+        gathered = self.all_gather(torch.tensor(own))
+        recorded(self)["extra"] = gathered.shape, sorted(gathered.flatten().tolist())
+
+
+class SetsItsEpoch(Program):
+    trainer_options = {"max_epochs": 3, "use_distributed_sampler": False}
+
+    def train_dataloader(self):
+        return DataLoader(data := Numbered(self.rows), 2, sampler=DistributedSampler(data, seed=3))
+
+    def on_train_epoch_start(self):
+        self.trainer.train_dataloader.sampler.set_epoch(self.current_epoch)
+        recorded(self)["extra"] = self.trainer.train_dataloader.batch_sampler.batch_size
+
+
+class LogsAConstant(Program):
+    rows = 84
+
+    def training_step(self, batch, batch_idx):
+        self.log("one", 1.0, on_step=False, on_epoch=True, sync_dist=True, batch_size=1)
+        return super().training_step(batch, batch_idx)
+
+    def on_train_end(self):
+        recorded(self)["extra"] = self.trainer.callback_metrics["one"].item()
+        super().on_train_end()
+
+
+class LateWithWorkers(Program):
+    rows, loader, trainer_options = 40, {"num_workers": 8}, {"max_epochs": 1}
+
+    def train_dataloader(self):
+        loader = super().train_dataloader()
+        loader.check_worker_number_rationality = lambda: None
+        return loader
+
+    def setup(self, stage):
+        distribute = self.trainer.strategy.process_dataloader
+
+        def late(loader):
+            time.sleep(0.5 * (self.global_rank == 0))
+            return distribute(loader)
+
+        self.trainer.strategy.process_dataloader = late
+
+    def training_step(self, batch, batch_idx):
+        self.log("synced", 1.0, sync_dist=True)
+        return super().training_step(batch, batch_idx)
+
+
+class GathersInEveryStep(LateWithWorkers):
+    def training_step(self, batch, batch_idx):
+        self.all_gather(batch[0])
+        return super().training_step(batch, batch_idx)
+
+
+class TwoOptimizers(Program):
+    trainer_options = {"max_steps": 100, "val_check_interval": 10}
+
+    def __init__(self, pauses):
+        super().__init__(pauses)
+        self.automatic_optimization = False
+
+    def configure_optimizers(self):
+        return [torch.optim.SGD([parameter], lr=self.lr) for parameter in self.parameters()]
+
+    def training_step(self, batch, batch_idx):
+        self.manual_backward(super().training_step(batch, batch_idx))
+        for optimizer in self.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+class Accumulates(Program):
+    trainer_options = {"max_epochs": 3, "accumulate_grad_batches": 3}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+
+PROGRAMS = {
+    "a": CosineByHand,
+    "b": EpochsAndSteps,
+    "b, steps to spare": StepsToSpare,
+    "c": OwnStreams,
+    "d": EndsWithinAnEpoch,
+    "d, fixed shares": EndsWithinFixedShares,
+    "e": ByQuarters,
+    "f": GathersOutputs,
+    "h": SetsItsEpoch,
+    "i": LogsAConstant,
+    "j": LateWithWorkers,
+    "j, all_gather": GathersInEveryStep,
+    "across epochs": AcrossEpochs,
+    "endless stream": EndlessStream,
+    "virtual epochs": VirtualEpochs,
+    "two optimizers": TwoOptimizers,
+    "accumulation": Accumulates,
+}
+
+
+def run(folder, module, strategy):
+    """Return what each rank has recorded."""
+    folder.mkdir()
+    quiet = {"enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+    options = {"log_every_n_steps": 10, "default_root_dir": folder} | quiet | module.trainer_options
+    callbacks = [*module.callbacks(folder), Recorder(folder)]
+    pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, logger=Steps(), callbacks=callbacks, **options).fit(
+        module
+    )
+    return [torch.load(folder / f"rank_{rank}.pt", weights_only=False) for rank in range(2)]
+
+
+def outcome(folder, program, pauses, strategy):
+    module = program(pauses)
+    first, second = run(folder, module, strategy)
+    for name in ("validated", "steps", "extra"):
+        assert first.get(name) == second.get(name), name
+    assert weights(module) == first["validated model"], "the returned model is the validated one"
+    logged = [step for _, step in first["logged"]]
+    assert logged == sorted(logged), "the logged step never goes back"
+    rows = first["rows"] + second["rows"]
+    return {
+        "rows": len(rows) if issubclass(program, (EndlessStream, EndsWithinAnEpoch, TwoOptimizers)) else sorted(rows),
+        "first and last rates": [pick(first["rates"] + second["rates"]) for pick in (max, min)],
+        "checkpoints": sorted(path.name for path in folder.glob("*.ckpt")),
+        "logged": sorted(first["logged"]),
+    } | {name: first.get(name) for name in ("validated", "steps", "extra")}
+
+
+@pytest.fixture(scope="module")
+def under_ddp():
+    return {}
+
+
+SHORT = {
+    "a": "downpour-second slow",
+    "b, steps to spare": "local sgd, auto-first slow",
+    "d": "asynchronous-second slow",
+    "d, fixed shares": "downpour-first slow",
+    "e": "local sgd, auto-first slow",
+    "f": "asynchronous-first slow",
+    "h": "local sgd, auto-second slow",
+    "endless stream": "local sgd, auto-second slow",
+}
+
+
+@pytest.mark.cases(*(f"{program}-{rest}" for program, rest in SHORT.items()))
+@pytest.mark.parametrize("paces", PACES)
+@pytest.mark.parametrize("scheme", OWN_PACE)
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, scheme, paces):
+    program = PROGRAMS[name]
+    if name not in under_ddp:
+        under_ddp[name] = outcome(tmp_path / "ddp", program, (0, 0), "ddp_fork")
+    strategy = strategy_of(scheme, **program.strategy_options)
+    assert outcome(tmp_path / "own", program, PACES[paces], strategy) == under_ddp[name]
+
+
+@pytest.mark.cases("elastic, period-a")
+@pytest.mark.parametrize("name", ["a", "b", "across epochs"])
+@pytest.mark.parametrize("scheme", ["elastic, period", "local sgd"])
+def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, under_ddp, name, scheme):
+    if name not in under_ddp:
+        under_ddp[name] = outcome(tmp_path / "ddp", PROGRAMS[name], (0, 0), "ddp_fork")
+    strategy = strategy_of(scheme, period=8, dealt=True)
+    assert outcome(tmp_path / "own", PROGRAMS[name], PACES["second slow"], strategy) == under_ddp[name]
+
+
+class FindsItsRate(Program):
+    rows, trainer_options = 82, {"max_epochs": 1}
+
+    def callbacks(self, folder):
+        return [LearningRateFinder(max_lr=0.1, num_training_steps=50, early_stop_threshold=1e6)]
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+    def on_train_epoch_start(self):
+        self.is_finding = len(self.trainer.callbacks) == 1
+        if not self.is_finding:
+            recorded(self)["found"] = self.lr
+
+    def training_step(self, batch, batch_idx):
+        return (Linear if self.is_finding else Program).training_step(self, batch[: 3 - self.is_finding], batch_idx)
+
+    def on_validation_epoch_end(self):
+        pass
+
+    def on_train_end(self):
+        if not self.is_finding:
+            super().on_train_end()
+
+
+@pytest.mark.cases("local sgd, auto")
+@pytest.mark.parametrize("scheme", OWN_PACE)
+def test_g_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
+    first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme))
+    assert first["found"] == second["found"] != 0.02
+    assert (first["steps"], sorted(first["rows"] + second["rows"])) == (21, list(range(82)))
+
+
+class Classes(IterableDataset):
+    """Rows of two of four classes."""
+
+    def __init__(self, ranks):
+        generator = torch.Generator().manual_seed(0)
+        labels = torch.arange(960) % 4
+        inputs = 2 * torch.randn(4, 8, generator=generator)[labels] + torch.randn(960, 8, generator=generator)
+        self.rows = [(x, y) for x, y in zip(inputs, labels, strict=True) if int(y) // 2 in ranks]
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+class OtherClasses(Program):
+    trainer_options = {"max_epochs": 1}
+
+    def __init__(self, pauses):
+        super().__init__(pauses)
+        torch.manual_seed(0)
+        self.layer = torch.nn.Sequential(torch.nn.Linear(8, 4), torch.nn.Tanh(), torch.nn.Linear(4, 4))
+
+    def train_dataloader(self):
+        return DataLoader(Classes([self.global_rank]), 4)
+
+    def val_dataloader(self):
+        return DataLoader(Classes([0, 1]), 960)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.5)
+
+    def training_step(self, batch, batch_idx):
+        time.sleep(self.pauses[self.global_rank])
+        return torch.nn.functional.cross_entropy(self.layer(batch[0]), batch[1])
+
+    def validation_step(self, batch, batch_idx):
+        self.log("val_loss", torch.nn.functional.cross_entropy(self.layer(batch[0]), batch[1]))
+
+
+@pytest.mark.long
+def test_c_ranks_that_stream_other_classes_end_near_the_loss_of_a_fixed_period(tmp_path):
+    fixed, auto = (
+        run(tmp_path / str(period), OtherClasses((0.02, 0.06)), strategy_of("local sgd", period=period))[0]
+        for period in (15, "auto")
+    )
+    assert auto["metrics"]["val_loss"] < 1.1 * fixed["metrics"]["val_loss"]
