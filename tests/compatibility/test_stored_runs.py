@@ -64,6 +64,8 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
         return  # the entries and tags depend on where the last round was
     check_end(run, ranks)
     written, written_replicas = load(tmp_path / "1.ckpt")
+    for each in (saved, *replicas):
+        each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"

@@ -152,7 +152,7 @@ def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen):
         callbacks.append(ModelCheckpoint(tmp_path, "{step}", train_time_interval=interval, save_top_k=-1))
     else:
         options["val_check_interval"] = interval
-    module = Ahead(8000) if scheme in OWN_PACE else Walk(8000)
+    module = Walk(8000)
     if scheme == "unequal shares":
         module, scheme, options["use_distributed_sampler"] = Uneven(8000), "elastic, period", False
     module.pauses = (0.005, 0.005)
