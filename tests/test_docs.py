@@ -86,6 +86,7 @@ def alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if "```python" in (ROOT / page).read_text()])
 @pytest.mark.usefixtures("alone")
+@pytest.mark.filterwarnings("ignore:.*trains a single rank")
 def test_examples_run(page: str, as_process: AsProcess) -> None:
     names = names_of_the_pages() | {"__name__": page}
     for info, code in examples(page):
