@@ -151,6 +151,16 @@ def test_only_a_given_name_keeps_out_a_process_without_one(monkeypatch, first, i
         identity.enter(store, identity.run_name(2))
 
 
+def test_jobs_that_each_start_a_part_of_the_ranks_need_no_name(tmp_path):
+    with Machines(2, tmp_path) as machines:
+        _, found = start_store(machines)
+        train = training(tmp_path, "elastic", nodes=2, min_replicas=1)
+        shells = [task(17 + k, 0, (1,)) | {"SLURM_JOB_NAME": "bash", "LOCAL_RANK": "0"} for k in range(2)]
+        ranks = [machines.fork(k, train, **found, **shells[k], NODE_RANK=str(k)) for k in range(2)]
+        machines.await_training(2)
+        machines.finish(ranks)
+
+
 @pytest.mark.long
 def test_a_store_that_stays_answers_a_rank_that_starts_after_the_end(tmp_path):
     with Machines(2, tmp_path) as machines:
