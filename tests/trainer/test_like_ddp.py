@@ -171,7 +171,7 @@ class SetsItsEpoch(Program):
 
 
 class LogsAConstant(Program):
-    rows = 84
+    rows = 82
 
     def training_step(self, batch, batch_idx):
         self.log("one", 1.0, on_step=False, on_epoch=True, sync_dist=True, batch_size=1)
@@ -255,15 +255,16 @@ PROGRAMS = {
 }
 
 
-def run(folder, module, strategy):
+def run(folder, module, strategy, ckpt_path=None):
     """Return what each rank has recorded."""
     folder.mkdir()
     quiet = {"enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     options = {"log_every_n_steps": 10, "default_root_dir": folder} | quiet | module.trainer_options
     callbacks = [*module.callbacks(folder), Recorder(folder)]
-    pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, logger=Steps(), callbacks=callbacks, **options).fit(
-        module
+    trainer = pl.Trainer(
+        accelerator="cpu", devices=2, strategy=strategy, logger=Steps(), callbacks=callbacks, **options
     )
+    trainer.fit(module, ckpt_path=ckpt_path)
     return [torch.load(folder / f"rank_{rank}.pt", weights_only=False) for rank in range(2)]
 
 
@@ -321,6 +322,21 @@ def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, 
         under_ddp[name] = outcome(tmp_path / "ddp", PROGRAMS[name], (0, 0), "ddp_fork")
     strategy = strategy_of(scheme, period=8, dealt=True)
     assert outcome(tmp_path / "own", PROGRAMS[name], PACES["second slow"], strategy) == under_ddp[name]
+
+
+@pytest.mark.cases("across epochs-28-local sgd, auto")
+@pytest.mark.parametrize("scheme", OWN_PACE)
+@pytest.mark.parametrize(
+    ("name", "step"), [("across epochs", 28), ("across epochs", 40), ("endless stream", 20), ("e", 25)]
+)
+def test_a_resumed_program_continues_the_steps(tmp_path, name, step, scheme):
+    whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme))
+    path = tmp_path / "whole" / f"step={step}.ckpt"
+    rest = run(tmp_path / "rest", PROGRAMS[name](PACES["second slow"]), strategy_of(scheme), path)
+    assert [rank["steps"] for rank in rest] == [whole[0]["steps"]] * 2
+    assert rest[0]["validated"] == [later for later in whole[0]["validated"] if later > step]
+    assert sorted(rest[0]["logged"]) == sorted((name, later) for name, later in whole[0]["logged"] if later >= step)
+    assert min(rest[0]["rates"] + rest[1]["rates"]) == pytest.approx(min(whole[0]["rates"] + whole[1]["rates"]))
 
 
 class FindsItsRate(Program):

@@ -78,7 +78,8 @@ class Intervals:
 
     def _act_by_steps(self) -> None:
         steps = self._steps()
-        votes = list(filter(None, self._membership.gather(steps and (steps.vote, steps.pending), BY_STEPS)))
+        own = None if steps is None else (steps.vote, steps.pending)
+        votes = list(filter(None, self._membership.gather(own, BY_STEPS)))
         due = [(vote, pending) for vote, pending in votes if pending]
         if steps is not None and due:  # else the rank that called is lost
             (done, step, _), pending = min(due)

@@ -175,7 +175,7 @@ class TrainingSteps:
 
     def _show(self, step: int) -> None:
         """Set Lightning's counters; monitors log in the batch that takes the loggers to ``step`` if it is due."""
-        position, every = self._position, self._trainer.log_every_n_steps or 1
+        position, every = self._position, vars(self._trainer)["log_every_n_steps"] or 1
         self._steps = max(self._steps, position.steps + self._steps_at(position.done))
         logged = step - step % every - 1 if step - step % every > self._logged else max(step - 1, self._logged)
         counts.set_counts(self._trainer, replace(counts.counts_of(self._trainer), steps=self._steps, logged=logged))
@@ -183,7 +183,7 @@ class TrainingSteps:
     def _log_step(self) -> bool:
         """Give loggers the latest values for each step that is due and has none; return whether this class does so."""
         if self._dealing.active:
-            position, every = self._here, self._trainer.log_every_n_steps
+            position, every = self._here, vars(self._trainer)["log_every_n_steps"]
             step = position.logged + self._windows(position.done)
             for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
                 counts.log_step(self._trainer, due - 1)

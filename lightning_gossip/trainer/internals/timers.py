@@ -65,7 +65,7 @@ class Timers:
                 checked is not None and interval is not None and now - checked >= interval.total_seconds()
             )
         if self._validates_after is not None and trainer.fit_loop.epoch_loop._should_check_val_epoch():
-            found[VALIDATION] = now - trainer._last_val_time >= self._validates_after
+            found[VALIDATION] = now - vars(trainer)["_last_val_time"] >= self._validates_after
         return [name for name, is_due in found.items() if is_due]
 
     def stop_and_save(self, due: Collection[str]) -> None:
