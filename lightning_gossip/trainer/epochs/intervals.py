@@ -96,6 +96,7 @@ class Intervals:
         self.run_due(steps, max(reached))
         with steps.at(max(reached), max(steps.vote[1], *most)):
             self._run([VALIDATION] * (any(wanted) and not self.is_validated))
+        steps.show_end()
 
     # -- by the clock -------------------------------------------------------------------------------------------------
 

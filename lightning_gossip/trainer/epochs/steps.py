@@ -252,12 +252,15 @@ class TrainingSteps:
         """Whether this rank's stream has ended, though it has tickets left."""
         return counts.is_last_batch(self._trainer) and self._dealing.begun(1) is not None and self._dealing.streams
 
-    def end_epoch(self) -> None:
-        """Set the counters as DDP has them at the end of an epoch."""
+    def show_end(self) -> None:
+        """Set the counters as DDP has them after the last batch of an epoch."""
         position = self._here
-        self._log_step()
         logged = position.logged + self._windows(position.done)
         counts.set_counts(self._trainer, counts.Counts(position.batches + position.done, self._steps, logged))
+
+    def end_epoch(self) -> None:
+        """End the epoch, after all actions."""
+        self.show_end()
         self.is_through = False
         if self.is_finite:
             self._dealing.end_stream()
