@@ -436,15 +436,14 @@ def test_hyperparameters_hold_every_argument() -> None:
     }
 
 
-@pytest.mark.cases("time")
+@pytest.mark.cases("sync_batchnorm")
 @pytest.mark.parametrize(
     ("kwargs", "message"),
     [
         ({"sync_batchnorm": True}, "sync_batchnorm=True"),
-        ({"val_check_interval": "00:00:01:00"}, "time-based `val_check_interval`"),
         ({"callbacks": [BatchSizeFinder()]}, "Batch size finder is not supported with distributed"),
     ],
-    ids=["sync_batchnorm", "time", "batch size"],
+    ids=["sync_batchnorm", "batch size"],
 )
 def test_trainer_options_that_replicas_do_not_support_are_refused(
     tmp_path: Path, kwargs: dict[str, Any], message: str

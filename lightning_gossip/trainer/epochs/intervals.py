@@ -33,6 +33,7 @@ class Intervals:
         acts: the validation and the checkpoints by steps, by name.
 
     Attributes:
+        has_timers: whether :meth:`check_clock` is needed.
         is_validated: whether this rank has trained no batch since the last validation.
     """
 
@@ -47,7 +48,7 @@ class Intervals:
         self._trainer, self._membership, self._actions = trainer, membership, membership.actions
         self._schedules, self._steps, self._acts = schedules, steps, acts
         self._timers = Timers(trainer)
-        self._has_timers = bool(self._timers) and trainer.world_size > 1
+        self.has_timers = bool(self._timers) and trainer.world_size > 1
         self.is_validated = False
 
     def install(self) -> None:
@@ -55,7 +56,7 @@ class Intervals:
         self._actions.register(BY_STEPS, self._act_by_steps)
         self._actions.register(BY_CLOCK, self._act_by_clock)
         hooks.before_validations(self._trainer, lambda: setattr(self, "is_validated", True))
-        if self._has_timers:
+        if self.has_timers:
             self._timers.install()
 
     def _run(self, names: list[str]) -> None:
@@ -102,9 +103,9 @@ class Intervals:
 
     def check_clock(self, with_all: bool) -> None:
         """Request what is due by this rank's clock, or ask all ranks now if ``with_all``; called after every batch."""
-        if self._has_timers and with_all:
+        if with_all:
             self._actions.run(BY_CLOCK)
-        elif self._has_timers and self._timers.due():
+        elif self._timers.due():
             self._actions.request(BY_CLOCK)
 
     def _act_by_clock(self) -> None:
