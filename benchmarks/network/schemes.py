@@ -27,10 +27,10 @@ GOSSIP: dict[str, dict[str, Any]] = {
 }
 """Arguments of elastic gossip, ``matching``, by name."""
 ASYNCHRONOUS: dict[str, dict[str, Any]] = {
-    "asynchronous, period 1": {"period": 1, "asynchronous": True, "dealt": False},
-    "asynchronous, period 8": {"period": 8, "asynchronous": True, "dealt": False},
+    "asynchronous, period 1": {"period": 1, "asynchronous": True, "dealt": False, "epoch_ends": "first"},
+    "asynchronous, period 8": {"period": 8, "asynchronous": True, "dealt": False, "epoch_ends": "first"},
 }
-"""Arguments of asynchronous elastic gossip, by name; all ranks make the same number of steps at their own pace."""
+"""Arguments of asynchronous elastic gossip, by name; ranks keep their own pace until the first has finished."""
 DOWNPOUR: dict[str, Any] = {"n_push": 8, "n_pull": 8, "dealt": False}
 OUTER: dict[str, dict[str, Any]] = {
     "LocalSGD, period 32": {"period": 32, "outer_lr": 1.0, "outer_momentum": 0.0},
@@ -126,7 +126,7 @@ def make_strategy(name: str, seed: int = 0, evaluate: str = "replica", shared_me
     if name == "ddp":
         return DDPStrategy(process_group_backend="gloo", timeout=TIMEOUT)
     if name == "downpour":
-        return DownpourStrategy(**DOWNPOUR, evaluate="replica", timeout=TIMEOUT)
+        return DownpourStrategy(**DOWNPOUR, epoch_ends="first", evaluate="replica", timeout=TIMEOUT)
     if name in HOOKED:
         return HOOKED[name]()
     if name in OUTER and not name.startswith("elastic"):
