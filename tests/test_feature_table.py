@@ -55,7 +55,6 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
     ],
     "`limit_*_batches`": [
         (FEATURES, "test_limits"),
-        (FEATURES, "test_max_time"),
         (COUNTING, "test_validations_within_an_epoch"),
     ],
     "`training_step` that returns None": [(FEATURES, "test_training_step_may_return_none_on_one_rank")],
@@ -77,6 +76,11 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (STRATEGIES, "test_registered_names_that_fork_fit_and_test"),
         ("trainer/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
     ],
+    "`max_time`, `train_time_interval`": [
+        (FEATURES, "test_max_time"),
+        ("trainer/test_ordinary_programs.py", "test_all_ranks_save_and_validate_by_the_clock"),
+    ],
+    "SLURM through": [("examples/test_slurm.py", "test_nodes_may_have_different_numbers_of_tasks")],
     "SLURM's signal": [("trainer/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")],
     "several Trainers in a script": [
         ("trainer/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
