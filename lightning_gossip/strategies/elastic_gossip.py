@@ -8,20 +8,13 @@ from typing import Any
 import torch
 
 from lightning_gossip.exchange.schemes import PairwiseGossip
+from lightning_gossip.exchange.stats import NonFinite
+from lightning_gossip.membership.replica_group import ReplicaSize
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Chooser, Peers
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.trainer.internals.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.trainer.options import (
-    LOST_AFTER,
-    TIMEOUT,
-    CommonOptions,
-    EpochEnds,
-    Evaluate,
-    NonFinite,
-    ReplicaSize,
-    StartMethod,
-)
+from lightning_gossip.trainer.options import LOST_AFTER, TIMEOUT, CommonOptions, EpochEnds, Evaluate, StartMethod
 
 
 class ElasticGossipStrategy(ReplicaStrategy):
@@ -93,7 +86,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
 
     Example::
 
-        Trainer(accelerator="cpu", devices=4, strategy=ElasticGossipStrategy(alpha=0.5, period=32))
+        Trainer(devices=4, strategy=ElasticGossipStrategy(alpha=0.5, period=32))
     """
 
     def __init__(

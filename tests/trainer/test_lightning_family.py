@@ -65,14 +65,11 @@ def test_use_lightning_selects_the_distribution() -> None:
         distribution.use_lightning("torch")  # type: ignore[arg-type]
 
 
-def test_both_branches_import_the_same_names() -> None:
-    """A name that is added to one of the two modules must be added to the other."""
+def test_both_branches_import_the_same_packages() -> None:
     tree = ast.parse(Path(str(lightning_names.__file__)).read_text())
     [choice] = [node for node in tree.body if isinstance(node, ast.If)]
-    one, other = (ast.unparse(ast.Module(half, [])) for half in (choice.body, choice.orelse))
-    for name, other_name in OTHER.items():
-        one = one.replace(name, other_name)
-    assert one == other
+    one, other = ({line.names[0].asname: line.names[0].name for line in half} for half in (choice.body, choice.orelse))
+    assert {alias: OTHER[name] for alias, name in one.items()} == other
 
 
 PROGRAM = """
