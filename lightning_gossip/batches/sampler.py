@@ -15,6 +15,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler
 from typing_extensions import override
 
+from lightning_gossip.host.attributes import changed
+
 _MARKED = 100
 """Number of batches that are compared between two ranks."""
 
@@ -147,13 +149,9 @@ def divider_of(batches: Any) -> Any:
 def shares_in_turn(batches: Any, seed: int) -> list[Any]:
     """Return the batches that the program's own sampler gives to all ranks, in the order of DDP's steps."""
     divider, shares = divider_of(batches), []
-    own = divider.rank
-    try:
-        for rank in range(divider.num_replicas):
-            divider.rank = rank
+    for rank in range(divider.num_replicas):
+        with changed(divider, rank=rank):
             shares.append(drawn(batches, seed))
-    finally:
-        divider.rank = own
     return [batch for step in zip_longest(*shares) for batch in step if batch is not None]
 
 

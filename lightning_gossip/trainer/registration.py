@@ -20,8 +20,8 @@ from itertools import product
 from types import ModuleType
 from typing import Any
 
+from lightning_gossip.host.versions import refuse_compromised_lightning
 from lightning_gossip.trainer.distribution import DISTRIBUTIONS, Distribution, use_lightning
-from lightning_gossip.trainer.versions import refuse_compromised_lightning
 
 STRATEGIES = {
     "gossip": "GossipStrategy",

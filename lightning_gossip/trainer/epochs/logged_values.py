@@ -9,9 +9,10 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.coordination.latest_values import LatestValues
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around, changed
+from lightning_gossip.trainer.internals.patches import around
 from lightning_gossip.trainer.logged_numbers import is_number, reduced_with
 
 
@@ -31,7 +32,7 @@ class LoggedValues:
             around(self._results, "log", torch.compiler.disable(self._log))
 
     def _log(self, log: Callable[..., None], hook: str, name: str, *arguments: Any, **options: Any) -> None:
-        with changed(self, "_name", f"{hook}.{name}"):
+        with changed(self, _name=f"{hook}.{name}"):
             log(hook, name, *arguments, **options)
 
     def reduce(self, tensor: Tensor, reduce_op: Any, over_ranks: Callable[[Tensor], Tensor]) -> Tensor:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from lightning_gossip.host.versions import warn_of_untested
 from lightning_gossip.trainer import distribution as lightning_family
-from lightning_gossip.trainer.versions import warn_of_untested
 
 warn_of_untested("torch")
 warn_of_untested("lightning" if lightning_family.bound() == "lightning.pytorch" else "pytorch-lightning")

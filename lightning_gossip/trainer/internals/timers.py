@@ -11,10 +11,11 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any
 
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.counters import VALIDATION, save_at_step
 from lightning_gossip.trainer.internals.loaders import is_in_batch
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, Timer, pl, rank_zero_info
-from lightning_gossip.trainer.internals.patches import around, changed, patch
+from lightning_gossip.trainer.internals.patches import around, patch
 
 STOP = "stop"
 
@@ -45,7 +46,7 @@ class Timers:
                 check(trainer)
 
         def check_validation(check: Callable[[Any], bool], fetcher: Any) -> bool:
-            with changed(self._trainer, "_last_val_time", math.inf):
+            with changed(self._trainer, _last_val_time=math.inf):
                 return check(fetcher)
 
         for timer in self._limits:

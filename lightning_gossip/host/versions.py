@@ -1,4 +1,4 @@
-"""Checks of the installed versions of torch and Lightning, from their metadata and without importing them.
+"""Checks of the installed versions of libraries, from their metadata and without importing them.
 
 Two releases of Lightning steal credentials when they are imported; with them, the import of this package fails. Other
 untested versions, also newer ones, only cause a warning.
@@ -9,7 +9,8 @@ from __future__ import annotations
 import warnings
 from importlib.metadata import PackageNotFoundError, version
 
-TESTED = {"torch": ((2, 9), (2, 16)), "lightning": ((2, 6), (2, 6)), "pytorch-lightning": ((2, 6), (2, 6))}
+_LIGHTNING = ("lightning", "pytorch-lightning")
+TESTED = {"torch": ((2, 9), (2, 16)), "transformers": ((4, 57), (5, 27))} | dict.fromkeys(_LIGHTNING, ((2, 6), (2, 6)))
 """The oldest and the newest minor version of each package with which the tests pass."""
 
 COMPROMISED = ("2.6.2", "2.6.3")
@@ -25,9 +26,8 @@ def refuse_compromised_lightning() -> None:
     It is not an ``ImportError``, because programs with an optional import of this package would catch it and then
     import Lightning.
     """
-    for package in ("lightning", "pytorch-lightning"):
-        installed = _installed(package)
-        if installed in COMPROMISED:
+    for package in _LIGHTNING:
+        if (installed := installed_version(package)) in COMPROMISED:
             raise RuntimeError(
                 f"{package} {installed} is installed, a malicious release that steals credentials when it is imported"
                 f" ({_ADVISORY}). Replace it: pip install '{package}{_EXCLUDED}'. If a program has imported it, replace"
@@ -41,22 +41,21 @@ def warn_of_untested(package: str) -> None:
     Args:
         package: name of the installed package, a key of :data:`TESTED`.
     """
-    installed = _installed(package)
-    if installed is None:
+    if (installed := installed_version(package)) is None:
         return
     oldest, newest = TESTED[package]
     numbers = tuple(int(part) for part in installed.split(".")[:2] if part.isdigit())
     if not oldest <= numbers <= newest:
         tested = _words(oldest) if oldest == newest else f"{_words(oldest)} to {_words(newest)}"
-        excluded = "" if package == "torch" else f",{_EXCLUDED}"
+        excluded = f",{_EXCLUDED}" if package in _LIGHTNING else ""
         warnings.warn(
-            f"lightning-gossip is tested with {package} {tested}, but {package} {installed} is installed. If a strategy"
+            f"lightning-gossip is tested with {package} {tested}, but {package} {installed} is installed. If training"
             f" fails, install a tested version: pip install '{package}=={_words(newest)}.*{excluded}'",
             stacklevel=2,
         )
 
 
-def _installed(package: str) -> str | None:
+def installed_version(package: str) -> str | None:
     """Return the version in a package's metadata; None without metadata, as after an unusual installation."""
     try:
         return version(package)
