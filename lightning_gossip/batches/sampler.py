@@ -6,7 +6,7 @@ import copy
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any
 
@@ -21,6 +21,7 @@ _MARKED = 100
 """Number of batches that are compared between two ranks."""
 
 
+@dataclass(eq=False, repr=False)
 class BatchesOnDemand(Sampler[Any]):
     """Replaces the batch sampler of a DataLoader, or its sampler if it has no batch sampler.
 
@@ -32,17 +33,10 @@ class BatchesOnDemand(Sampler[Any]):
         iterate: starts an iteration over the batches that this rank receives.
     """
 
-    def __init__(
-        self,
-        batches: Iterable[Any],
-        placed: DistributedSampler[Any] | None,
-        share: int,
-        iterate: Callable[[BatchesOnDemand], Iterator[Any]],
-    ) -> None:
-        self.batches = batches
-        self.placed = placed
-        self.share = share
-        self._iterate = iterate
+    batches: Iterable[Any]
+    placed: DistributedSampler[Any] | None
+    share: int
+    iterate: Callable[[BatchesOnDemand], Iterator[Any]]
 
     @property
     def sampler(self) -> Any:
@@ -73,32 +67,10 @@ class BatchesOnDemand(Sampler[Any]):
 
     @override
     def __iter__(self) -> Iterator[Any]:
-        return self._iterate(self)
+        return self.iterate(self)
 
     def __len__(self) -> int:
         return self.share
-
-
-def install_on_demand(
-    loader: DataLoader[Any],
-    placed: DistributedSampler[Any] | None,
-    share: int,
-    iterate: Callable[[BatchesOnDemand], Iterator[Any]],
-) -> BatchesOnDemand:
-    """Put a :class:`BatchesOnDemand` into a loader that Lightning created, in place of its source of batches.
-
-    The loader must yield batches in order, because their order tells which ones this rank has trained.
-    """
-    dealt = BatchesOnDemand(source_of(loader), placed, share, iterate)
-    put_source(loader, dealt)
-    if hasattr(loader, "in_order"):
-        loader.in_order = True
-    return dealt
-
-
-def uninstall_on_demand(loader: DataLoader[Any], dealt: BatchesOnDemand) -> None:
-    """Undo :func:`install_on_demand`."""
-    put_source(loader, dealt.batches)
 
 
 def source_of(loader: DataLoader[Any]) -> Any:
@@ -112,13 +84,17 @@ def put_source(loader: DataLoader[Any], source: Any) -> None:
     vars(loader)[name] = source  # a DataLoader does not allow to set this attribute
 
 
-def number_of_batches(loader: DataLoader[Any]) -> int:
-    """Return the number of batches that a loader makes from its sampler."""
-    batches = source_of(loader)
+def length_of(batches: Any) -> int | None:
+    """Return the number of batches of a loader or a sampler; None if it is unknown."""
     try:
         return len(batches)
     except (TypeError, NotImplementedError):
-        return sum(1 for _ in batches)
+        return None
+
+
+def number_of_batches(loader: DataLoader[Any]) -> int:
+    """Return the number of batches that a loader makes from its sampler."""
+    return length_of(source_of(loader)) or sum(1 for _ in source_of(loader))
 
 
 def place_in(sampler: DistributedSampler[Any], ranks: int, rank: int) -> None:
@@ -135,9 +111,17 @@ def mark_of(batches: list[Any]) -> int:
 
 
 def drawn(sampler: Iterable[Any], seed: int) -> list[Any]:
-    """Return what a sampler yields with global random numbers from ``seed``."""
-    with seeded(seed):
-        return list(sampler)
+    """Return what a sampler yields with the random numbers of torch on the CPU, Python and NumPy from ``seed``."""
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=()):
+            torch.default_generator.manual_seed(seed % 2**64)
+            random.seed(seed)
+            np.random.seed(seed % 2**32)
+            return list(sampler)
+    finally:
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
 
 
 def divider_of(batches: Any) -> Any:
@@ -170,18 +154,3 @@ def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str
         raise RuntimeError(
             f"Rank {rank} and the first rank of epoch {epoch} have different batches ({own:08x}, {mark:08x}). {remedy}"
         )
-
-
-@contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Seed the random numbers of torch on the CPU, of Python and of NumPy within a block."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=()):
-            torch.default_generator.manual_seed(seed % 2**64)
-            random.seed(seed)
-            np.random.seed(seed % 2**32)
-            yield
-    finally:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)

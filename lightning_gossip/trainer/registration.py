@@ -10,11 +10,11 @@ if the strategy's name contains ``ddp``.
 
 from __future__ import annotations
 
+import copy
 import sys
-from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from itertools import product
 from types import ModuleType
@@ -32,6 +32,9 @@ STRATEGIES = {
 }
 """Strategy classes by name, which is also the name of the module in ``lightning_gossip.strategies``."""
 
+_REGISTRIES = {f"{distribution}.strategies": distribution for distribution in DISTRIBUTIONS}
+"""Distributions by the module that has their registry."""
+
 _PREFIXES = ("", "ddp_")
 """Optional prefixes of the name, without effect on the strategy."""
 
@@ -46,18 +49,11 @@ def register_with_lightning() -> None:
         RuntimeError: if a release of Lightning that steals credentials is installed.
     """
     refuse_compromised_lightning()
-    for distribution in DISTRIBUTIONS:
-        module = sys.modules.get(_registry_home(distribution))
-        if module is not None and hasattr(module, "StrategyRegistry"):
-            _register(distribution, module)
-        elif not any(
-            isinstance(finder, _AwaitLightning) and finder.distribution == distribution for finder in sys.meta_path
-        ):
-            sys.meta_path.insert(0, _AwaitLightning(distribution))
-
-
-def _registry_home(distribution: Distribution) -> str:
-    return f"{distribution}.strategies"
+    for home, distribution in _REGISTRIES.items():
+        if hasattr(sys.modules.get(home), "StrategyRegistry"):
+            _register(distribution, sys.modules[home])
+    if not any(isinstance(finder, _AwaitLightning) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _AwaitLightning())
 
 
 def _register(distribution: Distribution, module: ModuleType) -> None:
@@ -81,34 +77,16 @@ def _make(distribution: Distribution, name: str, **arguments: Any) -> Any:
 class _AwaitLightning(MetaPathFinder):
     """Import hook that finds Lightning's strategies in the usual way, and registers ours after their import."""
 
-    def __init__(self, distribution: Distribution) -> None:
-        self.distribution = distribution
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target) if name in _REGISTRIES else None
+        if spec is None or (loader := spec.loader) is None:
+            return spec
 
-    def find_spec(
-        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if name != _registry_home(self.distribution):
-            return None
-        sys.meta_path.remove(self)
-        spec = PathFinder.find_spec(name, path, target)
-        if spec is not None and spec.loader is not None:
-            spec.loader = _ThenRegister(self.distribution, spec.loader)
+        def exec_module(module: ModuleType) -> None:
+            spec.loader = module.__loader__ = loader
+            loader.exec_module(module)
+            _register(_REGISTRIES[name], module)
+
+        spec.loader = copy.copy(loader)  # the loader of an archive serves other modules too
+        vars(spec.loader)["exec_module"] = exec_module
         return spec
-
-
-class _ThenRegister(Loader):
-    """Loader that runs a module's own loader, and then the registration."""
-
-    def __init__(self, distribution: Distribution, loader: Loader) -> None:
-        self._family = distribution
-        self._loader = loader
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        return self._loader.create_module(spec)
-
-    def exec_module(self, module: ModuleType) -> None:
-        if module.__spec__ is not None:
-            module.__spec__.loader = self._loader  # code that reads the module's source needs the original loader
-        module.__loader__ = self._loader
-        self._loader.exec_module(module)
-        _register(self._family, module)

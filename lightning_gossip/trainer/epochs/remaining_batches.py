@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_gossip.batches.sampler import put_source, source_of
+from lightning_gossip.batches.sampler import length_of, put_source, source_of
 
 
 @dataclass(frozen=True)
@@ -102,11 +102,3 @@ def _around(batches: Iterable[Any]) -> Iterator[Any]:
         for batch in batches:
             found = True
             yield batch
-
-
-def length_of(loader: Any) -> int | None:
-    """Return the number of batches of a loader; None if it is unknown."""
-    try:
-        return len(loader)
-    except (TypeError, NotImplementedError):
-        return None
