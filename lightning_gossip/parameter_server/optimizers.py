@@ -132,8 +132,7 @@ class ServerOptimizer:
 
     def build(self, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
         """Create the optimizer for ``parameters``."""
-        keywords: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in self.keywords.items()}
-        return ELEMENT_WISE[self.path](list(parameters), **keywords)
+        return ELEMENT_WISE[self.path](list(parameters), **_with_tuples(self.keywords))
 
     def state_tensors(self, dtype: torch.dtype) -> list[StateTensor]:
         """Return the state tensors that the optimizer has for a parameter of ``dtype`` after a step.
@@ -164,10 +163,11 @@ def _without_defaults(path: str, keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keywords that differ from the class's defaults; a saved configuration lists all, even ``params``."""
     if path not in ELEMENT_WISE:
         return dict(keywords)
-    defaults: dict[str, Any] = {"params": None}
-    for name, parameter in inspect.signature(ELEMENT_WISE[path]).parameters.items():
-        if name != "params":
-            value = parameter.default
-            defaults[name] = list(value) if isinstance(value, tuple) else value
-    plain = {name: list(value) if isinstance(value, tuple) else value for name, value in keywords.items()}
-    return {name: value for name, value in plain.items() if name not in defaults or defaults[name] != value}
+    defaults = {name: each.default for name, each in inspect.signature(ELEMENT_WISE[path]).parameters.items()}
+    usual = _with_tuples(defaults | {"params": None}).items()
+    return {name: value for name, value in _with_tuples(keywords).items() if (name, value) not in usual}
+
+
+def _with_tuples(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keywords with tuples, as optimizers take them, for the lists of JSON."""
+    return {name: tuple(value) if isinstance(value, list) else value for name, value in keywords.items()}

@@ -19,7 +19,7 @@ import lightning.pytorch.strategies as strategies
 registered = strategies.StrategyRegistry.available_strategies()
 print(*(name for name in registered if name.partition("_")[0] in ("gossip", "elastic", "downpour")))
 print("ddp" in registered, inspect.getsource(strategies)[:3] != "")
-print([finder.distribution for finder in sys.meta_path if type(finder).__module__.endswith(".registration")])
+print(strategies.__loader__ is strategies.__spec__.loader, "exec_module" in vars(strategies.__loader__))
 trainer = pl.Trainer(strategy="elastic_gossip_spawn", accelerator="cpu", devices=2, logger=False, barebones=True)
 print(type(trainer.strategy).__name__, trainer.strategy._start_method)
 """
@@ -34,16 +34,13 @@ NAMES = [
 @pytest.mark.processes
 @pytest.mark.parametrize("imports", ["lightning_gossip, lightning.pytorch", "lightning.pytorch, lightning_gossip"])
 def test_names_are_registered_in_whichever_order_the_two_are_imported(imports: str) -> None:
-    """The import hook for the imported Lightning is removed afterwards, and its source is found.
-
-    The import hook for the other distribution remains.
-    """
+    """Lightning's module keeps its own loader, and its source is found."""
     command = [sys.executable, "-c", f"import {imports}\n{REPORT}"]
     done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=120, check=True)
-    names, lightnings, finders, made = done.stdout.splitlines()
+    names, lightnings, loader, made = done.stdout.splitlines()
     assert sorted(names.split()) == NAMES
     assert lightnings == "True True"
-    assert finders == "['pytorch_lightning']"
+    assert loader == "True False"
     assert made == "ElasticGossipStrategy spawn"
 
 
@@ -58,14 +55,13 @@ def test_names_with_ddp_select_the_same_strategies(name: str, start: str) -> Non
     assert one._start_method == other._start_method
 
 
-def import_hooks() -> int:
-    return sum(getattr(finder, "distribution", "") == "lightning.pytorch" for finder in sys.meta_path)
+def is_our_hook(finder: object) -> bool:
+    return type(finder).__module__.endswith(".registration")
 
 
 def test_repeated_registration_adds_only_one_import_hook(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    monkeypatch.setattr(sys, "meta_path", [finder for finder in sys.meta_path if not is_our_hook(finder)])
     monkeypatch.delitem(sys.modules, "lightning.pytorch.strategies")
-    assert import_hooks() == 0
     register_with_lightning()
     register_with_lightning()
-    assert import_hooks() == 1
+    assert sum(map(is_our_hook, sys.meta_path)) == 1

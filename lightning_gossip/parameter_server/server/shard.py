@@ -15,6 +15,8 @@ from torch import Tensor
 
 from lightning_gossip.parameter_server.protocol import Position, ProtocolError, Setup, require
 
+_DROPPED = "was dropped: the run continues without it"
+
 
 @dataclass
 class ShardState:
@@ -75,9 +77,8 @@ class Shard:
             ProtocolError: if it was dropped, or a later process of its rank is known.
         """
         with self.lock:
-            last = self._latest[worker % self.setup.workers]
-            if worker in self.dropped or worker < last:
-                raise ProtocolError(f"{self.setup.name_of(worker)} was dropped: the run continues without it")
+            is_replaced = worker < self._latest[worker % self.setup.workers]
+            require(not (is_replaced or worker in self.dropped), f"{self.setup.name_of(worker)} {_DROPPED}")
             self._register(worker)
 
     def drop(self, worker: int) -> None:
@@ -193,21 +194,18 @@ class Shard:
         require(training == self.training, f"training {training} is not running; the current one is {self.training}")
 
     def _check_leader(self, worker: int) -> None:
-        lead = self.lead
-        require(worker == lead, f"{self._name(worker)} sent a request that only {self._name(lead)} may send")
-
-    def _name(self, worker: int) -> str:
-        return self.setup.name_of(worker)
+        name, lead = self.setup.name_of, self.lead
+        require(worker == lead, f"{name(worker)} sent a request that only {name(lead)} may send")
 
     def _position(self, worker: int) -> Position:
         return Position(self.version, self.version - self.pushes[worker])
 
     def _update(self, worker: int, training: int, delta: Sequence[Tensor]) -> None:
         self._check(training)
-        if worker in self.dropped:
-            raise ProtocolError(f"{self._name(worker)} was dropped: the run continues without it")
+        name = self.setup.name_of
+        require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
         if not self.ready and worker != (lead := self.lead):
-            raise ProtocolError(f"{self._name(worker)} sent a push during the warm-up of {self._name(lead)}")
+            raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
         parameters = [parameter.detach() for parameter in self._parameters]
         for change in self._averaged(delta):
             change.div_(len(self.workers) if self.ready else 1)
@@ -229,6 +227,5 @@ class Shard:
         return [part[len(part) - count :] for part, count in zip(parts, self.setup.averaged, strict=False)]
 
     def _read(self, out: Sequence[Tensor]) -> None:
-        with torch.no_grad():
-            for parameter, part in zip(self._parameters, out, strict=True):
-                part.copy_(parameter)
+        for parameter, part in zip(self._parameters, out, strict=True):
+            part.copy_(parameter.detach())

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from lightning_gossip.tools.event_files import Run
+from lightning_gossip.tools.plot_style import COLOURS
 
 _WINDOWS = 25  # number of spans over which noisy quantities are averaged
 _SUBJECTS = {"consensus": ", consensus model", "replica": ", replicas"}
@@ -40,10 +41,11 @@ class Plot:
     note: str = ""
     subjects: Mapping[str, str] = field(default_factory=dict)
 
-    @property
-    def has_band(self) -> bool:
-        """Whether a curve covers several ranks."""
-        return any((curve["ranks"] > 1).any() for curve in self.curves.values())
+    def caption(self, dashes: bool, moments: bool) -> str:
+        """Return what the lines mean, also the ``dashes`` of consensus models and the ``moments`` of losses."""
+        has_band = any((curve["ranks"] > 1).any() for curve in self.curves.values())
+        notes = self.note, "mean over ranks (line), min–max (band)" * has_band, "consensus model (dashes)" * dashes
+        return "; ".join(filter(None, (*notes, "a rank is lost (dots), or joins (dashes and dots)" * moments)))
 
 
 def accuracy_and_loss(
@@ -68,18 +70,16 @@ def accuracy_and_loss(
 
 def network(runs: Mapping[str, Run]) -> list[Plot]:
     """Return the plots of consensus and partner distance, traffic, waiting, staleness and lags."""
-    sent = _either(runs, "gossip/bytes_sent", "downpour/bytes_sent")
+    sent = _logged(runs, "bytes_sent")
     largest = max((float(np.nanmax(curve["high"])) for curve in sent.values()), default=0.0)
     scale, unit = next((pair for pair in _BYTE_UNITS if largest >= pair[0]), _BYTE_UNITS[-1])
     sent = {label: _scaled(curve, 1 / scale) for label, curve in sent.items()}
-    waits = _either(runs, "gossip/wait_seconds", "downpour/wait_seconds", _WINDOWS)
-    waits = {label: _scaled(curve, 1e3) for label, curve in waits.items()}
-    distance = _curves(runs, dict.fromkeys(runs, "gossip/consensus_distance"))
-    partners = _curves(runs, dict.fromkeys(runs, "gossip/partner_distance"), _WINDOWS)
-    staleness = _curves(runs, dict.fromkeys(runs, "downpour/staleness"), _WINDOWS)
-    lags = _curves(runs, dict.fromkeys(runs, "gossip/partner_step_lag"), _WINDOWS)
-    busy = _curves(runs, dict.fromkeys(runs, "gossip/busy"))
-    averaged = f"averaged over {_WINDOWS} spans of steps; "
+    waits = {label: _scaled(curve, 1e3) for label, curve in _logged(runs, "wait_seconds", _WINDOWS).items()}
+    distance, busy = _logged(runs, "consensus_distance"), _logged(runs, "busy")
+    partners, staleness, lags = (
+        _logged(runs, name, _WINDOWS) for name in ("partner_distance", "staleness", "partner_step_lag")
+    )
+    averaged = f"averaged over {_WINDOWS} spans of steps"
     return [
         Plot("consensus_distance", "Consensus distance (relative)", distance, log=True),
         Plot("partner_distance", "Distance of partners (relative)", partners, log=True, note=averaged),
@@ -106,6 +106,11 @@ def changes(run: Run, against: str) -> list[tuple[str, float]]:
     return found
 
 
+def colour(number: int) -> str:
+    """Return the colour of a run in all plots."""
+    return COLOURS[number % len(COLOURS)]
+
+
 def _curves(
     runs: Mapping[str, Run], tags: Mapping[str, str | None], windows: int | None = None
 ) -> dict[str, pd.DataFrame]:
@@ -114,8 +119,12 @@ def _curves(
     return {label: curve for label, curve in found.items() if curve is not None and curve["mean"].notna().any()}
 
 
-def _either(runs: Mapping[str, Run], first: str, second: str, windows: int | None = None) -> dict[str, pd.DataFrame]:
-    return _curves(runs, {label: first if first in run.tags else second for label, run in runs.items()}, windows)
+def _logged(runs: Mapping[str, Run], name: str, windows: int | None = None) -> dict[str, pd.DataFrame]:
+    """Return the curves of a quantity of ``GossipMonitor``, under either of its prefixes."""
+    tag = f"gossip/{name}"
+    return _curves(
+        runs, {label: tag if tag in run.tags else f"downpour/{name}" for label, run in runs.items()}, windows
+    )
 
 
 def _scaled(curve: pd.DataFrame, factor: float) -> pd.DataFrame:

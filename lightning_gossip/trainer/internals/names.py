@@ -39,12 +39,9 @@ _PATH = fabric.utilities.types._PATH
 ReduceOp = fabric.utilities.types.ReduceOp
 _Stateful = fabric.utilities.types._Stateful
 
-LightningModule = pl.LightningModule
-Trainer = pl.Trainer
 Accelerator = pl.accelerators.Accelerator
 CPUAccelerator = pl.accelerators.CPUAccelerator
 CUDAAccelerator = pl.accelerators.CUDAAccelerator
-Callback = pl.callbacks.Callback
 ModelCheckpoint = pl.callbacks.ModelCheckpoint
 Timer = pl.callbacks.Timer
 CSVLogger = pl.loggers.CSVLogger
