@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from devices import add_accelerator_option, choose_accelerator
 from lightning.pytorch.strategies import DDPStrategy
 from numpy.typing import NDArray
 from shares import DATA_SHARES
@@ -47,7 +48,8 @@ def period(text: str) -> int | str:
 def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
     """Return a parser with the options shared by all examples; ``defaults`` override their default values."""
     parser = argparse.ArgumentParser(description=description, formatter_class=_Formatter, allow_abbrev=False)
-    add = parser.add_argument_group("scheme").add_argument
+    scheme = parser.add_argument_group("scheme")
+    add = scheme.add_argument
     add(
         "--strategy",
         choices=STRATEGIES,
@@ -111,8 +113,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         metavar="N",
         help="restarts of each lost rank, which then rejoins; needs --min-replicas",
     )
-    add("--accelerator", default="cpu", help="cpu or cuda")
-    add("--process-group-backend", choices=("gloo", "nccl"), help="None: gloo on the CPU, and NCCL on CUDA")
+    add_accelerator_option(scheme)
+    add(
+        "--process-group-backend",
+        choices=("gloo", "nccl"),
+        help="None: the strategy's; gloo with --accelerator auto on several machines",
+    )
     add = parser.add_argument_group("training").add_argument
     add("--epochs", type=int, default=20)
     add("--batch-size", type=int, default=128, help="samples per step over all devices")
@@ -195,9 +201,12 @@ def parse(
         if fill_in is not None:
             fill_in(args)
         check(args)
+        if args.accelerator == "auto" and args.num_nodes > 1:  # only some machines may have GPUs
+            args.process_group_backend = args.process_group_backend or "gloo"
         args.strategy_object = make_strategy(args)
     except ValueError as error:
         parser.error(str(error))
+    args.accelerator = choose_accelerator(args.accelerator, args.devices)
     return args
 
 

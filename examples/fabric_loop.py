@@ -12,6 +12,7 @@ import argparse
 from pathlib import Path
 
 import torch
+from devices import add_accelerator_option, choose_accelerator
 from lightning.fabric import Fabric
 from plain_loop import accuracy, blobs
 from torch import nn
@@ -27,9 +28,11 @@ def main() -> None:
     parser.add_argument("--period", type=int, default=4)
     parser.add_argument("--folder", type=Path, default=Path("runs/fabric_loop"))
     parser.add_argument("--resume", action="store_true")
+    add_accelerator_option(parser)
     args = parser.parse_args()
 
-    fabric = Fabric(accelerator="cpu", devices=args.devices, strategy=ReplicaFabricStrategy())
+    accelerator = choose_accelerator(args.accelerator, args.devices)
+    fabric = Fabric(accelerator=accelerator, devices=args.devices, strategy=ReplicaFabricStrategy())
     fabric.launch()
     fabric.seed_everything(1)
     network = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))

@@ -9,10 +9,12 @@ consensus model, and the consensus distance.
 from __future__ import annotations
 
 import argparse
+import os
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from devices import add_accelerator_option, choose_device
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
@@ -26,7 +28,7 @@ def blobs(rows: int, seed: int) -> TensorDataset:
 
 
 def accuracy(model: nn.Module, data: TensorDataset) -> float:
-    x, y = data.tensors
+    x, y = (tensor.to(next(model.parameters()).device) for tensor in data.tensors)
     model.eval()
     with torch.no_grad():
         right = (model(x).argmax(1) == y).float().mean()
@@ -41,12 +43,15 @@ def main() -> None:
     parser.add_argument("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits")
     parser.add_argument("--folder", type=Path, default=Path("runs/plain_loop"))
     parser.add_argument("--resume", action="store_true")
+    add_accelerator_option(parser)
     args = parser.parse_args()
 
     dist.init_process_group("gloo")
+    local_rank = int(os.environ.get("LOCAL_RANK", dist.get_rank()))
+    device = choose_device(args.accelerator, local_rank, int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())))
     torch.manual_seed(1)
     file = args.folder / f"rank_{dist.get_rank()}.pt"
-    model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))
+    model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     data, test = blobs(512, seed=1), blobs(512, seed=2)
     sampler: DistributedSampler = DistributedSampler(data)
@@ -65,7 +70,7 @@ def main() -> None:
             for x, y in loader:
                 with gossip.step():  # the transfer of a round overlaps with this
                     optimizer.zero_grad()
-                    nn.functional.cross_entropy(model(x), y).backward()
+                    nn.functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
                     optimizer.step()
             with gossip.consensus() as distance:  # temporarily the mean of the replicas
                 if dist.get_rank() == 0:

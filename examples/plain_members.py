@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 
 import torch
+from devices import add_accelerator_option, choose_device
 from plain_loop import accuracy, blobs
 from torch import nn
 from torch.distributed import TCPStore
@@ -31,12 +32,14 @@ def main() -> None:
     )
     parser.add_argument("--period", type=int, default=4)
     parser.add_argument("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits")
+    add_accelerator_option(parser)
     args = parser.parse_args()
 
+    device = choose_device(args.accelerator, args.rank, args.ranks)
     host, port = args.store.split(":")
     store = TCPStore(host, int(port))
     torch.manual_seed(1)
-    model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))
+    model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     data, test = blobs(512, seed=1), blobs(512, seed=2)
     membership = {"store": store, "rank": args.rank, "world_size": args.ranks, "min_replicas": args.min_replicas}
@@ -52,7 +55,7 @@ def main() -> None:
             x, y = data[rows]
             with gossip.step():
                 optimizer.zero_grad()
-                nn.functional.cross_entropy(model(x), y).backward()
+                nn.functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
                 optimizer.step()
             if gossip.steps % 40 == 0:
                 with gossip.consensus() as distance:

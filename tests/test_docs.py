@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from curves import AsProcess
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.accelerators import CUDAAccelerator, MPSAccelerator
 from pages import FENCE, LINKED, PAGES, ROOT
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -87,7 +88,9 @@ def alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.parametrize("page", [page for page in PAGES if "```python" in (ROOT / page).read_text()])
 @pytest.mark.usefixtures("alone")
 @pytest.mark.filterwarnings("ignore:.*trains a single rank")
-def test_examples_run(page: str, as_process: AsProcess) -> None:
+def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.MonkeyPatch) -> None:
+    for accelerator in (CUDAAccelerator, MPSAccelerator):  # this machine may have fewer devices than a page names
+        monkeypatch.setattr(accelerator, "is_available", staticmethod(lambda: False))
     names = names_of_the_pages() | {"__name__": page}
     for info, code in examples(page):
         assert info in ("", "no-run"), f"{page}: ```python {info}"

@@ -37,7 +37,8 @@ plain_members --rank 2:
 def test_examples_accept_the_recorded_options(name: str) -> None:
     now = arguments_of(parser_of(program(name)))
     now = {flag: kind.replace("period = ", "int = ") for flag, kind in now.items()}  # an integer, or "auto"
-    assert now.items() >= OPTIONS[name].items()
+    assert now["--accelerator"] == "str = auto"  # the CPU as before, unless there is a GPU for each rank
+    assert (now | {"--accelerator": "str = cpu"}).items() >= OPTIONS[name].items()
 
 
 @pytest.mark.parametrize("line", COMMANDS.strip().splitlines())
