@@ -53,6 +53,7 @@ def run_program(folder: Path, program: Path, arguments: list[Any], world_size: i
         torch.set_num_threads(1)
         os.environ.update(environment, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), WORLD_SIZE=str(world_size))
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(world_size))
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the examples would take the GPUs, which a fork may not use
         vars(sys)["argv"] = [str(program), *map(str, arguments)]
         sys.path.insert(0, str(program.parent))
         os.chdir(folder)

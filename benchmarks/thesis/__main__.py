@@ -70,6 +70,7 @@ def command(
     if data_dir is not None:
         options += ["--data-dir", f"{data_dir}"]
     options += ["--log-dir", f"{work_dir}", "--run-id", run_id(key), "--summary", f"{summary_file(work_dir, key)}"]
+    options += [] if "--accelerator" in experiment.options else ["--accelerator", "cpu"]
     return [sys.executable, str(EXAMPLES / experiment.script), *row.options, *experiment.options, *options, "--resume"]
 
 

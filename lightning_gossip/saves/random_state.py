@@ -9,26 +9,20 @@ from typing import Any
 import numpy as np
 import torch
 
+_NUMPY = ("name", "keys", "position", "has_gauss", "cached")
+
 
 def rng_state() -> dict[str, Any]:
     """Return the states of all random number generators of this process, as tensors and numbers."""
     version, words, gauss = random.getstate()
-    state: dict[str, Any] = {
+    # numpy's global generator, which many datasets and transforms use
+    numpy: dict[str, Any] = dict(zip(_NUMPY, np.random.get_state(legacy=True), strict=True))
+    return {
         "python": {"version": version, "words": torch.tensor(words), "gauss": gauss},
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state_all() if torch.cuda.is_available() else [],
+        "numpy": numpy | {"keys": torch.tensor(numpy["keys"].astype(np.int64))},
     }
-    # numpy's global generator, which many datasets and transforms use
-    legacy: Any = np.random.get_state(legacy=True)
-    name, keys, position, has_gauss, cached = legacy
-    state["numpy"] = {
-        "name": name,
-        "keys": torch.tensor(keys.astype(np.int64)),
-        "position": position,
-        "has_gauss": has_gauss,
-        "cached": cached,
-    }
-    return state
 
 
 def restore_rng_state(state: Mapping[str, Any]) -> None:

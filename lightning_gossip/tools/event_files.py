@@ -71,9 +71,7 @@ class Run:
             A table with the columns ``step``, ``seconds`` (mean over ranks), ``mean``, ``low``, ``high`` and ``ranks``
             (number of ranks in the mean).
         """
-        tables = [frame[frame["tag"] == tag] for frame in self.ranks.values()]
-        tables = [table for table in tables if len(table)]
-        if not tables:
+        if not (tables := self._tables(tag)):
             return None
         if windows is not None:
             last = max(table["step"].max() for table in tables)
@@ -85,22 +83,17 @@ class Run:
             return np.array([np.interp(steps, table["step"], table[column], **outside) for table in tables])
 
         values, seconds = on_all_steps("value"), on_all_steps("seconds")
-        values[np.isinf(values)] = np.nan
-        return pd.DataFrame(
-            {
-                "step": steps,
-                "seconds": np.nanmean(seconds, axis=0),
-                "mean": _reduce(np.nanmean, values),
-                "low": _reduce(np.nanmin, values),
-                "high": _reduce(np.nanmax, values),
-                "ranks": np.sum(~np.isnan(seconds), axis=0),
-            }
-        )
+        finite = pd.DataFrame(np.where(np.isinf(values), np.nan, values))  # its reductions leave out nan
+        spread = {"mean": finite.mean(), "low": finite.min(), "high": finite.max()}
+        ranks = np.sum(~np.isnan(seconds), axis=0)
+        return pd.DataFrame({"step": steps, "seconds": np.nanmean(seconds, axis=0), **spread, "ranks": ranks})
 
     def last(self, tag: str | None) -> np.ndarray:
         """Return the last value of ``tag`` for each rank that logged it."""
-        tables = [frame[frame["tag"] == tag] for frame in self.ranks.values()]
-        return np.array([table["value"].iloc[-1] for table in tables if len(table)])
+        return np.array([table["value"].iloc[-1] for table in self._tables(tag)])
+
+    def _tables(self, tag: str | None) -> list[pd.DataFrame]:
+        return [table for frame in self.ranks.values() if len(table := frame[frame["tag"] == tag])]
 
     def validation_tag(self, quantity: str, *, consensus: bool = False) -> str | None:
         """Return the tag of a validation quantity; see :func:`choose_tag`."""
@@ -246,14 +239,6 @@ def _averaged(table: pd.DataFrame, span: float) -> pd.DataFrame:
     """Return the means of a rank's table over the spans of steps (0, span], (span, 2 span], …"""
     window = np.ceil(table["step"] / span) if span > 0 else table["step"]
     return table[["step", "seconds", "value"]].groupby(window, as_index=False).mean()
-
-
-def _reduce(function: Any, values: np.ndarray) -> np.ndarray:
-    """Reduce over the ranks and ignore nan; the result is nan only if all ranks are."""
-    known = ~np.all(np.isnan(values), axis=0)
-    result = np.full(values.shape[1], np.nan)
-    result[known] = function(values[:, known], axis=0)
-    return result
 
 
 def _natural_order(path: Path) -> list[Any]:

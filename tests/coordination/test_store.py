@@ -18,7 +18,7 @@ from torch.distributed import HashStore, TCPStore
 from lightning_gossip.__main__ import main
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 from lightning_gossip.coordination.store import server as run_store
-from lightning_gossip.coordination.store.server import VARIABLE, connect, value_of
+from lightning_gossip.coordination.store.server import VARIABLE, connect, serve_store, value_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults]
 
@@ -172,3 +172,12 @@ def test_a_later_process_group_shares_the_store_that_an_earlier_one_has_left() -
     assert run_store.listen("127.0.0.1", first.port, timeout, share=True).add("groups", 1) == 2
     with pytest.raises(OSError, match="is in use"):
         run_store.listen("127.0.0.1", first.port, timeout)
+
+
+def test_a_store_that_has_ended_leaves_the_handler_of_sigterm_as_it_was() -> None:
+    before = signal.getsignal(signal.SIGTERM)
+    try:
+        serve_store(0, first=timedelta(0), host="127.0.0.1")
+    finally:
+        after = signal.signal(signal.SIGTERM, before)
+    assert after is before

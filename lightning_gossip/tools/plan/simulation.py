@@ -268,7 +268,7 @@ def all_reduce_step(machine: Machine, ranks: int, steps: int = 200, seed: int = 
     return total / steps
 
 
-def growth(values: list[float], last: float = 0.5) -> float:
-    """Return the mean growth per step over the ``last`` fraction of a series."""
-    first = int(len(values) * (1 - last))
+def growth(values: list[float]) -> float:
+    """Return the mean growth per step over the second half of a series."""
+    first = len(values) // 2
     return (values[-1] - values[first]) / (len(values) - 1 - first)
