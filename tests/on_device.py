@@ -1,25 +1,87 @@
-"""Tests on a device that is not the CPU (`benchmarks/shared/stand_in.py`); they need the mark `forks`.
+"""Tests on a device that is not the CPU; they need the mark `device`.
 
-ranks = on_device(lambda: fit(folder, module, strategy, accelerator=Accelerator()))
+    ranks = on_device(lambda: fit(folder, module, strategy, accelerator=Accelerator()))
+
+The device is the stand-in (`benchmarks/shared/stand_in`), on which a race or a hang in NCCL fails the test. Under
+`make test-gpu` it is the machine's GPUs, which the ranks take in turn.
 """
 
 from __future__ import annotations
 
+import os
+
 import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch.accelerators import CUDAAccelerator
 
 from benchmarks.shared import stand_in
-from benchmarks.shared.stand_in import Accelerator, device, take_peak
+from benchmarks.shared.stand_in import streams
 
-__all__ = ["Accelerator", "device", "on_device", "take_peak"]
+REAL = os.environ.get("TEST_DEVICE") == "cuda"
+GPUS = torch.cuda.device_count() if REAL else 0  # this does not initialize CUDA, so forks can use it
+
+LIKE_THE_CPU = {"rtol": 1e-5, "atol": 1e-6} if REAL else {"rtol": 0, "atol": 0}
+"""For `assert_close`: a GPU rounds in other places than the CPU."""
+
+counts = streams.counts
+"""Kernels, waits and bytes of this process, for tests with `needs_stand_in`."""
+
+needs_stand_in = pytest.mark.skipif(REAL, reason="only the stand-in counts this")
 
 
-def on_device(function, piece=2**11):
+def needs_nccl(ranks=2):
+    """Return the mark of a test in which this many ranks use NCCL."""
+    return pytest.mark.skipif(REAL and ranks > GPUS, reason=f"NCCL needs {ranks} GPUs")
+
+
+class _InTurn(CUDAAccelerator):
+    @staticmethod
+    def parse_devices(devices):
+        return devices
+
+    @staticmethod
+    def get_parallel_devices(devices):
+        return [torch.device("cuda", rank % GPUS) for rank in range(devices)]
+
+
+Accelerator = _InTurn if REAL else stand_in.Accelerator
+
+
+def device():
+    """Return the device of this process, and select it: a thread that is a rank calls this first."""
+    chosen = torch.device("cuda", torch.cuda.current_device()) if REAL else stand_in.device()
+    torch.get_device_module(chosen).set_device(chosen)
+    return chosen
+
+
+def take_peak():
+    """Return the most bytes that this process had on the device since the last call."""
+    if not REAL:
+        return stand_in.take_peak()
+    most = torch.cuda.max_memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    return most
+
+
+def busy(seconds, kernels=1):
+    """Launch kernels that take about `seconds` together, without waiting for them."""
+    if not REAL:
+        streams.busy(seconds, kernels)
+    for _ in range(kernels if REAL else 0):
+        torch.cuda._sleep(int(seconds / kernels * 1.7e9))  # cycles
+
+
+def on_device(function, piece=2**11, timeout=120):
     """Return the result of `function`, called in a fork that has the device; its pieces suit small models."""
-    if stand_in.COMPILER is None:
+    if not REAL and stand_in.COMPILER is None:
         pytest.skip("the stand-in device needs a C++ compiler")
 
     def with_small_pieces():
-        stand_in.use_pieces_of(piece)
+        if piece is not None:
+            stand_in.use_pieces_of(piece)
+        if GPUS == 1:  # NCCL refuses two ranks on one GPU
+            dist.Backend.default_device_backend_map["cuda"] = "gloo"
         return function()
 
-    return stand_in.run(with_small_pieces)
+    return (stand_in.in_fork if REAL else stand_in.run)(with_small_pieces, timeout)

@@ -29,6 +29,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """
     tests = defaultdict(list)
     for item in items:
+        if has(item, "device"):
+            item.add_marker(pytest.mark.forks)
         if has(item, "forks") or has(item, "launches"):
             item.add_marker(pytest.mark.processes)
         tests[item.nodeid.partition("[")[0]].append(item)

@@ -1,9 +1,14 @@
-"""Calls of the CUDA runtime in helper threads, which start with the first GPU selected, whatever the rank's own is."""
+"""Calls of a GPU's runtime: the selected device, page-locked memory, and times.
+
+Every device but the CPU is treated as ``torch.cuda`` describes it, through ``torch.get_device_module``.
+"""
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
 import torch
@@ -13,10 +18,10 @@ from torch import Tensor
 def selected(device: torch.device) -> AbstractContextManager[Any]:
     """Return a context in which this thread's calls refer to ``device``; it does nothing for the CPU.
 
-    Most calls create a context on the selected GPU, also those that wait for an event or page-lock memory. Without this
-    selection each rank would take some hundred megabytes of the first GPU.
+    A thread starts with the first GPU selected. Most calls create a context on it, also those that wait for an event or
+    page-lock memory. Without this selection each rank would take some hundred megabytes of the first GPU.
     """
-    return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
+    return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
 
 
 def page_lock(memory: Tensor, device: torch.device) -> int:
@@ -28,7 +33,7 @@ def page_lock(memory: Tensor, device: torch.device) -> int:
 
     def register() -> int:
         with selected(device):
-            return int(torch.cuda.cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, 0))
+            return int(torch.get_device_module(device).cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, 0))
 
     with ThreadPoolExecutor(1, thread_name_prefix="page-lock") as thread:
         return thread.submit(register).result()
@@ -37,4 +42,35 @@ def page_lock(memory: Tensor, device: torch.device) -> int:
 def unlock(memory: Tensor, device: torch.device) -> None:
     """Undo :func:`page_lock`."""
     with selected(device):
-        torch.cuda.cudart().cudaHostUnregister(memory.data_ptr())
+        torch.get_device_module(device).cudart().cudaHostUnregister(memory.data_ptr())
+
+
+class Stopwatch:
+    """Measures the time from now on in which ``device`` has none of the work that was queued until now.
+
+    The host runs ahead of a GPU. Whatever waits for the GPU next also waits for the queued steps, and the host's clock
+    would count these as its own time.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._began = device, time.perf_counter()
+        self._queued = None if device.type == "cpu" else self._mark(None)
+
+    def seconds(self) -> float:
+        """Return the time so far, without waiting for a kernel."""
+        if self._queued is None:
+            return time.perf_counter() - self._began
+        with selected(self._device):
+            if not self._queued.query():
+                return 0.0
+            (now := self._mark(_idle_stream(self._device))).synchronize()
+            return max(0.0, float(self._queued.elapsed_time(now)) / 1e3)
+
+    def _mark(self, stream: torch.Stream | None) -> Any:
+        runtime = torch.get_device_module(self._device)
+        return (stream or runtime.current_stream(self._device)).record_event(runtime.Event(enable_timing=True))
+
+
+@cache
+def _idle_stream(device: torch.device) -> Any:
+    return torch.get_device_module(device).Stream(device, priority=-1)  # from another pool than the streams that copy

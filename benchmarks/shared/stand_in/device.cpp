@@ -1,5 +1,5 @@
 // A device for torch (PrivateUse1) in host memory. It counts its bytes, refuses operations that mix devices, and runs
-// the CPU's kernels. stand_in.py builds and loads it.
+// the CPU's kernels. __init__.py builds and loads it.
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
@@ -184,6 +184,8 @@ TORCH_LIBRARY(stand_in, library) {
 TORCH_LIBRARY_IMPL(_, PrivateUse1, library) {
   library.fallback(torch::CppFunction::makeFromBoxedFunction<&fallback>());
 }
+
+TORCH_LIBRARY_IMPL(_, AutocastPrivateUse1, library) { library.fallback(torch::CppFunction::makeFallthrough()); }
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("empty.memory_format", empty);

@@ -1,7 +1,11 @@
-"""A device that is not the CPU, for machines without a GPU. It counts its bytes, and refuses to mix devices.
+"""A stand-in for a GPU, on which the package's code for streams and NCCL runs unchanged.
 
-It shows where tensors are and how much memory they take, not streams or speed. It needs a C++ compiler. A process
-cannot unload it, so :func:`run` loads it in a fork.
+* ``device.cpp`` keeps tensors in host memory, counts their bytes, and refuses to mix devices
+* :mod:`.streams`: streams, events, a clock and counters; :mod:`.memory`: page-locked memory, and the check for races
+* :mod:`.tracer` follows torch's operations for these; :mod:`.nccl` has NCCL's rules
+
+It cannot show speed, the driver's limits, or whether NCCL connects. It has no convolutions, and autocast does nothing.
+It needs a C++ compiler. A process cannot unload it, so :func:`run` loads it in a fork.
 """
 
 from __future__ import annotations
@@ -17,26 +21,28 @@ import subprocess
 import tempfile
 import traceback
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
 import torch
-import torch.distributed as dist
 from lightning.pytorch.accelerators import CPUAccelerator
-from torch.utils._pytree import tree_map_only
 
+from benchmarks.shared.stand_in import memory, nccl, streams, tracer
+from benchmarks.shared.stand_in.streams import NAME, device
 from lightning_gossip.replica.consensus import mean, narrow
 from lightning_gossip.replica.snapshots import pieces
-from lightning_gossip.transport.pairwise import shared_memory
 
 T = TypeVar("T")
 
-NAME = "standin"
 COMPILER = shutil.which(os.environ.get("CXX", "g++"))
-_SOURCE = Path(__file__).with_suffix(".cpp")
+_SOURCE = Path(__file__).with_name("device.cpp")
+
+
+class Findings(AssertionError):
+    """The code has broken rules of CUDA or NCCL."""
 
 
 class Accelerator(CPUAccelerator):
@@ -48,11 +54,6 @@ class Accelerator(CPUAccelerator):
     @staticmethod
     def get_parallel_devices(devices: Any) -> list[torch.device]:
         return [device()] * devices
-
-
-def device() -> torch.device:
-    """Return the device; within :func:`run`."""
-    return torch.device(NAME, 0)
 
 
 def take_peak() -> int:
@@ -68,7 +69,25 @@ def use_pieces_of(numel: int) -> None:
 
 
 def run(function: Callable[[], T], timeout: float = 120) -> T:
-    """Call ``function`` in a fork that has the device, and return its result with all tensors on the CPU.
+    """Call ``function`` as :func:`in_fork` does, with the device; raise :class:`Findings` of any of its processes."""
+
+    def with_device() -> T:
+        _load(built)
+        with tracer.Tracer():
+            return function()
+
+    built = library()
+    with tempfile.NamedTemporaryFile("r") as file:
+        streams.findings = Path(file.name)
+        try:
+            return in_fork(with_device, timeout)
+        finally:
+            if found := dict.fromkeys(file.read().splitlines()):
+                raise Findings("\n".join(found))
+
+
+def in_fork(function: Callable[[], T], timeout: float) -> T:
+    """Call ``function`` in a fork, and return its result with all tensors on the CPU.
 
     Raises:
         RuntimeError: with the traceback of an error in the function.
@@ -78,12 +97,10 @@ def run(function: Callable[[], T], timeout: float = 120) -> T:
     def child(file: Path) -> None:
         os.setpgid(0, 0)
         try:
-            _load(built)
             torch.save((function(), None), file)
         except BaseException:  # noqa: BLE001 - given to the caller
             torch.save((None, traceback.format_exc()), file)
 
-    built = library()
     gc.collect()  # otherwise the fork would destroy objects whose threads it does not have
     with tempfile.TemporaryDirectory() as folder:
         process = multiprocessing.get_context("fork").Process(target=child, args=(file := Path(folder, "result.pt"),))
@@ -91,13 +108,13 @@ def run(function: Callable[[], T], timeout: float = 120) -> T:
         try:
             process.join(timeout)
             if process.exitcode is None:
-                raise TimeoutError(f"no result from the stand-in device after {timeout:g} s")
+                raise TimeoutError(f"no result from the process with the device after {timeout:g} s")
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.join()
         if process.exitcode:
-            raise RuntimeError(f"the process with the stand-in device ended with code {process.exitcode}")
+            raise RuntimeError(f"the process with the device ended with code {process.exitcode}")
         result, error = torch.load(file, map_location="cpu", weights_only=False)
     if error is not None:
         raise RuntimeError(error)
@@ -108,7 +125,7 @@ def run(function: Callable[[], T], timeout: float = 120) -> T:
 def library() -> Path:
     """Return the compiled device, which is kept in ``build/`` for each version of its source and of torch."""
     key = hashlib.sha256(_SOURCE.read_bytes() + f"{torch.__version__}{torch.__file__}".encode()).hexdigest()[:16]
-    target = _SOURCE.parents[2] / "build" / f"stand_in_{key}.so"
+    target = _SOURCE.parents[3] / "build" / f"stand_in_{key}.so"
     if not target.exists():
         if COMPILER is None:
             raise RuntimeError("The stand-in device needs a C++ compiler. Install g++, or name another in CXX.")
@@ -127,15 +144,15 @@ def _load(built: Path) -> None:
     torch.utils.rename_privateuse1_backend(NAME)
     torch.ops.load_library(str(built))
     module = ModuleType(f"torch.{NAME}")
-    of_cpu = "Stream", "Event", "stream", "current_stream", "synchronize", "set_device", "is_available", "device_count"
     vars(module).update(
-        {name: getattr(torch.cpu, name) for name in of_cpu},
+        streams.install() | memory.install(),
+        is_available=lambda: True,
+        device_count=lambda: 1,
         current_device=lambda: 0,
         is_initialized=lambda: True,
         _is_in_bad_fork=lambda: False,
         manual_seed_all=lambda seed: None,
-        device=lambda device: nullcontext(),
-        get_amp_supported_dtype=lambda: [torch.bfloat16],
+        get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
         get_rng_state=lambda *_: torch.get_rng_state(),
         set_rng_state=lambda *_: None,
     )
@@ -146,16 +163,5 @@ def _load(built: Path) -> None:
     torch.optim.Optimizer._accelerator_graph_capture_health_check = lambda self: None
     torch.accelerator.empty_cache = lambda: None
     torch.cuda._is_in_bad_fork = lambda: False  # Lightning would refuse to fork ranks, which use no CUDA
-    shared_memory.page_lock, shared_memory.unlock = lambda *_: 0, lambda *_: None
-    # gloo takes tensors of a GPU, too
-    dist.Backend.backend_capability["gloo"].append(NAME)
-    for name in ("broadcast", "all_reduce", "all_gather", "all_to_all_single"):
-        setattr(dist, name, _through_host(getattr(dist, name)))
-    dist.barrier = lambda group=None, **_: dist.all_reduce(torch.zeros(1), group=group)
-
-
-def _through_host(collective: Callable[..., Any]) -> Callable[..., Any]:
-    def on_host(tensor: torch.Tensor) -> torch.Tensor:
-        return torch.ops.stand_in.on_host(tensor.detach())
-
-    return lambda *args, **kwargs: collective(*tree_map_only(torch.Tensor, on_host, args), **kwargs)
+    tracer.install()
+    nccl.install()

@@ -1,0 +1,122 @@
+"""Follows torch's operations in all threads: kernels, copies across the bus, and waits of the host."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor
+from torch.distributed import ProcessGroupGloo
+from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass_type
+from torch.utils._pytree import tree_leaves
+
+from benchmarks.shared.stand_in.memory import is_locked, launch, pinned, transfer, used_by_host
+from benchmarks.shared.stand_in.streams import NAME, count, current_stream
+
+aten = torch.ops.aten
+
+handlers: dict[str, Callable[..., Any]] = {}
+"""Functions that run the operations of a namespace, such as ``c10d``."""
+
+_NO_KERNEL = {aten.empty, aten.empty_like, aten.empty_strided, aten.new_empty, aten.new_empty_strided}
+_NO_DATA = {aten.set_, aten.is_set_to, aten._unsafe_view, aten._has_compatible_shallow_copy_type}
+
+
+def is_there(value: Any) -> bool:
+    """Whether ``value`` is a tensor of the stand-in."""
+    return isinstance(value, Tensor) and value.device.type == NAME
+
+
+class Tracer(TorchDispatchMode):
+    """The context in which one thread's operations are followed."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # its import takes seconds
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, kind = dict(kwargs or {}), func.overloadpacket
+        if FakeTensor in types or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
+            return func(*args, **kwargs)
+        if any(map(is_traceable_wrapper_subclass_type, types)):
+            return NotImplemented  # it comes back with its local tensors
+        if func.namespace in handlers:
+            return handlers[func.namespace](func, args, kwargs)
+        if kind is aten.lift_fresh and is_there(args[0]):  # `torch.tensor` has made a blocking copy
+            current_stream().synchronize()
+        if kind is aten.is_pinned:
+            return is_locked(args[0])
+        if func.is_view or kind in _NO_DATA:
+            return func(*args, **kwargs)
+        if kwargs.pop("pin_memory", False):
+            return pinned(func(*args, **kwargs))
+        if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
+            return copied
+        named = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
+        changed = [each.name for each in func._schema.arguments if each.alias_info and each.alias_info.is_write]
+        writes = _tensors([named.get(name) for name in changed])
+        reads = [] if kind in _NO_KERNEL else _tensors([v for name, v in named.items() if name not in changed])
+        used_by_host(reads, False)
+        used_by_host(writes, True)
+        result = func(*args, **kwargs)
+        writes += [] if changed else _tensors(result)  # the allocating stream may still use new memory
+        if any(map(is_there, reads + writes)):
+            if named.get("generator") is not None:  # the stand-in has none of its own
+                raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+            launch(list(filter(is_there, reads)), list(filter(is_there, writes)))
+            count("kernels", kind not in _NO_KERNEL and kind is not aten._local_scalar_dense)
+            by_mask = kind is not aten.index or any(t.dtype == torch.bool for t in reads[1:])
+            by_values = torch.Tag.dynamic_output_shape in func.tags and by_mask
+            if by_values or torch.Tag.data_dependent_output in func.tags:
+                current_stream().synchronize()
+        return result
+
+    def _copy(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Run a copy that crosses the bus, or return ``NotImplemented``."""
+        kind = func.overloadpacket
+        non_blocking = kwargs.get("non_blocking", len(args) > 2 and args[2] is True)
+        if kind is aten._to_copy and _cross(args[0].device, kwargs.get("device") or args[0].device):
+            options = {name: value for name, value in kwargs.items() if name != "non_blocking"}
+            target = torch.empty_like(args[0], **options)
+            transfer(pinned(target) if non_blocking and target.is_cpu else target, args[0], non_blocking)
+            return target
+        if kind is aten.copy_ and _cross(args[0].device, args[1].device):
+            transfer(args[0], args[1], non_blocking)
+            return args[0]
+        if kind is aten._foreach_copy_ and _cross(args[0][0].device, args[1][0].device):  # one copy for each tensor
+            for target, source in zip(args[0], args[1], strict=True):
+                transfer(target, source, non_blocking)
+            return None
+        return NotImplemented
+
+
+def _cross(one: torch.device, other: torch.device) -> bool:
+    return {one.type, other.type} == {"cpu", NAME}
+
+
+def _tensors(values: Any) -> list[Tensor]:
+    return [value for value in tree_leaves(values) if isinstance(value, Tensor) and value.layout is torch.strided]
+
+
+def _checked(function: Callable[..., Any], writes: bool) -> Callable[..., Any]:
+    def checked(group: Any, tensors: list[Tensor], *others: Any) -> Any:
+        used_by_host(tensors, writes)
+        return function(group, tensors, *others)
+
+    return checked
+
+
+def install() -> None:
+    """Follow threads that start from now on, and what links send and receive."""
+    for name in ("send", "recv"):
+        setattr(ProcessGroupGloo, name, _checked(getattr(ProcessGroupGloo, name), writes=name == "recv"))
+    begin = threading.Thread._bootstrap_inner
+
+    def traced(thread: threading.Thread) -> None:
+        with Tracer():
+            begin(thread)
+
+    threading.Thread._bootstrap_inner = traced
