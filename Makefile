@@ -9,6 +9,7 @@ PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc))
 IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
 MINUTES ?= 60
+TEST_DEVICE ?= cuda
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
@@ -17,7 +18,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: demo demo-faults test test-quick test-long soak test-oldest lint types docs build clean
+.PHONY: demo demo-faults test test-quick test-long test-gpu soak test-oldest lint types docs build clean
 
 demo: $(INSTALLED)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -33,6 +34,11 @@ test-quick: $(INSTALLED)
 
 test-long: $(INSTALLED)
 	$(BIN)/python -m pytest --long $(IN_ORDER)
+
+# The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
+test-gpu: $(INSTALLED)
+	TEST_DEVICE=$(TEST_DEVICE) PYTORCH_NVML_BASED_CUDA_CHECK=1 PYTHONPATH=tests \
+	  $(BIN)/python -m pytest -p gpu_table --long -m device --minutes 9 $(IN_ORDER)
 
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
 soak: export SEED ?= $(shell date +%j%H)

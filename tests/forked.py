@@ -88,4 +88,4 @@ def fit(
         **kwargs,
     )
     trainer.fit(module, train if train is not None else DataLoader(regression(), 4), val, ckpt_path=ckpt_path)
-    return [torch.load(folder / f"rank_{rank}.pt", weights_only=False) for rank in range(devices)]
+    return [torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=False) for rank in range(devices)]

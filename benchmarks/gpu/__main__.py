@@ -1,12 +1,12 @@
-"""Check the package on one GPU: exactness, streams, memory, speed, a profile, and NCCL with one rank.
+"""Measure gossip on one GPU: step times and a profile. ``make test-gpu`` checks the results.
 
-    python -m benchmarks.gpu                 # at most eight minutes; exits with status 2 if there is no GPU
+    python -m benchmarks.gpu                 # exits with status 2 if there is no GPU
     python -m benchmarks.gpu --rehearse      # the same on the CPU with small models, as in the tests
 
 To train the thesis' CIFAR-10 rows with ranks that share a GPU, use ``python -m benchmarks.thesis --share-device``.
 
-Checks and times are printed, and appended to ``gpu_checks.csv``, ``gpu_speed.csv`` and ``gpu_profile.csv`` in the
-results. The exit status is 1 if a check does not hold or a part has failed.
+Rows are printed, and appended to ``gpu_speed.csv`` and ``gpu_profile.csv`` in the results. The exit status is 1 if a
+part has failed.
 """
 
 from __future__ import annotations
@@ -17,20 +17,18 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-
-os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # makes products reproducible
 
 import torch
 
 from benchmarks import RESULTS
-from benchmarks.gpu import correctness, memory, nccl, profiling, rows, speed, streams
+from benchmarks.gpu import profiling, rows, speed
 from benchmarks.gpu.ranks import in_group, share_device
 from benchmarks.shared.options import make_parser
 
-PARTS = ("streams", "nccl", "correctness", "memory", "speed", "profile")
+PARTS = ("speed", "profile")
 _SECONDS = 150.0
 """Time limit of one part."""
 
@@ -40,17 +38,11 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add = parser.add_argument
     add("--rehearse", action="store_true", help="run on the CPU, with small models")
     add("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    add(
-        "--ranks", nargs="+", type=int, default=[2, 4], help="numbers of ranks for correctness; speed and profile use 2"
-    )
     add("--rounds", type=int, default=5, help="maximum number of rounds for speed")
     add("--seconds", type=float, default=45.0, help="time for speed, for each model")
     add("--results", type=Path, default=RESULTS)
     add("--table", action="store_true", help="print existing results without measuring")
-    arguments = parser.parse_args(argv)
-    if any(ranks < 2 for ranks in arguments.ranks):
-        parser.error(f"--ranks must be at least 2 each, got {arguments.ranks}")
-    return arguments
+    return parser.parse_args(argv)
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -68,8 +60,10 @@ def main(argv: list[str] | None = None) -> int:
     with tempfile.TemporaryDirectory(prefix="lightning-gossip-gpu-") as tempfile.tempdir:  # of all ranks, which fork
         failed = [part for part in arguments.parts if not run(part, arguments, device)]
     rows.print_tables(arguments.results)
-    failed += rows.failures(arguments.results)
-    print(f"\n{time.monotonic() - began:.0f} s; " + (f"failed: {', '.join(failed)}" if failed else "every check holds"))
+    print(
+        f"\n{time.monotonic() - began:.0f} s; "
+        + (f"failed: {', '.join(failed)}" if failed else "every part has finished")
+    )
     return 1 if failed else 0
 
 
@@ -95,25 +89,10 @@ def run(part: str, arguments: argparse.Namespace, device: torch.device) -> bool:
 
 def _ranks_of(part: str, arguments: argparse.Namespace, device: torch.device) -> list[tuple[int, Callable[[], None]]]:
     """Return the groups of ranks of a part: the number of ranks, and the function that each of them runs."""
-    results, rehearse = arguments.results, arguments.rehearse
-    if part == "streams":
-        return [(1, partial(_check, partial(streams.all_checks, small=rehearse), device, results))]
-    if part == "nccl":
-        return [(1, partial(_check, nccl.all_checks, device, results))]
-    if part == "correctness":
-        checks = partial(_check, correctness.all_checks, device, results)
-        return [(ranks, partial(in_group, checks)) for ranks in arguments.ranks]
-    if part == "memory":
-        return [(2, partial(in_group, partial(_check, partial(memory.all_checks, small=rehearse), device, results)))]
+    rehearse = arguments.rehearse
     if part == "speed":
         return [(2, partial(_measure, model, arguments, device)) for model in speed.tasks(rehearse)]
     return [(2, partial(in_group, partial(_profile, model, arguments, device))) for model in speed.tasks(rehearse)]
-
-
-def _check(checks: Callable[[torch.device], Iterator[rows.Check]], device: torch.device, results: Path) -> None:
-    for check in checks(device):
-        if int(os.environ["RANK"]) == 0:
-            rows.add(results, rows.machine(device), check)
 
 
 def _measure(model: str, arguments: argparse.Namespace, device: torch.device) -> None:

@@ -18,7 +18,7 @@ from torch.profiler import ProfilerActivity, profile, record_function
 from torch.utils.data import DataLoader
 
 from benchmarks.gpu.ranks import TIMEOUT, make_trainer
-from benchmarks.gpu.rows import PROFILE, Check, add
+from benchmarks.gpu.rows import PROFILE
 from benchmarks.gpu.speed import tasks
 from benchmarks.shared import rows
 from benchmarks.shared.side_by_side import make_links
@@ -91,13 +91,6 @@ def run(device: torch.device, model: str, rehearse: bool, where: dict[str, str],
                 [{**where, "model": model, "setup": setup, "ranks": dist.get_world_size(), **figures}],
             )
             print(f"profile, {model}, {setup}: {figures}", flush=True)
-            if setup != "none":
-                bar = "host waits for the device in begin()"
-                add(
-                    results,
-                    where,
-                    Check("profile", f"{model}: {bar}", dist.get_world_size(), figures["waits_in_begin"], 0.0),
-                )
 
 
 def read(profiler: profile) -> dict[str, Any]:

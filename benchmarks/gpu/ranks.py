@@ -55,10 +55,3 @@ def make_trainer(device: torch.device, strategy: Any, **kwargs: Any) -> pl.Train
         plugins=[TorchElasticEnvironment()],
         **kwargs,
     )
-
-
-def gather(value: Any) -> list[Any]:
-    """Return the value of each rank."""
-    values: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values

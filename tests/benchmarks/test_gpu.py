@@ -13,7 +13,7 @@ from environments import LEAN
 
 from benchmarks import ROOT
 from benchmarks.gpu import profiling
-from benchmarks.gpu.rows import CHECKS, PROFILE, SPEED, Check, failures, yes
+from benchmarks.gpu.rows import PROFILE, SPEED
 from benchmarks.shared.rows import read
 
 pytestmark = pytest.mark.processes
@@ -26,23 +26,8 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.soak
 def test_the_rehearsal_runs_every_part(tmp_path: Path) -> None:
-    ended = run("--rehearse", "--ranks", "2", "--rounds", "1", "--results", str(tmp_path))
+    ended = run("--rehearse", "--rounds", "1", "--results", str(tmp_path))
     assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
-    checks = read(tmp_path / CHECKS)
-    parts = {row["part"] for row in checks}
-    assert parts >= {
-        "streams",
-        "nccl",
-        "exactness",
-        "consensus",
-        "resume",
-        "precision",
-        "compile",
-        "downpour",
-        "memory",
-        "profile",
-    }
-    assert failures(tmp_path) == []
     assert {row["setup"] for row in read(tmp_path / SPEED)} >= {"none", "none again", "probability 1", "period 8"}
     assert [row["setup"] for row in read(tmp_path / PROFILE)] == ["none", "probability 1"]
 
@@ -54,14 +39,6 @@ def test_without_a_gpu_the_benchmark_exits_with_an_error(tmp_path: Path) -> None
     assert ended.returncode == 2
     assert "no GPU" in ended.stderr
     assert not list(tmp_path.iterdir())
-
-
-def test_a_check_passes_up_to_its_limit() -> None:
-    assert Check("part", "name", 2, 1e-12, 1e-12).holds
-    assert not Check("part", "name", 2, 2e-12, 1e-12).holds
-    assert not Check("part", "name", 2, float("nan"), 1e-12).holds
-    assert yes("part", "name", 2, True).holds
-    assert not yes("part", "name", 2, False).holds
 
 
 def event(category: str, name: str, start: float, duration: float, tid: int = 1, stream: int = 7) -> dict[str, Any]:

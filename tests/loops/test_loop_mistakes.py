@@ -1,6 +1,7 @@
 """What a custom training loop is told about common mistakes."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -49,3 +50,13 @@ def test_save_on_rank_0_alone_is_told_that(tmp_path, on_demand):
     for error in run_processes(tmp_path, 2, body, expect_errors=True):
         assert "`save`, which every rank must call" in error.splitlines()[-1]
         assert "save after the loop" not in error.splitlines()[-1]
+
+
+@pytest.mark.parametrize("kind", [Gossip, LocalSGD, DiLoCo])
+def test_a_module_on_mps_is_refused_at_the_start(kind):
+    class OnMps(nn.Linear):
+        def parameters(self, recurse=True):
+            return iter([SimpleNamespace(device=torch.device("mps", 0))])
+
+    with pytest.raises(ValueError, match=r"`module` is on mps:0, .*`use_cpu=True`"):
+        kind(OnMps(1, 1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from on_device import device, on_device, take_peak
+from on_device import LIKE_THE_CPU, device, on_device, take_peak
 from ranks import run_ranks
 from torch import nn
 
@@ -66,7 +66,7 @@ def train(make, wire_dtype, where):
             "c.narrow": torch.randn(3000, generator=generator).bfloat16(),
             "c.scalar": torch.tensor(1.0),
         }
-        model = {name: nn.Parameter(value.to(where)) for name, value in values.items()}
+        model = {name: nn.Parameter(value.to(where if where == HOST else device())) for name, value in values.items()}
         exchange = make(me, model, wire_dtype)
         generator.manual_seed(me.rank)
         for step in range(1, 8):
@@ -83,11 +83,11 @@ def train(make, wire_dtype, where):
 
 
 @pytest.mark.cases("gossip")
-@pytest.mark.forks
+@pytest.mark.device
 @pytest.mark.parametrize("make", [rounds, gossip, outer_gossip])
 def test_results_on_another_device_equal_those_on_the_cpu(make):
     found = on_device(lambda: [train(make, wire_dtype, device()) for wire_dtype in WIRES])
-    torch.testing.assert_close(found, [train(make, wire_dtype, HOST) for wire_dtype in WIRES], rtol=0, atol=0)
+    torch.testing.assert_close(found, [train(make, wire_dtype, HOST) for wire_dtype in WIRES], **LIKE_THE_CPU)
 
 
 @pytest.mark.forks

@@ -20,7 +20,7 @@ from faulty_fits import History, OnceOnly, Pace, run
 from forked import Linear, fit
 from lightning.pytorch.callbacks import Callback
 from modules import Slopes
-from on_device import Accelerator, on_device
+from on_device import LIKE_THE_CPU, Accelerator, needs_nccl, on_device
 from schemes import BY_STEPS, BY_THE_CLOCK, strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
@@ -30,6 +30,7 @@ pytestmark = pytest.mark.forks
 
 RANKS, STEPS = 2, 7
 ALL = [*BY_STEPS, *BY_THE_CLOCK]
+BACKEND = "process_group_backend"
 fixed_shares = partial(strategy_of, dealt=False)
 
 
@@ -50,7 +51,7 @@ class Copies(Callback):
 
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:
     """Return what each rank recorded."""
-    own = {name: options.pop(name) for name in ("min_replicas", "restarts", "lost_after") if name in options}
+    own = {name: options.pop(name) for name in ("min_replicas", "restarts", "lost_after", BACKEND) if name in options}
     strategy = fixed_shares(scheme, timeout=timedelta(seconds=60), **own)
     rows = torch.arange(RANKS * steps * 3, dtype=torch.float64).reshape(-1, 3) % 5
     data = DataLoader(TensorDataset(rows), 1)
@@ -92,11 +93,19 @@ def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme
             torch.testing.assert_close(rank["began", 2], other["began", 2], rtol=0, atol=0)
 
 
+WITH_NCCL = [name for name in BY_STEPS if name not in ("asynchronous", "local sgd", "diloco")]
+ON_DEVICE = [
+    *(pytest.param(name, None, id=name) for name in ALL),
+    *(pytest.param(name, "nccl", id=f"{name}, nccl", marks=needs_nccl()) for name in WITH_NCCL),
+]
+
+
 @pytest.mark.cases("local sgd")
-@pytest.mark.parametrize("scheme", ALL)
-def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str) -> None:
-    error = 0 if fixed_shares(scheme).scheme.synchronous else 1e-12
-    there = partial(train, tmp_path, scheme, accelerator=Accelerator())
+@pytest.mark.device
+@pytest.mark.parametrize(("scheme", "backend"), ON_DEVICE)
+def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str, backend: str | None) -> None:
+    error = max(LIKE_THE_CPU["atol"], 0 if fixed_shares(scheme).scheme.synchronous else 1e-12)
+    there = partial(train, tmp_path, scheme, accelerator=Accelerator(), process_group_backend=backend)
     if scheme == "asynchronous":
         with pytest.raises(RuntimeError, match="`asynchronous=True` runs on the CPU"):
             on_device(there)
@@ -165,6 +174,7 @@ def test_a_non_finite_replica_recovers(tmp_path: Path, scheme: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.faults
+@pytest.mark.device
 @pytest.mark.parametrize("scheme", [name for name in ALL if name != "asynchronous"])
 def test_a_non_finite_replica_recovers_on_another_device(tmp_path: Path, scheme: str) -> None:
     for rank in on_device(lambda: diverge(tmp_path, scheme, Accelerator(), min_replicas=1)):

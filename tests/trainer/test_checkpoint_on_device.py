@@ -11,7 +11,7 @@ from torch import nn
 
 from lightning_gossip import DiLoCoStrategy
 
-pytestmark = pytest.mark.forks
+pytestmark = pytest.mark.device
 
 WIDTH = 1024  # hashes and the consensus model need 1.2 MB of scratch at any size
 

@@ -26,6 +26,9 @@ from benchmarks.shared.stand_in.streams import NAME
 WATCHDOG = 20.0
 """Seconds that stand for NCCL's ten minutes."""
 
+used: set[tuple[int, ...]] = set()
+"""The ranks of the groups in whose collectives this process has used NCCL."""
+
 _NO_BACKEND = "No backend type associated with device type cpu"
 _streams: dict[str, streams.Stream] = {}  # by the name of a group that has NCCL and is not aborted
 _without_gloo: set[str] = set()
@@ -48,7 +51,9 @@ def _collective(func: Any, args: Any, kwargs: Any) -> Any:
         raise RuntimeError(_NO_BACKEND)
     memory.used_by_host(tensors, writes=False)
     if own := list(filter(tracer.is_there, tensors)):
-        streams.counts["all"]["NCCL calls"] += any(_name(leaf) in _streams for leaf in leaves)
+        for name in _streams.keys() & map(_name, leaves):
+            streams.counts["all"]["NCCL calls"] += 1
+            used.add(tuple(dist.get_process_group_ranks(c10d._resolve_process_group(name))))
         memory.launch([], own)
         streams.current_stream().synchronize()
     views = {id(tensor): _host_view(tensor) for tensor in tensors}

@@ -1,0 +1,109 @@
+"""What is usual on a GPU: a gradient scaler, a host that runs ahead, and a default device."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from forked import Linear, recorded
+from gpu_fits import Network, started, states, train
+from lightning.pytorch.plugins import MixedPrecision
+from on_device import REAL, Accelerator, busy, device, needs_nccl, needs_stand_in, on_device
+from schemes import strategy_of
+from torch.utils.data import DataLoader
+
+from benchmarks.shared import stand_in
+from benchmarks.shared.trainer import make_trainer
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.trainer import gain
+from lightning_gossip.transport.gpu import Stopwatch
+
+pytestmark = pytest.mark.device
+
+
+class Overflows(Network):
+    """The gradients of rank 1 overflow in the first two steps, so that its scaler skips these updates."""
+
+    def training_step(self, batch, batch_idx):
+        skips = self.global_rank == 1 and self.trainer.strategy.step <= 2
+        return super().training_step([part.float() for part in batch], batch_idx) * (1e38 if skips else 1e-6)
+
+
+@pytest.mark.cases("None")
+@pytest.mark.parametrize("backend", [None, pytest.param("nccl", marks=needs_nccl())])
+def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, backend, monkeypatch):
+    restart = Run.restart_from_first
+
+    def noted(run, why):
+        recorded(run._replica.module)["restarted"] = why
+        restart(run, why)
+
+    def with_scaler():
+        kind = "cuda" if REAL else stand_in.NAME
+        plugin = MixedPrecision("16-mixed", kind, torch.amp.GradScaler(kind))
+        strategy = strategy_of("elastic", process_group_backend=backend)
+        return train(tmp_path, strategy, Overflows().float(), plugins=[plugin], val=None, max_epochs=1)
+
+    monkeypatch.setattr(Run, "restart_from_first", noted)
+    assert [rank.get("restarted") for rank in on_device(with_scaler)] == [None, None]
+
+
+@needs_stand_in
+def test_a_stopwatch_leaves_out_the_work_that_was_queued():
+    def measure():
+        runtime = torch.get_device_module(device())
+        busy(0.5)
+        watch = Stopwatch(device())
+        busy(0.1)
+        runtime.current_stream().synchronize()
+        waited = watch.seconds()
+        busy(1000)
+        return waited, Stopwatch(device()).seconds()
+
+    waited, not_reached = on_device(measure)
+    assert 0.099 < waited < 0.6
+    assert not_reached == 0
+
+
+STEP = 0.1
+"""Seconds of a step on the device."""
+
+
+class Queued(Linear):
+    """The host can be two steps ahead of the device."""
+
+    def training_step(self, batch, batch_idx):
+        busy(STEP, kernels=500)
+        return self.layer.weight.square().sum() * (1 + self.global_rank)
+
+    def on_train_end(self):
+        self.exchanges = self.trainer.strategy.exchange.stats.exchanges
+
+
+@pytest.mark.long
+@needs_stand_in
+@pytest.mark.parametrize("name", ["elastic", "local sgd", "local sgd, auto"])
+def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name):
+    def body():
+        module, strategy, metrics = Queued(), strategy_of(name, start_method="popen"), {}
+        monkeypatch.setattr(gain, "summary", lambda found: str(metrics.update(found)))
+        options = {"devices": 1, "num_nodes": 2, "max_epochs": 1, "use_distributed_sampler": True}
+        make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(module, DataLoader(torch.zeros(160)))
+        return metrics, module.exchanges
+
+    for metrics, exchanges in on_device(lambda: started(tmp_path, 2, body, "NODE_RANK")):
+        assert metrics["speedup"] == pytest.approx(metrics["samples_per_second"] * STEP, rel=0.1)
+        assert exchanges >= 3
+
+
+@pytest.mark.cases("elastic, 4 bits")
+@needs_stand_in
+@pytest.mark.parametrize("name", ["elastic, 4 bits", "pull, links", "outer step", "diloco", "downpour"])
+def test_a_training_works_with_the_device_as_default(tmp_path, name):
+    def with_default():
+        module = Network()
+        with device():
+            train(tmp_path, strategy_of(name), module, max_epochs=1)
+            return train(tmp_path, strategy_of(name), module, ckpt_path=tmp_path / "epoch=0.ckpt")
+
+    first, second = states(on_device(with_default))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)

@@ -1,0 +1,81 @@
+"""The tests on the stand-in device find errors with streams: each is planted in a copy of the project."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+from environments import LEAN
+
+from benchmarks import ROOT
+from benchmarks.shared import stand_in
+
+STAGING, PAIRWISE = "replica/snapshots/staging.py", "transport/pairwise"
+LIKE_THE_CPU = "tests/gpu/test_streams.py::test_a_training_has_no_race_and_equals_that_on_the_cpu[{}]".format
+DOWNPOUR = "tests/gpu/test_streams.py::test_a_training_at_each_ranks_pace_has_no_race[downpour-options1]"
+
+ERRORS = {
+    "the copy does not wait for the packing": (
+        (STAGING, "packed.wait(self._stream)", "pass"),
+        (LIKE_THE_CPU("shared memory"), "race: "),
+    ),
+    "a link sends before the copy is complete": (
+        (f"{PAIRWISE}/channels.py", "staged.ready()", "pass"),
+        (LIKE_THE_CPU("links"), "race: "),
+    ),
+    "a snapshot is announced too early": (
+        (f"{PAIRWISE}/link_transport.py", "    staged.ready()\n", ""),
+        (LIKE_THE_CPU("shared memory"), "are not"),
+    ),
+    "packing does not wait for the last copy": (
+        (STAGING, "self._last.copied.wait(self._streams.current_stream(self.device))", "pass"),
+        (LIKE_THE_CPU("outer step"), "race: "),
+    ),
+    "a thread waits on the first GPU": (
+        (STAGING, "with selected(self._staging.device):", "if True:"),
+        (LIKE_THE_CPU("links"), "context on the first GPU"),
+    ),
+    "a push is read before it is on the host": (
+        ("replica/snapshots/flat.py", "[index], sources)", "[index], sources, non_blocking=True)"),
+        (DOWNPOUR, "race: "),
+    ),
+    "a pull is overwritten while it is copied": (
+        ("replica/snapshots/pieces.py", "[where].to(self.device)\n", "[where].to(self.device, non_blocking=True)\n"),
+        (DOWNPOUR, "race: "),
+    ),
+    "mixing does not wait for NCCL": (
+        (f"{PAIRWISE}/nccl.py", "dist.batch_isend_irecv(operations) if", "dist.batch_isend_irecv(operations)[:0] if"),
+        (LIKE_THE_CPU("nccl"), "race: "),
+    ),
+    "a collective gets a tensor of the CPU": (
+        ("replica/consensus/model.py", "device=collective_device())", 'device="cpu")'),
+        (LIKE_THE_CPU("nccl"), "No backend type associated with device type cpu"),
+    ),
+}
+"""For each error: the file, its text and the replacement; the test that must fail, and what it then says."""
+
+
+@pytest.mark.parametrize("error", ERRORS)
+def test_an_error_has_one_place_in_the_package(error):
+    (path, old, _), _ = ERRORS[error]
+    assert (ROOT / "lightning_gossip" / path).read_text().count(old) == 1
+
+
+@pytest.mark.soak
+@pytest.mark.processes
+@pytest.mark.skipif(stand_in.COMPILER is None, reason="the stand-in device needs a C++ compiler")
+@pytest.mark.parametrize("error", ERRORS)
+def test_a_planted_error_is_found(tmp_path, error):
+    (path, old, new), (test, said) = ERRORS[error]
+    for folder in ("lightning_gossip", "benchmarks", "examples", "tests"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("stored", "results", "data"))
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "build").symlink_to(stand_in.library().parent)
+    file = tmp_path / "lightning_gossip" / path
+    file.write_text(file.read_text().replace(old, new))
+    command = sys.executable, "-m", "pytest", test
+    done = subprocess.run(command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=170, check=False)
+    assert done.returncode == 1, done.stdout[-3000:]
+    assert said in done.stdout, done.stdout[-3000:]

@@ -1,0 +1,53 @@
+"""Trainings whose copies run beside the steps have no race, and the results of the CPU."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from gpu_fits import states, train
+from on_device import LIKE_THE_CPU, device, needs_nccl, needs_stand_in, on_device
+from schemes import strategy_of
+
+from benchmarks.shared.stand_in import Findings
+
+pytestmark = pytest.mark.device
+
+NCCL = {"process_group_backend": "nccl"}
+CASES = {
+    "shared memory": ("elastic", {}),
+    "links": ("elastic", {"shared_memory": False}),
+    "nccl": ("elastic", NCCL),
+    "nccl, 4 bits": ("elastic, 4 bits", NCCL),
+    "4 bits": ("elastic, 4 bits", {}),
+    "outer step": ("outer step", {"probability": 0.5}),
+    "push": ("push", {"probability": 0.5}),
+    "local sgd": ("local sgd", {"period": 4}),
+    "diloco": ("diloco, fragments", {"outer_warmup": 0}),
+}
+
+
+@pytest.mark.cases("shared memory", "nccl")
+@pytest.mark.parametrize("case", [pytest.param(name, marks=[needs_nccl()] * ("nccl" in name)) for name in CASES])
+def test_a_training_has_no_race_and_equals_that_on_the_cpu(tmp_path, case):
+    name, options = CASES[case]
+    found = on_device(lambda: train(tmp_path, strategy_of(name, **options)))
+    on_cpu = strategy_of(name, **options | {"process_group_backend": "gloo"})
+    torch.testing.assert_close(states(found), states(train(tmp_path, on_cpu, accelerator="cpu")), **LIKE_THE_CPU)
+    assert all(bool(rank["nccl"]) <= ("nccl" in case) for rank in found), "the package used NCCL unasked"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "options"), [("local sgd, auto", {"wire_dtype": "int4"}), ("downpour", {})])
+def test_a_training_at_each_ranks_pace_has_no_race(tmp_path, name, options):
+    first, second = states(on_device(lambda: train(tmp_path, strategy_of(name, **options), rows=200)))
+    assert all(value.isfinite().all() and torch.equal(value, second[key]) for key, value in first.items())
+
+
+@needs_stand_in
+def test_the_stand_in_reports_a_read_before_the_copy_is_complete():
+    def read_early():
+        target = torch.zeros(4, pin_memory=True)
+        return target.copy_(torch.ones(4, device=device()), non_blocking=True).sum()
+
+    with pytest.raises(Findings, match="race: the host reads"):
+        on_device(read_early)
