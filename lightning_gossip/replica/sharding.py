@@ -113,7 +113,9 @@ def assembled(state: Mapping[str, Any], module: nn.Module) -> dict[str, Any]:
     kept: dict[tuple[Any, ...], Tensor] = {}  # by place, so that a file has tied weights once
 
     def assemble(tensor: DTensor) -> Tensor | None:
-        values = tensor.full_tensor().detach()
+        # after `fit` the shards are on the CPU, which NCCL does not serve
+        there: Any = with_shard(tensor, tensor.to_local().detach().to(tensor.device_mesh.device_type))
+        values = there.full_tensor()
         return kept.setdefault((local(tensor).data_ptr(), tensor.shape), values.cpu()) if keeps else None
 
     return dict(tree_map_only(is_distributed, assemble, state))
