@@ -142,7 +142,7 @@ class ServerOptimizer:
         Raises:
             ValueError: if the state has anything but scalars and tensors of the parameter's shape.
         """
-        parameter = torch.zeros(2, dtype=dtype, requires_grad=True)
+        parameter = torch.zeros(2, dtype=dtype, requires_grad=True, device="cpu")
         parameter.grad = torch.zeros_like(parameter)
         optimizer = self.build([parameter])
         optimizer.step()

@@ -188,14 +188,16 @@ class Setup:
     def allocate(self) -> list[Tensor]:
         """Return uninitialised buffers for the parameters: a 1-D tensor per segment."""
         pairs = zip(self.dtypes, self.numels, strict=True)
-        return [torch.empty(numel, dtype=DTYPES[dtype]) for dtype, numel in pairs]
+        return [torch.empty(numel, dtype=DTYPES[dtype], device="cpu") for dtype, numel in pairs]
 
     def allocate_state(self) -> list[dict[str, Tensor]]:
         """Return uninitialised buffers for the optimizer's state: tensors by name, per segment."""
         buffers: list[dict[str, Tensor]] = []
         for dtype, numel in zip(self.dtypes, self.numels, strict=True):
             kept = self.optimizer.state_tensors(DTYPES[dtype]) if self.optimizer is not None else []
-            buffers.append({k.name: torch.empty(() if k.is_scalar else (numel,), dtype=k.dtype) for k in kept})
+            buffers.append(
+                {k.name: torch.empty(() if k.is_scalar else (numel,), dtype=k.dtype, device="cpu") for k in kept}
+            )
         return buffers
 
     def to_json(self) -> dict[str, Any]:
@@ -291,7 +293,7 @@ def receive_json(link: Link, header: Header) -> Any:
     """
     require(0 < header.nbytes <= MAX_JSON, f"invalid size of a JSON payload: {header.nbytes} bytes")
     require(header.layout == 0, f"expected JSON, got {header}")
-    payload = torch.zeros(header.nbytes, dtype=torch.uint8)
+    payload = torch.zeros(header.nbytes, dtype=torch.uint8, device="cpu")
     link.receive(payload)
     try:
         return json.loads(payload.numpy().tobytes(), parse_constant=_no_constant)

@@ -131,7 +131,7 @@ def _common(one: _Place, other: _Place) -> str:
         return "all"
     begin, end = min(one.start, other.start), max(one.end, other.end)
     unit = math.gcd(one.itemsize, other.itemsize, one.start - other.start)
-    memory = torch.zeros((end - begin) // unit, dtype=torch.bool)
+    memory = torch.zeros((end - begin) // unit, dtype=torch.bool, device="cpu")
 
     def elements(place: _Place) -> Tensor:
         strides = *(stride // unit for stride in place.strides), 1

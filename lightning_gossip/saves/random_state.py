@@ -18,10 +18,10 @@ def rng_state() -> dict[str, Any]:
     # numpy's global generator, which many datasets and transforms use
     numpy: dict[str, Any] = dict(zip(_NUMPY, np.random.get_state(legacy=True), strict=True))
     return {
-        "python": {"version": version, "words": torch.tensor(words), "gauss": gauss},
+        "python": {"version": version, "words": torch.tensor(words, device="cpu"), "gauss": gauss},
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state_all() if torch.cuda.is_available() else [],
-        "numpy": numpy | {"keys": torch.tensor(numpy["keys"].astype(np.int64))},
+        "numpy": numpy | {"keys": torch.tensor(numpy["keys"].astype(np.int64), device="cpu")},
     }
 
 
