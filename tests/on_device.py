@@ -72,7 +72,7 @@ def busy(seconds, kernels=1):
         torch.cuda._sleep(int(seconds / kernels * 1.7e9))  # cycles
 
 
-def on_device(function, piece=2**11, timeout=120):
+def on_device(function, piece=2**11, timeout=120, traced=True):
     """Return the result of `function`, called in a fork that has the device; its pieces suit small models."""
     if not REAL and stand_in.COMPILER is None:
         pytest.skip("the stand-in device needs a C++ compiler")
@@ -84,4 +84,4 @@ def on_device(function, piece=2**11, timeout=120):
             dist.Backend.default_device_backend_map["cuda"] = "gloo"
         return function()
 
-    return (stand_in.in_fork if REAL else stand_in.run)(with_small_pieces, timeout)
+    return stand_in.in_fork(with_small_pieces, timeout) if REAL else stand_in.run(with_small_pieces, timeout, traced)

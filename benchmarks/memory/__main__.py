@@ -59,7 +59,7 @@ def measure(setup: str, dtype: torch.dtype, layers: int) -> dict[str, float]:
         stand_in.use_pieces_of(_WIDTH**2)
         return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype))
 
-    small, large = (stand_in.run(partial(train, count), timeout=600) for count in (layers, 2 * layers))
+    small, large = (stand_in.run(partial(train, count), timeout=600, traced=False) for count in (layers, 2 * layers))
     trained = layers * _WIDTH**2 * dtype.itemsize
     slopes = {phase: [(b - a) / trained for a, b in zip(small[phase], large[phase], strict=True)] for phase in PHASES}
     host = {f"host_{phase}": round(slopes[phase][1] - slopes[phase][0], 2) for phase in PHASES[1:4]}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from forked import Linear, recorded
@@ -64,7 +66,7 @@ def test_a_stopwatch_leaves_out_the_work_that_was_queued():
     assert not_reached == 0
 
 
-STEP = 0.1
+STEP = 0.25
 """Seconds of a step on the device."""
 
 
@@ -81,13 +83,15 @@ class Queued(Linear):
 
 @pytest.mark.long
 @needs_stand_in
-@pytest.mark.parametrize("name", ["elastic", "local sgd", "local sgd, auto"])
-def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name):
+@pytest.mark.parametrize(("name", "steps"), [("elastic", 30), ("local sgd", 30), ("local sgd, auto", 70)])
+def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name, steps):
     def body():
         module, strategy, metrics = Queued(), strategy_of(name, start_method="popen"), {}
         monkeypatch.setattr(gain, "summary", lambda found: str(metrics.update(found)))
         options = {"devices": 1, "num_nodes": 2, "max_epochs": 1, "use_distributed_sampler": True}
-        make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(module, DataLoader(torch.zeros(160)))
+        make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(
+            module, DataLoader(torch.zeros(2 * steps))
+        )
         return metrics, module.exchanges
 
     for metrics, exchanges in on_device(lambda: started(tmp_path, 2, body, "NODE_RANK")):
@@ -95,15 +99,16 @@ def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name
         assert exchanges >= 3
 
 
-@pytest.mark.cases("elastic, 4 bits")
+@pytest.mark.long
 @needs_stand_in
 @pytest.mark.parametrize("name", ["elastic, 4 bits", "pull, links", "outer step", "diloco", "downpour"])
 def test_a_training_works_with_the_device_as_default(tmp_path, name):
     def with_default():
-        module = Network()
+        # torch's own sampler cannot shuffle then
+        once = partial(train, tmp_path, module=Network(), rows=24, use_distributed_sampler=False)
         with device():
-            train(tmp_path, strategy_of(name), module, max_epochs=1)
-            return train(tmp_path, strategy_of(name), module, ckpt_path=tmp_path / "epoch=0.ckpt")
+            once(strategy_of(name), max_epochs=1)
+            return once(strategy_of(name), ckpt_path=tmp_path / "epoch=0.ckpt")
 
     first, second = states(on_device(with_default))
     torch.testing.assert_close(first, second, rtol=0, atol=0)

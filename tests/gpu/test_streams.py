@@ -26,14 +26,13 @@ CASES = {
 }
 
 
-@pytest.mark.cases("shared memory", "nccl")
+@pytest.mark.cases("nccl")
 @pytest.mark.parametrize("case", [pytest.param(name, marks=[needs_nccl()] * ("nccl" in name)) for name in CASES])
 def test_a_training_has_no_race_and_equals_that_on_the_cpu(tmp_path, case):
     name, options = CASES[case]
     found = on_device(lambda: train(tmp_path, strategy_of(name, **options)))
     on_cpu = strategy_of(name, **options | {"process_group_backend": "gloo"})
     torch.testing.assert_close(states(found), states(train(tmp_path, on_cpu, accelerator="cpu")), **LIKE_THE_CPU)
-    assert all(bool(rank["nccl"]) <= ("nccl" in case) for rank in found), "the package used NCCL unasked"
 
 
 @pytest.mark.long

@@ -68,12 +68,15 @@ def use_pieces_of(numel: int) -> None:
     pieces.DEVICE_PIECE = mean.MESSAGE = narrow.MESSAGE = numel
 
 
-def run(function: Callable[[], T], timeout: float = 120) -> T:
-    """Call ``function`` as :func:`in_fork` does, with the device; raise :class:`Findings` of any of its processes."""
+def run(function: Callable[[], T], timeout: float = 120, traced: bool = True) -> T:
+    """Call ``function`` as :func:`in_fork` does, with the device; raise :class:`Findings` of any of its processes.
+
+    If it is not ``traced``, it runs several times as fast, and only bytes on the device are counted: no race is found.
+    """
 
     def with_device() -> T:
         _load(built)
-        with tracer.Tracer():
+        with tracer.install() if traced else tracer.only_collectives():
             return function()
 
     built = library()
@@ -163,5 +166,4 @@ def _load(built: Path) -> None:
     torch.optim.Optimizer._accelerator_graph_capture_health_check = lambda self: None
     torch.accelerator.empty_cache = lambda: None
     torch.cuda._is_in_bad_fork = lambda: False  # Lightning would refuse to fork ranks, which use no CUDA
-    tracer.install()
     nccl.install()

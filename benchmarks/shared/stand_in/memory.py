@@ -13,6 +13,7 @@ from __future__ import annotations
 import ctypes
 import weakref
 from dataclasses import dataclass, field
+from itertools import takewhile
 from types import SimpleNamespace
 from typing import Any
 
@@ -45,7 +46,17 @@ class _Access:
 class _Block:
     owner: Stream
     recorded: set[int] = field(default_factory=set)  # by `record_stream`
-    accesses: dict[tuple[int, int, int, bool], _Access] = field(default_factory=dict)
+    accesses: dict[int, dict[tuple[int, int, bool], _Access]] = field(default_factory=dict)  # by stream, oldest first
+
+    def note(self, access: _Access) -> None:
+        own, key = self.accesses.setdefault(access.stream, {}), (access.begin, access.end, access.writes)
+        own.pop(key, None)
+        own[key] = access
+
+    def unordered(self, clock: Clock) -> list[_Access]:
+        """Return the accesses that a stream with this clock has not waited for."""
+        latest_first = (reversed(each.values()) for each in self.accesses.values())
+        return [access for each in latest_first for access in takewhile(lambda a: not _is_before(a, clock), each)]
 
 
 _blocks: dict[int, _Block] = {}  # of the device, by storage
@@ -58,6 +69,8 @@ def _is_before(access: _Access, clock: Clock) -> bool:
 
 
 def _span(tensor: Tensor) -> tuple[int, int]:
+    if tensor.is_contiguous():
+        return (begin := tensor.data_ptr()), begin + tensor.nbytes
     last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize
 
@@ -87,8 +100,9 @@ def _block_of(tensor: Tensor) -> _Block:
 def _free(key: int) -> None:
     with lock:
         block = _blocks.pop(key)
-        safe = {block.owner.number, *block.recorded}
-        block.owner.freed += [access for access in block.accesses.values() if access.stream not in safe]
+        block.owner.freed += [
+            access for access in block.unordered(block.owner.clock) if access.stream not in block.recorded
+        ]
 
 
 def launch(reads: list[Tensor], writes: list[Tensor], on: Stream | None = None) -> list[_Access]:
@@ -101,12 +115,12 @@ def launch(reads: list[Tensor], writes: list[Tensor], on: Stream | None = None) 
                 continue
             access = _Access(on.number, on.clock[on.number], *_span(tensor), is_written, place)
             block = None if tensor.is_cpu else _block_of(tensor)
-            earlier = list(_copies if block is None else block.accesses.values())
+            earlier = list(_copies) if block is None else block.unordered(on.clock)
             _check(earlier, access.begin, access.end, is_written, on.clock, f"stream {on.number}")
             if block is None:
                 of_host.append(access)
             else:
-                block.accesses[on.number, access.begin, access.end, is_written] = access
+                block.note(access)
     return of_host
 
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.distributed import ProcessGroupGloo
 from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass_type
-from torch.utils._pytree import tree_leaves
 
 from benchmarks.shared.stand_in.memory import is_locked, launch, pinned, transfer, used_by_host
 from benchmarks.shared.stand_in.streams import NAME, count, current_stream
@@ -55,14 +57,15 @@ class Tracer(TorchDispatchMode):
             return pinned(func(*args, **kwargs))
         if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
             return copied
-        named = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
-        changed = [each.name for each in func._schema.arguments if each.alias_info and each.alias_info.is_write]
+        names, changed = _arguments(func)
+        named = dict(zip(names, args, strict=False)) | kwargs
         writes = _tensors([named.get(name) for name in changed])
         reads = [] if kind in _NO_KERNEL else _tensors([v for name, v in named.items() if name not in changed])
         used_by_host(reads, False)
         used_by_host(writes, True)
         result = func(*args, **kwargs)
-        writes += [] if changed else _tensors(result)  # the allocating stream may still use new memory
+        if not changed:  # the allocating stream may still use new memory
+            writes += _tensors(result if isinstance(result, tuple) else [result])
         if any(map(is_there, reads + writes)):
             if named.get("generator") is not None:  # the stand-in has none of its own
                 raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
@@ -97,8 +100,16 @@ def _cross(one: torch.device, other: torch.device) -> bool:
     return {one.type, other.type} == {"cpu", NAME}
 
 
-def _tensors(values: Any) -> list[Tensor]:
-    return [value for value in tree_leaves(values) if isinstance(value, Tensor) and value.layout is torch.strided]
+@cache
+def _arguments(func: Any) -> tuple[list[str], list[str]]:
+    """Return the names of an operation's arguments, and of those that it changes."""
+    arguments = func._schema.arguments
+    return [each.name for each in arguments], [a.name for a in arguments if a.alias_info and a.alias_info.is_write]
+
+
+def _tensors(values: Iterable[Any]) -> list[Tensor]:
+    flat = (each for value in values for each in (value if isinstance(value, list | tuple) else (value,)))
+    return [value for value in flat if isinstance(value, Tensor) and value.layout is torch.strided]
 
 
 def _checked(function: Callable[..., Any], writes: bool) -> Callable[..., Any]:
@@ -109,8 +120,20 @@ def _checked(function: Callable[..., Any], writes: bool) -> Callable[..., Any]:
     return checked
 
 
-def install() -> None:
-    """Follow threads that start from now on, and what links send and receive."""
+def only_collectives() -> AbstractContextManager[None]:
+    """Follow only the collectives that would not work otherwise; in the place of :func:`install`."""
+
+    def traced(collective: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with Tracer():
+            return collective(*args, **kwargs)
+
+    for name in ("broadcast", "all_reduce", "all_gather", "all_to_all_single", "barrier"):
+        setattr(dist, name, partial(traced, getattr(dist, name)))
+    return nullcontext()
+
+
+def install() -> Tracer:
+    """Follow threads that start from now on, and what links send and receive; return the context for this thread."""
     for name in ("send", "recv"):
         setattr(ProcessGroupGloo, name, _checked(getattr(ProcessGroupGloo, name), writes=name == "recv"))
     begin = threading.Thread._bootstrap_inner
@@ -120,3 +143,4 @@ def install() -> None:
             begin(thread)
 
     threading.Thread._bootstrap_inner = traced
+    return Tracer()
