@@ -181,3 +181,24 @@ def test_an_invalid_header_is_rejected() -> None:
         Header.from_tensor(torch.arange(8))
     header = Header(1, 2, 3, 4, 5, 6)
     assert Header.from_tensor(header.to_tensor()) == header
+
+
+def test_payloads_do_not_wait_for_the_header() -> None:
+    store, header, checked = HashStore(), Header(Kind.SNAPSHOT, 1, 4), []
+    early, late = (Link(store, gloo_device(), *ends, LIMIT) for ends in ("ab", "ba"))
+    payloads = torch.arange(16, dtype=torch.uint8).view(4, 4)
+
+    def trade() -> None:
+        early.expect_header(checked.append)
+        early.swap(payloads[0], payloads[1])
+
+    def send_header_last() -> None:
+        late.swap(payloads[2], payloads[3])
+        late.send(header)
+        late.flush()
+
+    for job in (early.submit(trade), late.submit(send_header_last)):
+        job.result(20)
+    early.close(), late.close()
+    assert checked == [header]
+    assert payloads[:, 0].tolist() == [0, 8, 8, 0]
