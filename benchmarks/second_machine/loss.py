@@ -117,25 +117,28 @@ def measure(args: argparse.Namespace) -> None:
                 trainings.append((name, batches, lr, steps, megabits / (transfer * args.step)))
         for setup, batches, lr, steps, mbit in trainings:
             key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
+            key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
                 with tempfile.TemporaryDirectory() as folder:
                     package = unpack(BEFORE, Path(folder)) if setup.startswith("before") else None
                     train = partial(fit, task, batches, lr, seed)
                     result = on_machines(train, steps, link_of(setup, mbit), package=package)
-                append(args.out, [row := {"setup": setup, "seed": seed, "batches": batches, "lr": lr} | result], 6)
+                row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result
+                append(args.out, [row], 6)
                 print(row, flush=True)
 
 
 def figure(rows: list[Row]) -> Figure:
     """Return the final loss against the time of the whole training: means, and the range over seeds."""
     made = new_figure(6.8, 3.6)
-    axes, (seconds, found) = made.subplots(), alone(rows)
+    measured = [name for name in PAIRS if find(rows, {"setup": name})]
+    far = [name for name in measured if name.startswith("far")]
+    axes, (seconds, found) = made.subplots(), alone(rows, (far or measured)[0])
     losses = np.array([[float(row["loss"]) for row in some] for some in found])
     axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster machine alone, three lengths of training")
     axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
-    far = [name for name in PAIRS if name.startswith("far") and find(rows, {"setup": name})]
     axes.set_title(f"round trip of {ROUND_TRIP_MS} ms" if far else "no added latency")
-    for name, colour in zip(far or [name for name in PAIRS if find(rows, {"setup": name})], COLOURS, strict=False):
+    for name, colour in zip(far or measured, COLOURS, strict=False):
         slower, transfer = PAIRS[name]
         if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
             took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
@@ -157,7 +160,12 @@ def main() -> None:
     add("--seeds", type=listed(int), default=[0, 1, 2], help="of the choice and order of the windows")
     add("--lrs", type=listed(float), default=[2.5e-5, 5e-5, 1e-4, 2e-4], help="highest learning rates")
     add("--steps", type=at_least(4), default=400, help="of the first machine of two")
-    add("--step", type=float, default=0.1, help="seconds of its step; more than this processor needs")
+    add(
+        "--step",
+        type=float,
+        default=0.1,
+        help="seconds of its step; more than this processor needs, or it has no time for rounds",
+    )
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
@@ -165,7 +173,7 @@ def main() -> None:
         with exiting():
             measure(args)
     rows = read(args.out)
-    if find(rows, {"setup": "clock"}) and find(rows, {"setup": "alone"}):
+    if {"clock", "alone"} < {row["setup"] for row in rows}:
         cells = [(name, median_and_range(sooner(rows, name))) for name in PAIRS]
         show("the same loss", ("second machine : steps of a transfer", "times sooner"), cells)
         draw({args.out.with_suffix(".png"): lambda: figure(rows)})

@@ -16,7 +16,8 @@ def faster(rows: list[Row], case: str) -> list[float]:
     def speeds(name: str) -> list[float]:
         return [int(row["batches"]) / float(row["seconds"]) for row in find(rows, {"case": name})]
 
-    own = speeds("short:alone" if case.startswith("short:") else "alone")
+    group = case.partition(":")[0]
+    own = speeds(f"{group}:alone" if group in ("short", "far") else "alone")
     return [speed / median(own) for speed in speeds(case)] if own else []
 
 
@@ -27,9 +28,11 @@ def best(rows: list[Row], **where: Any) -> list[Row]:
     return min(by_rate, key=lambda some: (-len(some), fmean(float(row["loss"]) for row in some)), default=[])
 
 
-def alone(rows: list[Row]) -> tuple[np.ndarray, list[list[Row]]]:
-    """Return the seconds of one machine's trainings, ascending, and the rows of each."""
-    step = median(float(row["seconds"]) / int(row["batches"]) for row in find(rows, {"setup": "clock"}))
+def alone(rows: list[Row], setup: str) -> tuple[np.ndarray, list[list[Row]]]:
+    """Return the seconds of one machine's trainings at the step time of ``setup``, ascending, and the rows of each."""
+    (given,) = {row["step"] for row in find(rows, {"setup": setup})}
+    clocks = find(rows, {"setup": "clock", "step": given})
+    step = median(float(row["seconds"]) / int(row["batches"]) for row in clocks)
     lengths = sorted({int(row["batches"]) for row in find(rows, {"setup": "alone"})})
     return step * np.array(lengths), [best(rows, setup="alone", batches=length) for length in lengths]
 
@@ -39,7 +42,9 @@ def sooner(rows: list[Row], setup: str) -> list[float]:
 
     The mean loss of one machine is interpolated in the logarithm of its time, and counts as constant outside.
     """
-    seconds, found = alone(rows)
+    if not find(rows, {"setup": setup}):
+        return []
+    seconds, found = alone(rows, setup)
     losses = [-fmean(float(row["loss"]) for row in some) for some in found]
     ends = [(float(row["loss"]), float(row["seconds"])) for row in best(rows, setup=setup)]
     return [float(np.exp(np.interp(-reached, losses, np.log(seconds)))) / took for reached, took in ends]

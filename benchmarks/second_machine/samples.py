@@ -66,16 +66,18 @@ CASES = {
     "short:alone": replace(SHORT, machines=(1,)),
     "short:plain": SHORT,
     **{f"short:{name}": replace(SHORT, program=(name,)) for name in ("sync_dist", "max_time", "sampler", "stream")},
-    "alone": Case((1,)),
+    "far:alone": Case((1,)),
     "far:plain": FAR,
     "far:logger": replace(FAR, program=("logger", "sync_dist")),
     "far:min_replicas": replace(FAR, program=("min_replicas",)),
-    "far:150ms": Case(link=Link(100, 150)),
     "far:loss": Case(link=Link(100, 40, 0.001)),
+    "far:150ms": Case(link=Link(100, 150)),
+    "far:0ms": Case(),
+    "alone": Case((1,)),
     **{f"{name}:{mbit}": Case(machines, Link(mbit)) for mbit in (100, 1000) for name, machines in SETUPS.items()},
     **{f"{name}:falling": Case(machines, falls=True) for name, machines in SETUPS.items()},
 }
-"""By importance. A case is compared with "short:alone" or with "alone"."""
+"""By importance. A case is compared with "short:alone", "far:alone" or "alone"."""
 
 PHASES = ("start", "steps", "validations", "checkpoints_and_end")
 WIDTH = 1024
@@ -188,7 +190,7 @@ def cells(rows: list[Row], name: str) -> list[str]:
     """Return the table's row of a case."""
     case, own = CASES[name], [row for row in find(rows, {"case": name}) if row["start"]]
     seconds = [f"{median(float(row[phase]) for row in own):.1f}" if own else "" for phase in PHASES]
-    plan = "" if len(case.machines) == 1 or case.falls or case.link.loss else f"{planned(case):.2f}"
+    plan = "" if len(case.machines) == 1 or case.falls else f"{planned(case):.2f}"
     return [name, median_and_range(faster(rows, name)), plan, *seconds]
 
 
