@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import time
 from datetime import timedelta
 from functools import partialmethod
 
@@ -71,6 +72,34 @@ def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
     assert len(ranks[0]["steps"]) == 13
     assert ranks[0]["distances"][-1] > 0
     torch.testing.assert_close(module.state_dict(), ranks[3]["state"], rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_shards_travel_in_parts_in_turn(tmp_path, monkeypatch):
+    """Each shard has its own clock, so no replay is common to them. A fault would leave replicas apart."""
+    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.parts_for", lambda *_: 4)
+    monkeypatch.setattr("lightning_gossip.rules.clock.OWN_WORK", float("inf"))
+    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.seconds_between_rounds", lambda *_: 0)
+
+    class Frozen(Network):
+        """Stops learning in the second epoch, in which parts alone must make the replicas equal."""
+
+        def on_train_epoch_start(self):
+            self.optimizers().param_groups[0]["lr"] *= self.current_epoch == 0
+
+        def on_train_batch_end(self, *_):
+            time.sleep(0.01)
+
+        def on_train_epoch_end(self):
+            self.trainer.callbacks[0].seen["record"] = list(self.trainer.strategy.exchange.record)
+
+    ranks = train(tmp_path, Frozen(), "local sgd, auto", data=regression(640), limit_val_batches=0)
+    for rank in ranks:
+        assert {eighth for entry in rank["record"] for eighth in range(*entry.get("range", [0]))} == set(range(8))
+    one, other = (ranks[rank]["steps"] for rank in (0, 2))
+    assert any(not torch.equal(one[80][name], other[80][name]) for name in one[80])
+    torch.testing.assert_close(one[-1], other[-1], rtol=0, atol=1e-12)
+    torch.testing.assert_close(ranks[0]["state"], one[-1], rtol=0, atol=1e-12)
 
 
 class Wide(Network):
