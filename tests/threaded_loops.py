@@ -132,7 +132,7 @@ class Loops:
         monkeypatch.setattr("lightning_gossip.exchange.run.before_updates", lambda _: lambda: None)
         monkeypatch.setattr(common, "FaultTolerance", self._fault_tolerance_of)
         monkeypatch.setattr("lightning_gossip.membership.elastic.StateTransfer", self._donor)
-        monkeypatch.setattr(consensus, "all_reduce_", self._dying(consensus.all_reduce_, "within the collective"))
+        monkeypatch.setattr(consensus, "gathered_bytes", self._dying(consensus.gathered_bytes, "within the collective"))
 
     def _fault_tolerance_of(self, min_replicas: int, lost_after: timedelta, **rest: int) -> FaultTolerance:
         return FaultTolerance(min_replicas, lost_after, self.here.process, self.gone.__contains__)

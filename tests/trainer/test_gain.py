@@ -24,15 +24,16 @@ from lightning_gossip.trainer import gain
 
 
 def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
-    times = {"validations": 15, "checkpoints": 5}
+    times = {"validations": 15, "checkpoints": 5, "round_trips": 90, "seconds_round_trips": 0.1}
     sheets = [
         {"machine": 0, "samples": 300, "steps": 75, "waiting": 5} | times,
         {"machine": 0, "samples": 300, "steps": 75, "waiting": 5} | times,
-        {"machine": 1, "samples": 900, "steps": 72, "waiting": 8} | times,
+        {"machine": 1, "samples": 900, "steps": 72, "waiting": 8} | times | {"seconds_round_trips": 3.6},
     ]
     assert gain.summary(gain.metrics_of(sheets)).splitlines() == [
         "Samples: machine 0 40%, machine 1 60%.",
-        "Time on machine 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s.",
+        "Time on machine 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
+        " 90 round trips at barriers took 3.6 s.",
         "Speed: 15.0 samples/s, 1.20 times the 12.5 of machine 1 in its own steps.",
     ]
 
@@ -79,4 +80,5 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
     logged = {tag.removeprefix("gain/"): events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
     assert logged["speedup"] < 1
     assert logged["seconds_waiting"] > logged["seconds_steps"] > 0
-    assert min(logged["seconds_validations"], logged["seconds_checkpoints"]) > 0
+    assert min(logged["seconds_validations"], logged["seconds_checkpoints"], logged["seconds_round_trips"]) > 0
+    assert 20 < logged["round_trips"] < 60

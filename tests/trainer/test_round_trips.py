@@ -1,20 +1,19 @@
 """Small values travel with a barrier, and are what torch's collectives would give; a fit needs few of either."""
 
 import math
-import threading
-from collections import Counter
 from functools import partial
 from pathlib import PurePath
 
 import pytest
 import torch
-import torch.distributed as dist
 from forked import Linear, fit, recorded, regression
+from lightning.pytorch.callbacks import ModelCheckpoint
+from round_trips import RoundTrips, longest
+from schemes import SCHEMES, strategy_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy
-from lightning_gossip.coordination.coordinator import Coordinator
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
+from lightning_gossip.tools.plan.gain import START_TRIPS, VALIDATION_TRIPS
 
 pytestmark = pytest.mark.forks
 
@@ -22,46 +21,30 @@ MEMBERSHIPS = pytest.mark.parametrize("min_replicas", [None, 1], ids=["fixed", "
 
 
 @pytest.fixture
-def waits(monkeypatch):
-    """Count the training thread's barriers, votes and collectives."""
-    counted = Counter()
-
-    def count(owner, name, kind):
-        function = getattr(owner, name)
-
-        def counting(*arguments, **options):
-            counted[kind] += threading.current_thread() is threading.main_thread()
-            return function(*arguments, **options)
-
-        monkeypatch.setattr(owner, name, counting)
-
-    count(Coordinator, "barrier", "barriers")
-    count(ElasticCoordinator, "agree", "votes")
-    for name in ("allreduce", "allgather", "broadcast", "barrier", "alltoall_base"):
-        count(dist.ProcessGroup, name, "collectives")
-    return counted
+def trips(monkeypatch):
+    return RoundTrips(monkeypatch)
 
 
 class Shares(Linear):
-    def __init__(self, waits):
+    def __init__(self, trips):
         super().__init__()
-        self.waits = waits
+        self.trips = trips
 
     def on_train_start(self):
         strategy, rank = self.trainer.strategy, self.global_rank
-        before = self.waits["collectives"]
+        self.trips.take()
         numbers = [torch.tensor(rank + 0.25), torch.tensor([rank**2]), torch.tensor(0.1 * rank, dtype=torch.float64)]
         small = [strategy.reduce(x.clone(), reduce_op=op) for x in numbers for op in ("mean", "sum", "min", "max")]
         texts = [strategy.broadcast({"rank": (rank,)}, src=2), strategy.broadcast(rank or PurePath(), src=1)]
-        recorded(self)["collectives"] = self.waits["collectives"] - before
+        recorded(self)["collectives"] = sum(trip in ("allreduce", "broadcast") for trip in self.trips.take())
         others = [torch.tensor(math.nan if rank == 1 else 0.0), torch.full((2,), rank + 0.0), torch.tensor(rank).half()]
         recorded(self)["tensors"] = small + [strategy.reduce(x) for x in others]
         recorded(self)["objects"] = [*texts, strategy.broadcast(PurePath(str(rank))), strategy.broadcast("a" * 9999)]
 
 
 @MEMBERSHIPS
-def test_reductions_and_broadcasts_give_what_ddp_gives(tmp_path, waits, min_replicas):
-    train = partial(fit, tmp_path, Shares(waits), devices=3, max_steps=1)
+def test_reductions_and_broadcasts_give_what_ddp_gives(tmp_path, trips, min_replicas):
+    train = partial(fit, tmp_path, Shares(trips), devices=3, max_steps=1)
     expected = train("ddp_fork")
     ranks = train(LocalSGDStrategy(period=1, min_replicas=min_replicas, start_method="fork"))
     for rank, ddp in zip(ranks, expected, strict=True):
@@ -71,38 +54,80 @@ def test_reductions_and_broadcasts_give_what_ddp_gives(tmp_path, waits, min_repl
 
 
 class Phases(Linear):
-    """Records the waits of the start with its sanity check, of the steps, of a validation and of a checkpoint."""
+    """Records the round trips of the start with its sanity check, and of the phases of the last epoch."""
 
-    def __init__(self, waits):
+    def __init__(self, trips):
         super().__init__()
-        self.waits = waits
+        self.trips = trips
+        self.register_buffer("large", torch.ones(512))  # the files of a save share it
+        self.unseeded = torch.nn.ParameterList(torch.zeros(2) for _ in range(20))
 
     def ends(self, phase):
-        recorded(self)[phase] = self.waits.total()
-        self.waits.clear()
+        recorded(self).setdefault(phase, []).extend(self.trips.take())
 
-    def on_train_epoch_start(self):
-        self.ends("start")
+    def setup(self, stage):
+        for parameter in self.unseeded:
+            parameter.data += self.global_rank
+
+    def training_step(self, batch, batch_idx):
+        self.log("loss", loss := super().training_step(batch, batch_idx))
+        return loss
+
+    def on_train_batch_end(self, *_):
+        # with `min_replicas`, the first step publishes the start for processes that join later
+        self.ends("steps" if "start" in recorded(self) else "start")
 
     def on_validation_model_zero_grad(self):
         if not self.trainer.sanity_checking:
-            self.ends("steps")
+            self.ends("last batches")
 
     def on_train_epoch_end(self):
         self.ends("validation")
 
-    def on_train_end(self):
-        self.ends("checkpoint and end")
+
+class Saving(ModelCheckpoint):
+    def on_train_epoch_end(self, trainer, pl_module):
+        super().on_train_epoch_end(trainer, pl_module)
+        pl_module.ends("checkpoint")
+
+
+def counted(tmp_path, trips, strategy, ranks=2):
+    train, val = DataLoader(regression(80 * ranks), 2), DataLoader(regression(), 4)
+    options = {"max_epochs": 1, "enable_checkpointing": True, "logger": True, "callbacks": [Saving()]}
+    found = fit(tmp_path, Phases(trips), strategy, devices=ranks, train=train, val=val, **options)
+    return {phase: longest(found, phase) for phase in ("start", "steps", "last batches", "validation", "checkpoint")}
+
+
+BOUNDS = {"start": 40, "steps": 0, "validation": 15, "checkpoint": 15}
 
 
 @pytest.mark.cases("fixed-2", "elastic-2")
 @pytest.mark.parametrize("ranks", [2, 8])
 @MEMBERSHIPS
-def test_a_fit_waits_for_the_others_a_bounded_number_of_times(tmp_path, waits, min_replicas, ranks):
-    """A barrier and a vote take one round trip; gloo's collectives take one or more."""
-    strategy = LocalSGDStrategy(period="auto", min_replicas=min_replicas, start_method="fork")
-    options = {"max_epochs": 1, "val": DataLoader(regression(), 4), "enable_checkpointing": True, "logger": True}
-    for rank in fit(tmp_path, Phases(waits), strategy, devices=ranks, **options):
-        found = {phase: rank[phase] for phase in ("start", "validation", "checkpoint and end")}
-        most = (40, 14, 37) if min_replicas else (30, 12, 34)
-        assert all(n <= limit for n, limit in zip(found.values(), most, strict=True)), found
+def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas, ranks):
+    found = counted(tmp_path, trips, strategy_of("local sgd, auto", min_replicas=min_replicas), ranks)
+    for phase, most in BOUNDS.items():
+        assert len(found[phase]) <= most * (2 if min_replicas else 1), (phase, found[phase])
+    if not min_replicas:
+        # a rank that finds another one at the barrier of an epoch's end need not ask whether all have come
+        assert 0 <= START_TRIPS - len(found.pop("start")) <= 1, "the planner counts others"
+        assert 0 <= VALIDATION_TRIPS - sum(map(len, found.values())) <= 2, "the planner counts others"
+
+
+@pytest.mark.cases("elastic, delay", "asynchronous")
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_no_scheme_has_a_round_trip_in_a_step(tmp_path, trips, scheme):
+    found = counted(tmp_path, trips, strategy_of(scheme))
+    for phase, most in (BOUNDS | {"checkpoint": 18}).items():  # replicas that differ have more to compare
+        assert len(found[phase]) <= most, (phase, found[phase])
+
+
+@pytest.mark.cases("elastic, 16 bits")
+@pytest.mark.parametrize("scheme", ["elastic, 16 bits", "diloco", "downpour"])
+def test_a_sanity_check_copies_no_equal_replicas(tmp_path, scheme):
+    class Looking(Linear):
+        def on_validation_epoch_end(self):
+            recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.context.copies()))
+
+    for rank in fit(tmp_path, Looking(), strategy_of(scheme), val=DataLoader(regression(), 4), max_epochs=1):
+        assert rank["copies"][0] == 0 < rank["copies"][1]

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from lightning_gossip.host.addresses import INTERFACE, is_loopback
+from lightning_gossip.tools.plan.gain import START_TRIPS, VALIDATION_TRIPS
 
 _CLOCKS = 2.0
 """Seconds by which clocks may differ."""
@@ -151,6 +152,11 @@ class Findings:
             parts.append(_table(routes))
         if slowest := min((route.mbit for route in self.routes.values()), default=0):
             one_way = 500 * max(route.round_trip for route in self.routes.values())
+            parts.append(
+                f"round trips with period='auto': {START_TRIPS} at the start ({START_TRIPS * one_way / 500:.1f} s),"
+                f" {VALIDATION_TRIPS} for a validation with its checkpoint ({VALIDATION_TRIPS * one_way / 500:.1f} s),"
+                " none in a step"
+            )
             parts.append(
                 "for the slowest pair, with one rank a machine; add --parameters, --step-ms and --steps:\n"
                 f"lightning-gossip plan --ranks {self.nodes} --mbit {slowest:.2f} --latency-ms {one_way:.2f}"

@@ -23,8 +23,8 @@ from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short
 
 WORTHWHILE = 1.05
 """Factor by which further machines must reach the same loss sooner."""
-START_TRIPS, VALIDATION_TRIPS = 30, 46
-"""Waits for other machines at the start, and for a validation with its checkpoint; each counts as a round trip."""
+START_TRIPS, VALIDATION_TRIPS = 40, 30
+"""Round trips of the start, and of an epoch's end with a validation and a checkpoint; a test counts them."""
 MOST_MACHINES = 4096
 LEAST_ROUNDS = 4
 """With fewer rounds in the whole training, or with transfers of more than ``HARDLY`` steps, no worth is estimated."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
-
-from lightning_gossip.replica.consensus.model import average_state
 
 STATE = "state_dict"
 
@@ -41,23 +39,22 @@ class Dumped:
         }
         return checkpoint, replaced
 
-    def of_consensus(self, consensus: Mapping[str, Any], averaged: Callable[[str], bool]) -> dict[str, Any]:
-        """Return the checkpoint with the consensus model's state in place of the original state.
-
-        Entries that hooks replaced on all ranks in the same way are averaged over the ranks; for others, rank 0's
-        are used. A collective.
-
-        Args:
-            consensus: state of the consensus model.
-            averaged: returns whether to average the entry with the given name, instead of using rank 0's.
-        """
-        foreign = {
+    def foreign(self) -> dict[str, Tensor]:
+        """Return the entries that hooks have replaced or added, by "key of the checkpoint/name"."""
+        return {
             f"{key}/{name}": value
             for key in (STATE, CURRENT_STATE)
             for name, value in _mapping(self._checkpoint.get(key)).items()
             if isinstance(value, Tensor) and id(value) not in self._names
         }
-        alike = average_state(foreign, lambda entry: averaged(entry.partition("/")[2]))
+
+    def of_consensus(self, consensus: Mapping[str, Any], alike: Mapping[str, Tensor]) -> dict[str, Any]:
+        """Return the checkpoint with the consensus model's state in place of the original state.
+
+        Args:
+            consensus: state of the consensus model.
+            alike: the values that the ranks have agreed on for entries of :meth:`foreign`.
+        """
         checkpoint = self._with(consensus, self._checkpoint, set())
         for entry, value in alike.items():
             key, _, name = entry.partition("/")
