@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from gpu_fits import Counts, Network, loader, started, states, train
 from lightning.pytorch.callbacks import LambdaCallback
-from on_device import LIKE_THE_CPU, Accelerator, needs_nccl, needs_stand_in, on_device
+from on_device import Accelerator, needs_nccl, needs_stand_in, on_device
 from schemes import strategy_of
 from torch.distributed.fsdp import fully_shard
 
@@ -68,7 +68,7 @@ def test_a_transfer_over_nccl_that_stalls_ends_by_the_timeout(tmp_path):
 def test_four_ranks_gossip_over_nccl_as_on_the_cpu(tmp_path):
     found = on_device(lambda: train(tmp_path, strategy_of("elastic, uniform", process_group_backend="nccl"), devices=4))
     expected = train(tmp_path, strategy_of("elastic, uniform"), devices=4, accelerator="cpu")
-    torch.testing.assert_close(states(found), states(expected), **LIKE_THE_CPU)
+    torch.testing.assert_close(states(found), states(expected))
 
 
 @pytest.mark.long
@@ -132,12 +132,14 @@ def test_a_replica_of_two_ranks_is_saved_after_the_fit(tmp_path, kind, backend):
 @needs_nccl(4)
 @pytest.mark.parametrize("backend", [None, "nccl"])
 def test_forked_ranks_return_a_sharded_module(tmp_path, backend):
-    def returned():
+    def returned(accelerator, backend=None):
         options = {"rows": 96, "devices": 4, "recorder": Nothing(tmp_path), "max_epochs": 1}
-        train(tmp_path, in_pairs(process_group_backend=backend), module := Sharded(), **options)
+        train(
+            tmp_path, in_pairs(process_group_backend=backend), module := Sharded(), accelerator=accelerator, **options
+        )
         return module.state_dict()
 
-    torch.testing.assert_close(on_device(returned), torch.load(tmp_path / "epoch=0.ckpt", "cpu")["state_dict"])
+    torch.testing.assert_close(on_device(lambda: returned(Accelerator(), backend)), returned("cpu"))
 
 
 @pytest.mark.long

@@ -77,7 +77,8 @@ def _rank(
             if how == _ALL_REDUCE:  # a round with a zero pseudo-gradient: it starts from the current parameters
                 exchange.begin_step()
                 exchange.end_step()
-            for _ in range(_STEPS):
+            for step in range(_STEPS):
+                busy(2 if step == 1 else 0)  # the first step has opened links, and no partner holds a buffer yet
                 _leave_writes_behind(device, parameters)
                 _add(parameters, rank + 1)  # part of θ(t): the snapshot must contain it
                 written = streams.current_stream().record_event()

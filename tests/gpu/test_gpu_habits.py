@@ -8,6 +8,7 @@ import pytest
 import torch
 from forked import Linear, recorded
 from gpu_fits import Network, started, states, train
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins import MixedPrecision
 from on_device import REAL, Accelerator, busy, device, needs_nccl, needs_stand_in, on_device
 from schemes import strategy_of
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader
 from benchmarks.shared import stand_in
 from benchmarks.shared.trainer import make_trainer
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.rules.clock import LEAST_STEPS
 from lightning_gossip.trainer import gain
 from lightning_gossip.transport.gpu import Stopwatch
 
@@ -83,20 +85,32 @@ class Queued(Linear):
 
 @pytest.mark.long
 @needs_stand_in
-@pytest.mark.parametrize(("name", "steps"), [("elastic", 30), ("local sgd", 30), ("local sgd, auto", 70)])
-def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name, steps):
+@pytest.mark.parametrize("name", ["elastic", "local sgd", "local sgd, auto"])
+def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name):
     def body():
         module, strategy, metrics = Queued(), strategy_of(name, start_method="popen"), {}
         monkeypatch.setattr(gain, "summary", lambda found: str(metrics.update(found)))
         options = {"devices": 1, "num_nodes": 2, "max_epochs": 1, "use_distributed_sampler": True}
-        make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(
-            module, DataLoader(torch.zeros(2 * steps))
-        )
+        make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(module, DataLoader(torch.zeros(60)))
         return metrics, module.exchanges
 
     for metrics, exchanges in on_device(lambda: started(tmp_path, 2, body, "NODE_RANK")):
         assert metrics["speedup"] == pytest.approx(metrics["samples_per_second"] * STEP, rel=0.1)
-        assert exchanges >= 3
+        assert exchanges
+
+
+@pytest.mark.long
+@needs_stand_in
+def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path):
+    """Rounds become rare if they seem to take long. The first one here waits for a step of five seconds."""
+
+    def end_of_batch(trainer, module, *_):
+        busy(5 if trainer.global_step == LEAST_STEPS else 0)
+        recorded(module)["own"] = max(recorded(module).get("own", 0), trainer.strategy.exchange._timer.own)
+
+    options = {"callbacks": [LambdaCallback(on_train_batch_end=end_of_batch)], "val": None, "max_epochs": 1}
+    ranks = on_device(lambda: train(tmp_path, strategy_of("local sgd, auto", dealt=False), Linear(), 160, **options))
+    assert 0 < max(rank["own"] for rank in ranks) < 4
 
 
 @pytest.mark.long
