@@ -132,10 +132,9 @@ def used_by_host(tensors: list[Tensor], writes: bool) -> None:
                 _check(list(_copies), *_span(tensor), writes, host, "the host")
 
 
-def is_locked(tensor: Tensor) -> bool:
-    """Whether ``tensor`` is in page-locked memory."""
-    start = tensor.untyped_storage().data_ptr()
-    return any(begin <= start < begin + size for begin, (size, _) in list(_locked.items()))
+def is_locked(address: int) -> bool:
+    """Whether ``address`` is in page-locked memory."""
+    return any(begin <= address < begin + size for begin, (size, _) in list(_locked.items()))
 
 
 def locked_bytes() -> int:
@@ -167,7 +166,7 @@ def pinned(tensor: Tensor) -> Tensor:
 def transfer(target: Tensor, source: Tensor, non_blocking: bool) -> None:
     """Copy between the host and the device."""
     here = target if target.is_cpu else source
-    locked = is_locked(here)
+    locked = is_locked(here.data_ptr())
     count("copies")
     count(
         f"{'page-locked' if locked else 'pageable'} bytes to the {'host' if target.is_cpu else 'device'}", here.nbytes

@@ -50,7 +50,7 @@ class Tracer(TorchDispatchMode):
         if kind is aten.lift_fresh and is_there(args[0]):  # `torch.tensor` has made a blocking copy
             current_stream().synchronize()
         if kind is aten.is_pinned:
-            return is_locked(args[0])
+            return is_locked(args[0].untyped_storage().data_ptr())
         if func.is_view or kind in _NO_DATA:
             return func(*args, **kwargs)
         if kwargs.pop("pin_memory", False):
