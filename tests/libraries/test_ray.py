@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import sys
 import tempfile
 from importlib.util import find_spec
@@ -15,6 +14,8 @@ from environments import LEAN
 from machines import Machines
 from pages import ROOT
 from waiting import until
+
+from benchmarks.faults import ray_nodes
 
 pytestmark = [
     pytest.mark.soak,
@@ -30,9 +31,8 @@ def drive(tmp_path_factory):
     """Start Ray, and provide a function that runs the program on its head."""
     folder = tmp_path_factory.mktemp("ray")
     with tempfile.TemporaryDirectory() as short, Machines(3, folder) as machines:
-        variables = LEAN | {"RAY_TMPDIR": short, "TMPDIR": short, "RAY_USAGE_STATS_ENABLED": "0"}
+        variables = LEAN | ray_nodes.variables(short)
         variables["PYTHONPATH"] = os.pathsep.join([str(ROOT), LEAN["PYTHONPATH"]])
-        variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(), "RAY_worker_niceness": "0"}
 
         def start(machine, *arguments):
             def become():
@@ -44,10 +44,8 @@ def drive(tmp_path_factory):
             return machines.fork(machine, become, host_name=machines.address(machine))
 
         for k in range(3):
-            role = [f"--address={machines.address(0)}:6379"] if k else ["--head", "--include-dashboard=false"]
-            options = [f"--node-ip-address={machines.address(k)}", "--num-cpus=2", "--object-store-memory=100000000"]
-            node = start(k, "-um", "ray.scripts.scripts", "start", "--block", *role, *options)
-            until(lambda: (folder / f"printed_{k}").exists() and "runtime started" in node.printed(), 60, 0.2)  # noqa: B023
+            node = start(k, *ray_nodes.node_arguments(machines.address(k), machines.address(0)))
+            until(lambda: (folder / f"printed_{k}").exists() and ray_nodes.STARTED in node.printed(), 60, 0.2)  # noqa: B023
 
         def drive(*arguments):
             driver = start(0, ROOT / "tests/programs/on_ray.py", *arguments)
