@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import socket
 import subprocess
@@ -20,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+from lightning_gossip.exchange.schemes import too_rare
 from lightning_gossip.trainer.usage_errors import OF_DDP
 
 pytestmark = pytest.mark.forks
@@ -102,6 +104,11 @@ def test_a_period_longer_than_the_training_causes_a_warning(
         " from step 0. Give a smaller `period`."
     )
     assert [rank["warned"] for rank in ranks] == [[text] if most else [], []]
+
+
+@pytest.mark.parametrize(("step", "steps", "warns"), [(0, math.inf, False), (9, 7, False), (9, 6, True)])
+def test_a_resumed_or_endless_training_is_warned_only_if_it_reaches_no_round(step, steps, warns) -> None:
+    assert bool(too_rare(8, step, steps)) == warns
 
 
 def test_a_single_rank_exchanges_nothing(tmp_path: Path) -> None:
