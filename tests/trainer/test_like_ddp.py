@@ -400,7 +400,8 @@ class OtherClasses(Program):
         return DataLoader(Classes([0, 1]), 960)
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), lr=0.5)
+        # periods of 13 to 17 then agree within 3 %; with lr=0.5 the loss of period=14 is four times that of 15
+        return torch.optim.SGD(self.parameters(), lr=0.05)
 
     def training_step(self, batch, batch_idx):
         time.sleep(self.pauses[self.global_rank])
@@ -412,12 +413,9 @@ class OtherClasses(Program):
 
 @pytest.mark.long
 def test_c_the_classes_of_a_slow_rank_do_not_outweigh_the_others(tmp_path):
-    """If the fast rank runs ahead, the loss is six times that of a fixed period.
-
-    In step it depends on where the last round falls: a single batch after it counts whole, not half.
-    """
+    """If the fast rank runs ahead, the loss is at least a third above that of a fixed period."""
     fixed, auto = (
         run(tmp_path / str(period), OtherClasses((0.02, 0.06)), strategy_of("local sgd", period=period))[0]
         for period in (15, "auto")
     )
-    assert auto["metrics"]["val_loss"] < 2 * fixed["metrics"]["val_loss"]
+    assert auto["metrics"]["val_loss"] < 1.1 * fixed["metrics"]["val_loss"]
