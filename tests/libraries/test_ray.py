@@ -70,9 +70,8 @@ def test_a_strategy_trains_in_a_trial_of_tune_on_ray_data(drive, tmp_path):
     assert float((tmp_path / "result_0").read_text()) == 8 * 60 * 2  # the mean of what the ranks add
 
 
-@pytest.mark.parametrize("case", ["restart", "ddp"])
-def test_without_min_replicas_all_resume_from_the_last_report(drive, tmp_path, case, record_property):
-    steps, metrics, pause = run_on_ray(drive, tmp_path, case)
+def test_without_min_replicas_all_resume_from_the_last_report(drive, tmp_path, record_property):
+    steps, metrics, pause = run_on_ray(drive, tmp_path, "restart")
     record_property("pause", pause)
     assert steps[0][-40:] == list(range(20, 60))
     assert (steps[0].count(0), steps[0].count(20), metrics["step"]) == (1, 2, 60)

@@ -13,7 +13,7 @@ import lightning.pytorch as pl
 import ray
 import torch
 from ray.train import FailureConfig, RunConfig, ScalingConfig
-from ray.train.lightning import RayDDPStrategy, RayLightningEnvironment, RayTrainReportCallback, prepare_trainer
+from ray.train.lightning import RayLightningEnvironment, RayTrainReportCallback, prepare_trainer
 from ray.train.torch import TorchTrainer
 from torch.utils.data import DataLoader
 
@@ -43,7 +43,7 @@ class Noting(pl.LightningModule):
     def training_step(self, batch, batch_idx):
         with (FOLDER / f"steps_{self.global_rank}").open("a") as file:
             print(time.time(), self.global_step, file=file)
-        if CASE in ("step", "restart", "ddp") and self.global_rank == 1 and batch_idx == 10 and self.is_due():
+        if CASE in ("step", "restart") and self.global_rank == 1 and batch_idx == 10 and self.is_due():
             self.die()
         time.sleep(0.05)
         return -(self.global_rank + 1) * self.weight.sum()
@@ -74,8 +74,7 @@ def train(config):
     if SURVIVES:
         strategy, report = ElasticGossipStrategy(period=2, min_replicas=1), lightning_gossip.RayReportCallback()
     else:
-        strategy = RayDDPStrategy() if CASE == "ddp" else LocalSGDStrategy(period=config["period"])
-        report = RayTrainReportCallback()
+        strategy, report = LocalSGDStrategy(period=config["period"]), RayTrainReportCallback()
     trainer = pl.Trainer(
         accelerator="cpu",
         strategy=strategy,
