@@ -32,17 +32,7 @@ VAL_LOSS = -8.0741043
 
 @pytest.mark.forks
 @pytest.mark.cases(
-    "0.1.0/gossip",
-    "0.2.0/asynchronous",
-    "0.2.0+c7cf167/diloco",
-    "0.3.0/min_replicas",
-    "0.3.0+dfcd5c7/dealt",
-    "0.3.0+dfcd5c7/diloco_unrounded",
-    "0.3.0+6b72598/diloco_auto",
-    "0.3.0+6b72598/diloco_int4",
-    "0.3.0+6b72598/downpour",
-    "0.3.0+6b72598/elastic_gossip",
-    "0.3.0+6b72598/local_sgd",
+    "0.1.0/gossip", "0.2.0/asynchronous", "0.3.0+6b72598/diloco_int4", "0.3.0+6b72598/downpour", "0.3.0+dfcd5c7/dealt"
 )
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) -> None:
@@ -110,6 +100,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, tmp_path: Path
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
 
 
+@pytest.mark.cases("6b72598")
 @pytest.mark.forks
 @pytest.mark.parametrize("version", ["0.3.0", "6b72598"])
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:

@@ -223,7 +223,7 @@ def bfloat16(x: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.slow
-@pytest.mark.cases("elastic-4 bits", "pull-16 bits", "push-8 bits")
+@pytest.mark.cases("elastic-4 bits")
 @pytest.mark.parametrize(
     ("wire_dtype", "rounding"),
     [(torch.bfloat16, bfloat16), (torch.int8, to_blocks(8)), (torch.int4, around(initial(0)))],

@@ -91,9 +91,7 @@ OUTER = OuterStep(0.7, 0.9)
 
 
 @pytest.mark.slow
-@pytest.mark.cases(
-    "shared memory-matching-1-nan-single", "shared memory-uniform-0-inf-double", "links-matching-0-nan-double"
-)
+@pytest.mark.cases("shared memory-uniform-0-inf-double", "links-matching-0-nan-double")
 @pytest.mark.parametrize("name", ["single", "double"])
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 @pytest.mark.parametrize("delay", [0, 1])

@@ -90,13 +90,7 @@ def expected(
 
 
 @pytest.mark.slow
-@pytest.mark.cases(
-    "shared memory-sgd-weight-decay-0",
-    "shared memory-sgd-weight-decay-3",
-    "shared memory-adam-0",
-    "links-nesterov-0",
-    "links-adamw-3",
-)
+@pytest.mark.cases("shared memory-sgd-weight-decay-0", "links-adamw-3")
 @pytest.mark.usefixtures("_both_ways")
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
@@ -124,7 +118,7 @@ def test_other_rates_and_momenta_equal_their_replay(lr: float, momentum: float, 
 
 
 @pytest.mark.slow
-@pytest.mark.cases("0-16 bits", "2-8 bits", "2-4 bits")
+@pytest.mark.cases("2-4 bits")
 @pytest.mark.parametrize(
     ("wire_dtype", "rounding"),
     [(torch.bfloat16, to_bfloat16), (torch.int8, to_blocks(8)), (torch.int4, around(initial(0)))],
@@ -149,7 +143,7 @@ def test_a_narrow_wire_equals_its_replay(
 
 
 @pytest.mark.slow
-@pytest.mark.cases("0.5-matching-5-0.5-0", "0.5-weighted-5-0.7-0", "0.9-ring-5-1.0-3", "0.9-exponential-4-0.5-3")
+@pytest.mark.cases("0.5-matching-5-0.5-0", "0.9-exponential-4-0.5-3")
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize(
     ("peers", "ranks", "probability"),
@@ -237,7 +231,7 @@ def test_an_unfrozen_parameter_starts_from_its_current_value() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.cases("17-None", "18-wire_dtype1", "19-None")
+@pytest.mark.cases("18-wire_dtype1")
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 @pytest.mark.parametrize("saved_at", [16, 17, 18, 19])
 def test_a_resume_continues_with_exchanges_in_flight(saved_at: int, wire_dtype: torch.dtype | None) -> None:

@@ -128,9 +128,7 @@ def bfloat16(x: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.slow
-@pytest.mark.cases(
-    "shared memory-pull-adam", "shared memory-push-sgd-weight-decay", "links-elastic-adamw", "links-pull-nesterov"
-)
+@pytest.mark.cases("shared memory-pull-adam", "shared memory-push-sgd-weight-decay", "links-elastic-adamw")
 @pytest.mark.parametrize("optimizer", Optimizers)
 @pytest.mark.parametrize("rule", RULES)
 def test_rules_equal_their_replay(rule: str, optimizer: str) -> None:

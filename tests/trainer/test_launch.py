@@ -55,7 +55,7 @@ def assert_fitted_twice(ended: Ended, strategy: str) -> None:
         assert rank["accuracy"] > 0.9 or strategy == "downpour", "the accuracy under Downpour depends on timing"
 
 
-@program("--strategy", "elastic_gossip", "--devices", 2, "--fits", 2, as_a_user=True)
+@program("--strategy", "elastic_gossip", "--devices", 2, "--fits", 2, as_a_user=True, lean=True)
 def test_gossip_starts_the_program_again_and_fits_twice(ended: Ended) -> None:
     """Names of strategies that fork are tested in test_strategies.py."""
     assert_fitted_twice(ended, "elastic_gossip")

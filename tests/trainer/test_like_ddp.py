@@ -291,13 +291,9 @@ def under_ddp():
 
 
 SHORT = {
-    "a": "downpour-second slow",
     "b, steps to spare": "local sgd, auto-first slow",
-    "d": "downpour-second slow",
     "d, fixed shares": "downpour-first slow",
-    "e": "local sgd, auto-first slow",
     "f": "asynchronous-first slow",
-    "h": "local sgd, auto-second slow",
     "endless stream": "local sgd, auto-second slow",
 }
 

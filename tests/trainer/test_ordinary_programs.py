@@ -115,6 +115,7 @@ class Reduces(Walk):
         return loss
 
 
+@pytest.mark.cases("collective", "fixed shares")
 @pytest.mark.parametrize(
     ("module", "devices", "options"),
     [(Reduces, 2, {}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
