@@ -36,7 +36,9 @@ def test_a_training_has_no_race_and_equals_that_on_the_cpu(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "options"), [("local sgd, auto", {"wire_dtype": "int4"}), ("downpour", {})])
+@pytest.mark.parametrize(
+    ("name", "options"), [("local sgd, auto", {"wire_dtype": "int4"}), ("downpour", {"n_push": 5, "n_pull": 1})]
+)
 def test_a_training_at_each_ranks_pace_has_no_race(tmp_path, name, options):
     first, second = states(on_device(lambda: train(tmp_path, strategy_of(name, **options), rows=200)))
     assert all(value.isfinite().all() and torch.equal(value, second[key]) for key, value in first.items())
