@@ -50,7 +50,7 @@ ERRORS = {
         (LIKE_THE_CPU("nccl"), "race: "),
     ),
     "a collective gets a tensor of the CPU": (
-        ("replica/consensus/model.py", "device=collective_device())", 'device="cpu")'),
+        ("coordination/collectives.py", "else devices[0]", 'else torch.device("cpu")'),
         (LIKE_THE_CPU("nccl"), "No backend type associated with device type cpu"),
     ),
 }
