@@ -7,6 +7,7 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
 * :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of the CUDA runtime in helper threads
+* :mod:`.locked_memory`: host memory that a GPU copies in the background
 
 The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
 ``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.

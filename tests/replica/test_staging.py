@@ -89,7 +89,7 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
     monkeypatch: pytest.MonkeyPatch, delay: int, same_host: bool
 ) -> None:
     copies: list[SlowCopy] = []
-    monkeypatch.setattr(shared_memory._Mapped, "pin", lambda self, device: None)
+    monkeypatch.setattr(shared_memory, "lock", lambda *_: lambda: None)
 
     def snapshot(
         self: PairwiseExchange, layout: Any, tensors: Any, buffer: Tensor, _: int

@@ -28,6 +28,7 @@ import mmap
 import os
 import secrets
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 
@@ -35,9 +36,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_gossip.transport.gpu import page_lock, unlock
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.loan import Loan
+from lightning_gossip.transport.locked_memory import lock
 
 with suppress(ImportError):  # Windows has none, and no such memory either
     import fcntl
@@ -90,7 +91,7 @@ class Address:
 
     def to_tensor(self) -> Tensor:
         """Return the address as the tensor that is sent: 1-D, uint8."""
-        return torch.tensor(astuple(self), dtype=torch.int64).view(torch.uint8)
+        return torch.tensor(astuple(self), dtype=torch.int64, device="cpu").view(torch.uint8)
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> Address:
@@ -104,11 +105,14 @@ ADDRESS_BYTES = Address().to_tensor().nbytes
 class _Mapped:
     """The mapping of a shared buffer in one process: its integers, and the slots."""
 
-    def __init__(self, descriptor: int, slot_bytes: int, readers: int) -> None:
+    def __init__(self, descriptor: int, slot_bytes: int, readers: int, gpu: torch.device | None) -> None:
         memory = mmap.mmap(descriptor, _total_bytes(slot_bytes, readers))
         self.words = np.frombuffer(memory, dtype=np.int64, count=_READERS + readers)
-        self._whole = torch.frombuffer(memory, dtype=torch.uint8)[_slots_start(readers) :]
-        self.slots = self._whole.split(slot_bytes)
+        # a storage for each, because torch looks at its start to see whether a tensor is page-locked
+        starts = range(_slots_start(readers), len(memory), slot_bytes)
+        self.slots = tuple(torch.frombuffer(memory, dtype=torch.uint8, count=slot_bytes, offset=at) for at in starts)
+        self._gpu = gpu
+        self._locked: list[tuple[int, Callable[[], object]]] = [(0, lambda: None)] * SLOTS  # bytes, and what unlocks
         self._descriptor = os.dup(descriptor)
         weakref.finalize(self, os.close, self._descriptor)
         self.synchronize()  # raises here where the system does not do that
@@ -117,15 +121,13 @@ class _Mapped:
         """Make what was done before this call visible to processes that call it later: see the top of this file."""
         fcntl.flock(self._descriptor, fcntl.LOCK_SH)
 
-    def pin(self, device: torch.device) -> None:
-        """Page-lock the slots, for asynchronous copies from and to ``device``.
-
-        Raises:
-            PinningError: if the operating system or the driver refuses it.
-        """
-        if code := page_lock(self._whole, device):
-            raise PinningError(f"cudaHostRegister returned {code} for {self._whole.nbytes} bytes of shared memory")
-        weakref.finalize(self, unlock, self._whole, device)
+    def payload(self, slot: int, nbytes: int) -> Tensor:
+        """Return the first bytes of a slot. For a GPU they are page-locked now, because the rest may never be used."""
+        payload, (locked, unlock) = self.slots[slot][:nbytes], self._locked[slot]
+        if self._gpu is not None and nbytes > locked:
+            unlock()  # one copy cannot span two locked ranges
+            self._locked[slot] = nbytes, lock(payload, self._gpu, self)
+        return payload
 
 
 class LocalBuffer:
@@ -134,12 +136,13 @@ class LocalBuffer:
     Args:
         nbytes: of the largest snapshot; pages that are never written take no memory.
         readers: number of ranks.
+        gpu: from which snapshots are copied, if the replica is on one.
 
     Raises:
         OSError: if the operating system refuses such memory to this process; see :meth:`where_possible`.
     """
 
-    def __init__(self, nbytes: int, readers: int) -> None:
+    def __init__(self, nbytes: int, readers: int, gpu: torch.device | None = None) -> None:
         slot_bytes = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
         if not hasattr(os, "memfd_create"):
             raise OSError(errno.ENOSYS, "this platform has no memfd_create")
@@ -147,18 +150,18 @@ class LocalBuffer:
         self.close = weakref.finalize(self, os.close, descriptor)
         """Close the descriptor: no other process can map the buffer any more; existing mappings remain."""
         os.ftruncate(descriptor, _total_bytes(slot_bytes, readers))
-        self._mapped = _Mapped(descriptor, slot_bytes, readers)
+        self._mapped = _Mapped(descriptor, slot_bytes, readers, gpu)
         self._mapped.words[_TOKEN] = token = secrets.randbits(63)
         self.address = Address(os.getpid(), descriptor, token, slot_bytes)
         self._acquired: list[dict[int, int]] = [{} for _ in range(SLOTS)]
         self._loans = [Loan() for _ in range(SLOTS)]
-        self.pin = self._mapped.pin
+        self.payload = self._mapped.payload
 
     @classmethod
-    def where_possible(cls, nbytes: int, readers: int) -> LocalBuffer | None:
+    def where_possible(cls, nbytes: int, readers: int, gpu: torch.device | None = None) -> LocalBuffer | None:
         """Return a buffer, or None if it cannot be created: in a sandbox, under a limit, on an old kernel."""
         try:
-            return cls(nbytes, readers)
+            return cls(nbytes, readers, gpu)
         except OSError as error:
             log.info("cannot create shared memory (%s): snapshots are sent over links, also on this host", error)
             return None
@@ -214,10 +217,9 @@ class RemoteBuffer:
     def __init__(self, address: Address, mapped: _Mapped) -> None:
         self.address = address
         self._mapped = mapped
-        self.pin = mapped.pin
 
     @classmethod
-    def open(cls, address: Address, readers: int) -> RemoteBuffer | None:
+    def open(cls, address: Address, readers: int, gpu: torch.device | None = None) -> RemoteBuffer | None:
         """Map the buffer at ``address``; None if this process cannot access it, for example from another host."""
         try:
             if not os.readlink(address.path).startswith(f"/memfd:{_NAME}"):
@@ -228,7 +230,7 @@ class RemoteBuffer:
         try:
             if os.fstat(descriptor).st_size != _total_bytes(address.slot_bytes, readers):
                 return None
-            mapped = _Mapped(descriptor, address.slot_bytes, readers)
+            mapped = _Mapped(descriptor, address.slot_bytes, readers, gpu)
         except OSError:
             return None
         finally:
@@ -245,25 +247,21 @@ class RemoteBuffer:
         return bool(self._mapped.words[_CLOCK] >= when)
 
     def find(self, when: int) -> tuple[Header, Tensor] | None:
-        """Return header and slot (1-D, uint8, read-only) of the snapshot of a :func:`version`; None without one."""
+        """Return header and bytes (1-D, uint8, read-only) of the snapshot of a :func:`version`; None without one."""
         if not self.has_begun(when):
             return None
         self._mapped.synchronize()
-        for slot, memory in enumerate(self._mapped.slots):
+        for slot in range(SLOTS):
             start = _HEADERS + slot * _HEADER_WORDS
             header = Header(*self._mapped.words[start : start + _HEADER_WORDS].tolist())
             if version(header) == when:
-                return header, memory
+                return header, self._mapped.payload(slot, header.nbytes)
         return None
 
     def finish(self, reader: int, when: int) -> None:
         """Tell the owner that ``reader`` has finished with the snapshot of a :func:`version` and all earlier ones."""
         self._mapped.synchronize()
         self._mapped.words[_READERS + reader] = when
-
-
-class PinningError(RuntimeError):
-    """The operating system or the driver refuses to page-lock shared memory."""
 
 
 def _slots_start(readers: int) -> int:

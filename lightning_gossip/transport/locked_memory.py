@@ -1,0 +1,53 @@
+"""Page-locked host memory of an exact size, which a GPU copies in the background. torch's takes a power of two."""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import weakref
+from collections.abc import Callable
+from functools import cache
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lightning_gossip.transport import gpu
+
+log = logging.getLogger(__name__)
+
+
+def lock(memory: Tensor, device: torch.device, owner: object) -> Callable[[], object]:
+    """Page-lock ``memory`` until ``owner`` is released or the result is called; warn if that is refused."""
+    if code := gpu.page_lock(memory, device):
+        _warn(code)
+        return lambda: None
+    unlock = weakref.finalize(owner, _unlock, memory, device, os.getpid())
+    unlock.atexit = False
+    return unlock
+
+
+def host_bytes(nbytes: int, device: torch.device) -> Tensor:
+    """Return uninitialized host memory (1-D, uint8) for copies from and to ``device``; page-locked if that is a GPU."""
+    if device.type == "cpu" or not nbytes:
+        return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+    memory = mmap.mmap(-1, nbytes)  # whole pages, which a fork does not copy
+    lock(torch.frombuffer(memory, dtype=torch.uint8), device, owner := np.frombuffer(memory, dtype=np.uint8))
+    return torch.from_numpy(owner)
+
+
+def _unlock(memory: Tensor, device: torch.device, process: int) -> None:
+    if os.getpid() == process:  # a fork cannot call the runtime
+        with gpu.selected(device):
+            torch.get_device_module(device).synchronize(device)  # a copy may still run
+        gpu.unlock(memory, device)
+
+
+@cache
+def _warn(code: int) -> None:
+    log.warning(
+        "Cannot page-lock host memory (error %d), so the GPU waits for copies of snapshots. Check `ulimit -l`, and the"
+        " free memory.",
+        code,
+    )
