@@ -5,7 +5,7 @@ It takes the host memory of two copies of the exchanged parameters, or one witho
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy as shallow_copy
@@ -14,7 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.pieces import Pieces, host_copy, host_empty
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.pieces import Batch, Pieces, host_copy, host_empty
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.fragments import Rows
 from lightning_gossip.rules.outer import OuterStep
@@ -74,6 +75,7 @@ class OuterState:
         return {name: p for name, p in exchanged.items() if self._tracked.get(name) is not p}
 
     @torch.no_grad()
+    @overlapped()
     def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
         """Add new parameters of ``exchanged``, with their current values and zero momentum."""
         for name, parameter in self.new_among(exchanged).items():
@@ -92,11 +94,10 @@ class OuterState:
         part.velocities = dict(Cut(self.velocities, parameters.rows))
         return part
 
-    def changed(self, pieces: Pieces, name: str, where: slice) -> tuple[Tensor, Tensor | None]:
-        """Return a piece of a parameter's global value and of its momentum (None without one), to change in place."""
-        velocity = self.velocities.get(name)
-        start = pieces.changed(self.global_parameters[name], where)
-        return start, None if velocity is None else pieces.changed(velocity, where)
+    def changed(self, pieces: Pieces, batch: Batch) -> tuple[list[Tensor], Sequence[Tensor | None]]:
+        """Return pieces of the global values and of the momentum (None without one), to change in place."""
+        starts = pieces.changed_all(self.global_parameters, batch)
+        return starts, pieces.changed_all(self.velocities, batch) if self.velocities else [None] * len(batch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum."""

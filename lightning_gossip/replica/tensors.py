@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Iterator, Mapping
+from functools import cache, partial
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
+
 _WORDS = 2**15
 """Number of 64-bit words hashed at a time; they and their weights fit into a CPU's cache."""
+
+_BLOCKS = 16
+"""Number of such blocks that a device hashes in one call."""
 
 _FLOAT8 = {torch.float8_e4m3fn, torch.float8_e5m2, torch.float8_e4m3fnuz, torch.float8_e5m2fnuz}
 _AVERAGED = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128} | _FLOAT8
@@ -66,11 +71,23 @@ def digest(tensor: Tensor) -> bytes:
 
     It reads the tensor once, at about the speed of memory.
     """
-    found = hashlib.blake2b(describe(tensor).encode(), digest_size=8)
-    for part in _parts(tensor.detach()):
-        found.update(f"{part.dtype}{tuple(part.shape)}".encode())
-        found.update(_bytes(part.contiguous().view(-1).view(torch.uint8)))
-    return found.digest()
+    return digests({"": tensor})[""]
+
+
+def digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
+    """Return the :func:`digest` of each tensor, without a wait for the device after each."""
+
+    def update(name: str, kind: str, summary: Tensor) -> None:
+        found[name].update(kind.encode())
+        found[name].update(summary.numpy().data)
+
+    found = {name: hashlib.blake2b(describe(tensor).encode(), digest_size=8) for name, tensor in tensors.items()}
+    with overlapped():
+        for name, tensor in tensors.items():
+            for part in _parts(tensor.detach()):
+                summary = _summary(part.contiguous().view(-1).view(torch.uint8))
+                to_host(summary, partial(update, name, f"{part.dtype}{tuple(part.shape)}"))
+    return {name: hashed.digest() for name, hashed in found.items()}
 
 
 def sample(tensor: Tensor) -> Tensor:
@@ -78,7 +95,7 @@ def sample(tensor: Tensor) -> Tensor:
     return (
         tensor.detach().reshape(-1)[:: sample_stride(tensor)].clone(memory_format=torch.contiguous_format)
         if is_plain(tensor)
-        else torch.zeros(0)
+        else torch.zeros(0, device="cpu")
     )
 
 
@@ -125,23 +142,27 @@ def _as_tensor(data: bytes) -> Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def _bytes(flat: Tensor) -> bytes:
-    """Return the bytes of ``flat`` (1-D, uint8); for a long one, a weighted sum modulo 2⁶⁴ of each block instead."""
+def _summary(flat: Tensor) -> Tensor:
+    """Return the bytes of ``flat`` (1-D, uint8); for a long one, a weighted sum modulo 2⁶⁴ of each block instead.
+
+    On the host it is a copy: ``numpy()`` on the tensor itself would prevent that it is ever resized.
+    """
     words = flat.numel() // 8
     if words < _WORDS or flat.storage_offset() % 8:
-        return _copied_bytes(flat)
-    return _sums(flat[: 8 * words].view(torch.int64)) + _copied_bytes(flat[8 * words :])
+        return flat.clone() if flat.is_cpu else flat
+    return torch.cat([_sums(flat[: 8 * words].view(torch.int64)).view(torch.uint8), flat[8 * words :]])
 
 
-def _sums(words: Tensor) -> bytes:
+def _sums(words: Tensor) -> Tensor:
     """Return the sum of weight · (word + word >> 32) for each block of ``words`` (1-D, int64).
 
     The shift brings the highest bit down: there, any two changes would cancel, such as signs of float64.
     """
     weights = _weights(words.device)
     if not words.is_cpu:
-        sums = [(some >> 32).add_(some).mul_(weights[: len(some)]).sum() for some in words.split(_WORDS)]
-        return _copied_bytes(torch.stack(sums))
+        whole = len(words) - len(words) % _WORDS
+        rows = [*words[:whole].view(-1, _WORDS).split(_BLOCKS), words[None, whole:]]
+        return torch.cat([(x >> 32).add_(x).mul_(weights[: x.shape[1]]).sum(dim=1) for x in rows if x.numel()])
     # NumPy computes with these integers three times as fast as torch
     values, odd, scratch = np.from_dlpack(words), weights.numpy(), np.empty(_WORDS, np.int64)
     found = []
@@ -149,12 +170,7 @@ def _sums(words: Tensor) -> bytes:
         block = values[start : start + _WORDS]
         mixed = np.right_shift(block, 32, out=scratch[: len(block)])
         found.append(np.einsum("i,i", np.add(mixed, block, out=mixed), odd[: len(block)]))
-    return np.array(found).tobytes()
-
-
-def _copied_bytes(flat: Tensor) -> bytes:
-    """Return the bytes of a copy: ``numpy()`` on the tensor itself would prevent that it is ever resized."""
-    return flat.to("cpu", copy=True).numpy().tobytes()
+    return torch.from_numpy(np.array(found))
 
 
 @cache

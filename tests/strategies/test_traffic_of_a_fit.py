@@ -113,7 +113,7 @@ def test_a_rank_is_lost_while_differences_are_under_way(tmp_path, monkeypatch):
             os.kill(os.getpid(), signal.SIGKILL)
         return start(tensor)
 
-    monkeypatch.setattr(narrow, "MESSAGE", 2**13)
+    monkeypatch.setattr(narrow, "MESSAGE", 2**11)
     monkeypatch.setattr(narrow, "start_all_gather", dying)
     strategy = LocalSGDStrategy(period=4, wire_dtype="int4", min_replicas=2, start_method="fork")
     (*survivors, lost), saved = run(tmp_path, monkeypatch, Square(), strategy, devices=3, max_epochs=1)

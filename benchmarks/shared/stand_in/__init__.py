@@ -33,7 +33,7 @@ from lightning.pytorch.accelerators import CPUAccelerator
 from benchmarks.shared.stand_in import memory, nccl, streams, tracer
 from benchmarks.shared.stand_in.streams import NAME, device
 from lightning_gossip.replica.consensus import mean, narrow
-from lightning_gossip.replica.snapshots import pieces
+from lightning_gossip.replica.snapshots import host_copies, pieces
 
 T = TypeVar("T")
 
@@ -66,6 +66,7 @@ def take_peak() -> int:
 def use_pieces_of(numel: int) -> None:
     """Shrink the package's buffers of a fixed size, which would hold all of a small model; within :func:`run`."""
     pieces.DEVICE_PIECE = mean.MESSAGE = narrow.MESSAGE = numel
+    host_copies.BUFFER_BYTES = 64 * numel
 
 
 def run(function: Callable[[], T], timeout: float = 120, traced: bool = True) -> T:

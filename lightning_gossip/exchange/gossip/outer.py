@@ -10,7 +10,8 @@ from torch import Tensor
 
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, ranges
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, batches, piece_size, ranges
 from lightning_gossip.replica.trained import Trained
 from lightning_gossip.rules.mixing import is_finite, sum_of_differences
 from lightning_gossip.rules.outer import OuterStep
@@ -58,17 +59,18 @@ class OuterGossip:
         """
         exact, outer = self._exact_of(snapshot), self._state.step.at(step)
         others = self._trained.without_optimizer(parameters)
-        for name, proposal in exact.views.items():
-            device = parameters[name].device
-            for where in ranges(proposal.numel(), device):
+        device, proposals = next((p.device for p in parameters.values()), HOST), exact.views
+        with overlapped():
+            for batch in batches(proposals, piece_size(device)):
                 with Pieces(device) as pieces:
-                    start, velocity = self._state.changed(pieces, name, where)
-                    theta, y = pieces.read(parameters[name], where), pieces.overwritten(proposal, where)
-                    if name in others:
-                        y.copy_(theta)
-                    else:
-                        outer.propose(theta, start, velocity, out=y)
-                    torch.sub(y, theta, out=start)
+                    own = pieces.read_all(parameters, batch), pieces.changed_all(proposals, batch, reads=False)
+                    state = self._state.changed(pieces, batch)
+                    for (name, _), theta, y, start, velocity in zip(batch, *own, *state, strict=True):
+                        if name in others:
+                            y.copy_(theta)
+                        else:
+                            outer.propose(theta, start, velocity, out=y)
+                        torch.sub(y, theta, out=start)
         if exact is not snapshot:
             snapshot.pack(exact.views, anchor)
         return exact
@@ -103,7 +105,7 @@ class OuterGossip:
             """Apply the outer step to a piece, and then the mixing if that is finite; None leaves either out."""
             with Pieces(parameters[name].device) as pieces:
                 theta = pieces.changed(parameters[name], where)
-                start, velocity = self._state.changed(pieces, name, where)
+                [start], [velocity] = self._state.changed(pieces, [(name, where)])
                 if proposals is not None:
                     theta.add_(start)
                     start.copy_(pieces.read(proposals[name], where))
@@ -122,8 +124,9 @@ class OuterGossip:
             for where in ranges(view.numel(), parameters[name].device)
         ]
         mixed = 0  # pieces before the first one that is not finite
-        for number, place in enumerate(places):
-            mixed += move(*place, proposed, -weight if received and mixed == number else None)
+        with overlapped():
+            for number, place in enumerate(places):
+                mixed += move(*place, proposed, -weight if received and mixed == number else None)
         if not received or mixed == len(places):
             return True
         for place in places[:mixed]:

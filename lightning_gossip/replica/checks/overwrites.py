@@ -18,6 +18,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import sample, sample_stride
 from lightning_gossip.replica.updates import before_updates
 
@@ -108,8 +110,9 @@ class ReturnCheck:
         self.is_over = self._trusted >= samples.keys() or (self._empty_checks > 0 and self._exchanges >= _EXCHANGES)
 
     def _samples(self) -> dict[str, Tensor]:
-        parameters = self._parameters().items()
-        return {n: sample(p).cpu().double() for n, p in parameters if n not in self._trusted and p.is_floating_point()}
+        parameters = {n: p for n, p in self._parameters().items() if n not in self._trusted and p.is_floating_point()}
+        with overlapped():
+            return {name: host_copy(sample(p), torch.float64) for name, p in parameters.items()}
 
 
 class OverwriteCheck:

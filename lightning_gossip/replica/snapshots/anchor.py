@@ -31,6 +31,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.blocks import BITS
+from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.pieces import HOST, host_copy
 from lightning_gossip.replica.tensors import digest
 from lightning_gossip.rules.mixing import is_finite
@@ -125,5 +126,6 @@ class CurrentAnchor:
             self.value = Anchor({name: c.to(HOST, parameters[name].dtype) for name, c in present.items()})
 
 
+@overlapped()
 def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: host_copy(p) for name, p in tensors.items()}

@@ -20,7 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, piece_size
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.pieces import HOST, Batch, Pieces, piece_size
 
 BLOCK = 128
 """Number of values with a common scale."""
@@ -68,34 +69,33 @@ class BlockedTensors:
         """Write ``tensors``, or their differences to ``origin``, to ``blocks`` (1-D, uint8)."""
         for part, values, scratch in self._with_scratch(2):
             with Pieces(self._device) as pieces:
-                sources = [pieces.read(tensors[index], where) for index, where in part.pieces]
+                sources = pieces.read_all(tensors, part.pieces)
                 if origin is None and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
                     values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
                 else:
                     torch._foreach_copy_(views := part.to_fill(values), sources)
                     if origin is not None:
-                        torch._foreach_sub_(views, [pieces.read(origin[index], where) for index, where in part.pieces])
+                        torch._foreach_sub_(views, pieces.read_all(origin, part.pieces))
                 _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
 
-    def filling(self, blocks: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
+    def filling(self, blocks: Tensor) -> Iterator[tuple[Batch, list[Tensor]]]:
         """Yield places for the values, as :meth:`pieces` does; write what the caller puts there to ``blocks``."""
         for part, values, scratch in self._with_scratch(2):
-            for (index, where), view in zip(part.pieces, part.to_fill(values), strict=True):
-                yield index, where, view
+            yield part.pieces, part.to_fill(values)
             with Pieces(self._device) as pieces:
                 _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
 
-    def pieces(self, blocks: Tensor) -> Iterator[tuple[int, slice, Tensor]]:
+    def pieces(self, blocks: Tensor) -> Iterator[tuple[Batch, list[Tensor]]]:
         """Yield the values in ``blocks`` (1-D, uint8) piece by piece, without the memory for all of them.
 
         Yields:
-            The index of a tensor, a range of its elements, and their values, which later pieces overwrite.
+            Indices of tensors with ranges of their elements, and their values, which later pieces overwrite.
         """
         for part, values in self._with_scratch(1):
             _read(Pieces(self._device).read(blocks, part.where), values, self._bits)
-            for (index, where), view in zip(part.pieces, part.views(values), strict=True):
-                yield index, where, view
+            yield part.pieces, part.views(values)
 
+    @overlapped()
     def mix(self, tensors: list[Tensor], own: Tensor, received: Sequence[Tensor], weight: float) -> None:
         """Subtract weight · Σ_k (own − received_k) from ``tensors``; the snapshots are blocks (1-D, uint8)."""
         for part, moves, mine, other in self._with_scratch(3):
@@ -107,8 +107,7 @@ class BlockedTensors:
                         torch.sub(mine, other, out=moves)
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
-                targets = [pieces.changed(tensors[index], where) for index, where in part.pieces]
-                torch._foreach_add_(targets, part.views(moves), alpha=-weight)
+                torch._foreach_add_(pieces.changed_all(tensors, part.pieces), part.views(moves), alpha=-weight)
 
     def _with_scratch(self, count: int) -> Iterator[tuple[Any, ...]]:
         """Yield each part with ``count`` buffers for its values, shape (groups, 16, 128)."""
@@ -197,15 +196,16 @@ def mean(
     bits, nbytes = BITS[wire_dtype], group_bytes(wire_dtype)
     groups, count = out.numel() // nbytes, _groups_at_once(device)
     scratch = torch.empty(2, min(groups, count), _GROUP, BLOCK, dtype=dtype, device=device)
-    for first in range(0, groups, count):
-        where = slice(first * nbytes, (first + count) * nbytes)
-        total, values = scratch[:, : groups - first]
-        with Pieces(device) as pieces:
-            _read(pieces.read(terms[0], where), total, bits)
-            for term in terms[1:]:
-                _read(pieces.read(term, where), values, bits)
-                total += values
-            _write(total.div_(len(terms)), pieces.overwritten(out, where), bits, values)
+    with overlapped():
+        for first in range(0, groups, count):
+            where = slice(first * nbytes, (first + count) * nbytes)
+            total, values = scratch[:, : groups - first]
+            with Pieces(device) as pieces:
+                _read(pieces.read(terms[0], where), total, bits)
+                for term in terms[1:]:
+                    _read(pieces.read(term, where), values, bits)
+                    total += values
+                _write(total.div_(len(terms)), pieces.overwritten(out, where), bits, values)
     return bool(torch.isfinite(scales(out, wire_dtype)).all())
 
 

@@ -3,25 +3,32 @@
 A replica may fill its device, so other copies of the model stay on the host. One core of the host would need seconds to
 compute with them, so pieces of a fixed size are brought to the device, and results are written back::
 
-    for where in ranges(parameter.numel(), device):
-        with Pieces(device) as pieces:
-            pieces.changed(on_host, where).add_(pieces.read(parameter, where))
+    with overlapped():
+        for batch in batches(parameters, piece_size(device)):
+            with Pieces(device) as pieces:
+                torch._foreach_add_(pieces.changed_all(on_host, batch), pieces.read_all(parameters, batch))
 
 The CPU takes the same path. There a piece is a view, and small enough to stay in the cache.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from functools import cache
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
 from math import prod
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.host_copies import to_device, to_host, write_back
 from lightning_gossip.transport.gpu import selected
+
+Tensors = Mapping[Any, Tensor] | Sequence[Tensor]
+Batch = Sequence[tuple[Any, slice]]
+"""Pieces that are copied together, each as the name or index of a tensor and a range of its elements."""
 
 HOST = torch.device("cpu")
 
@@ -46,16 +53,16 @@ def ranges(numel: int, device: torch.device) -> list[slice]:
     return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
-def batches(tensors: Iterable[Tensor]) -> Iterator[list[tuple[Tensor, slice]]]:
-    """Yield the pieces of ``tensors`` in batches of one size on every device, each with a tensor at most once."""
-    batch, size = list[tuple[Tensor, slice]](), 0
-    for tensor in tensors:
-        for start in range(0, tensor.numel(), DEVICE_PIECE):
-            stop = min(start + DEVICE_PIECE, tensor.numel())
-            if size + stop - start > DEVICE_PIECE:
+def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
+    """Yield the pieces of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
+    batch, size = list[tuple[str, slice]](), 0
+    for name, tensor in tensors.items():
+        for start in range(0, tensor.numel(), most):
+            stop = min(start + most, tensor.numel())
+            if size + stop - start > most:
                 yield batch
                 batch, size = [], 0
-            batch.append((tensor, slice(start, stop)))
+            batch.append((name, slice(start, stop)))
             size += stop - start
     if batch:
         yield batch
@@ -65,7 +72,7 @@ class Pieces:
     """Brings pieces of tensors to a device. As a context, it writes the changed ones back at its end.
 
     A piece is a range of a tensor's elements in row-major order, 1-D. The tensor may be on any device, and need not be
-    contiguous. Copies are complete when a call returns, so any thread may use the host's tensors afterwards.
+    contiguous. Copies are complete when a call returns, except within :func:`~.host_copies.overlapped`.
 
     Args:
         device: on which the pieces are needed.
@@ -73,42 +80,62 @@ class Pieces:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._copies: list[tuple[Tensor, Tensor]] = []  # each original with its copy
+        self._writes: list[Callable[[], None]] = []
 
     def __enter__(self) -> Pieces:
         return self
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
-        while self._copies and error is None:
-            original, copy = self._copies.pop()
-            original.copy_(copy)
+        while self._writes and error is None:
+            self._writes.pop()()
 
     def read(self, tensor: Tensor, where: slice) -> Tensor:
         """Return a piece that the caller does not change."""
-        if not tensor.is_contiguous():
-            rows, where = _rows(tensor, where)
-            tensor = rows.contiguous()
-        return tensor.reshape(-1)[where].to(self.device)
+        return self.read_all([tensor], [(0, where)])[0]
 
     def changed(self, tensor: Tensor, where: slice) -> Tensor:
         """Return a piece that the caller changes in place; within one context, once for each tensor."""
-        return self._writable(tensor, where, is_read=True)
+        return self.changed_all([tensor], [(0, where)])[0]
 
     def overwritten(self, tensor: Tensor, where: slice) -> Tensor:
         """As :meth:`changed`, for a caller that writes all elements and reads none before."""
-        return self._writable(tensor, where, is_read=False)
+        return self.changed_all([tensor], [(0, where)], reads=False)[0]
 
-    def _writable(self, tensor: Tensor, where: slice, is_read: bool) -> Tensor:
+    def read_all(self, tensors: Tensors, batch: Batch) -> list[Tensor]:
+        """As :meth:`read`, for all pieces of a batch."""
+        return list(to_device([self._flat(tensors[key], where, False) for key, where in batch], self.device))
+
+    def changed_all(self, tensors: Tensors, batch: Batch, reads: bool = True) -> list[Tensor]:
+        """As :meth:`changed` for all pieces of a batch; as :meth:`overwritten` without ``reads``."""
+        pieces = [self._flat(tensors[key], where, True) for key, where in batch]
+        if all(piece.device == self.device for piece in pieces):
+            return pieces
+        copies = to_device(pieces, self.device) if reads else [torch.empty_like(p, device=self.device) for p in pieces]
+        self._writes.append(partial(write_back, pieces, copies))
+        return list(copies)
+
+    def _flat(self, tensor: Tensor, where: slice, is_written: bool) -> Tensor:
+        """Return a piece on the tensor's own device."""
         if not tensor.is_contiguous():
             rows, where = _rows(tensor, where)
             tensor = rows.contiguous()
-            self._copies.append((rows, tensor))
-        piece = tensor.view(-1)[where]
-        if piece.device == self.device:
-            return piece
-        copy = piece.to(self.device) if is_read else torch.empty_like(piece, device=self.device)
-        self._copies.append((piece, copy))
-        return copy
+            if is_written:  # on the host, the piece may still be arriving
+                self._writes.append(
+                    partial(to_host, tensor, rows.copy_) if rows.is_cpu else partial(rows.copy_, tensor)
+                )
+        return tensor.view(-1)[where]
+
+
+@torch.no_grad()
+def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
+    """Write to ``targets`` the sources with their names and shapes; between the host and a device, in pieces."""
+    devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
+    if len(devices) == 1:
+        torch._foreach_copy_(list(targets.values()), [sources[name] for name in targets])
+        return
+    for batch in batches(targets, DEVICE_PIECE):
+        with Pieces(next(device for device in devices if device != HOST)) as pieces:
+            torch._foreach_copy_(pieces.changed_all(targets, batch, reads=False), pieces.read_all(sources, batch))
 
 
 def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
@@ -119,15 +146,23 @@ def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
 
 
 @contextmanager
-def beside_training(device: torch.device) -> Iterator[None]:
-    """Return the context in which a helper thread computes with pieces, without waiting for the training's kernels."""
-    with selected(device), torch.cuda.stream(_stream(device)) if device.type == "cuda" else nullcontext():
+def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
+    """Return the context in which a helper thread computes with pieces, without waiting for the training's kernels.
+
+    It does wait for what the stream ``after`` was given so far.
+    """
+    if device.type == "cpu":
+        yield
+        return
+    with selected(device), torch.get_device_module(device).stream(stream := _stream(device)):
+        if after is not None:
+            stream.wait_stream(after)
         yield
 
 
 @cache
-def _stream(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)  # only one, because the allocator keeps memory for each stream
+def _stream(device: torch.device) -> Any:
+    return torch.get_device_module(device).Stream(device)  # only one, because the allocator keeps memory for each
 
 
 def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
@@ -155,12 +190,8 @@ def host_empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     return empty_bytes(nbytes, HOST).view(dtype).view(tuple(shape))
 
 
-@torch.no_grad()
 def host_copy(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return a contiguous copy of an ordinary tensor in host memory, in ``dtype`` if given."""
     copy = host_empty(tensor.shape, dtype or tensor.dtype)
-    if tensor.is_contiguous() and copy.dtype == tensor.dtype:
-        return copy.copy_(tensor)
-    for where in ranges(tensor.numel(), tensor.device):  # the device would convert the whole tensor in a copy
-        copy.view(-1)[where].copy_(Pieces(tensor.device).read(tensor, where))
+    copy_all({"": copy}, {"": tensor})
     return copy

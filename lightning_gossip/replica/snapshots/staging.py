@@ -22,8 +22,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 from lightning_gossip.replica.snapshots.pieces import Pieces, ranges
-from lightning_gossip.rules.mixing import is_finite, sum_of_differences
+from lightning_gossip.rules.mixing import sum_of_differences
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.interface import Staged
 
@@ -38,7 +39,7 @@ class Staging:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._streams: Any = torch.get_device_module(device)  # torch.cpu has streams and events that do nothing
-        self._stream = self._streams.Stream(device) if device.type == "cuda" else self._streams.Stream()
+        self._stream = self._streams.Stream() if device.type == "cpu" else self._streams.Stream(device)
         self._last: StagedSnapshot | None = None
 
     def before_packing(self) -> None:
@@ -71,21 +72,19 @@ class Staging:
 
     def sum_differences(self, snapshot: FlatBuffer, received: list[Tensor]) -> bool:
         """Replace ``snapshot`` by Σ_k (snapshot − received_k), in any thread; return whether that is finite."""
-        device, finite = snapshot.storage.device, True
+        device, finite = snapshot.storage.device, list[bool]()
         # allocate on the copy stream too: the training stream may still write to memory that it has just freed
-        with selected(self.device), self._streams.stream(self._stream):
+        with selected(self.device), self._streams.stream(self._stream), overlapped():
             for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
                 for where in ranges(own.numel(), device):
                     theirs = (Pieces(device).read(other, where) for other in others)
                     own[where] = sum_of_differences(own[where], theirs, torch.empty_like(own[where]))
-                    finite = finite and is_finite(own[where])
-            (done := self._event()).record(self._stream)
-            done.synchronize()
-        return finite
+                    to_host(own[where].isfinite().all(), lambda found: finite.append(bool(found)))
+        return all(finite)
 
     def _event(self) -> Any:
         # blocking: a waiting thread sleeps instead of occupying a core
-        return self._streams.Event(blocking=True) if self.device.type == "cuda" else self._streams.Event()
+        return self._streams.Event() if self.device.type == "cpu" else self._streams.Event(blocking=True)
 
 
 class StagedSnapshot(Staged):
