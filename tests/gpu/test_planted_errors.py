@@ -12,9 +12,13 @@ from environments import LEAN
 from benchmarks import ROOT
 from benchmarks.shared import stand_in
 
+COPIES = "replica/snapshots/host_copies.py"
 STAGING, PAIRWISE = "replica/snapshots/staging.py", "transport/pairwise"
 LIKE_THE_CPU = "tests/gpu/test_streams.py::test_a_training_has_no_race_and_equals_that_on_the_cpu[{}]".format
 DOWNPOUR = "tests/gpu/test_streams.py::test_a_training_at_each_ranks_pace_has_no_race[downpour-options1]"
+ASYNCHRONOUS = (
+    "tests/gpu/test_asynchronous_on_device.py::test_replicas_on_a_device_equal_the_replay_of_their_records[{}]".format
+)
 
 ERRORS = {
     "the copy does not wait for the packing": (
@@ -38,11 +42,11 @@ ERRORS = {
         (LIKE_THE_CPU("links"), "context on the first GPU"),
     ),
     "a push is read before it is on the host": (
-        ("replica/snapshots/flat.py", "[index], sources)", "[index], sources, non_blocking=True)"),
+        (COPIES, "        self._await(self._record(), uses)", "        [use() for use in uses]"),
         (DOWNPOUR, "race: "),
     ),
     "a pull is overwritten while it is copied": (
-        ("replica/snapshots/pieces.py", "[where].to(self.device)\n", "[where].to(self.device, non_blocking=True)\n"),
+        (COPIES, "_buffers_for(device) if any(", "_Buffers(device) if any("),
         (DOWNPOUR, "race: "),
     ),
     "mixing does not wait for NCCL": (
@@ -52,6 +56,22 @@ ERRORS = {
     "a collective gets a tensor of the CPU": (
         ("coordination/collectives.py", "else devices[0]", 'else torch.device("cpu")'),
         (LIKE_THE_CPU("nccl"), "No backend type associated with device type cpu"),
+    ),
+    "a page-locked buffer is filled again too early": (
+        (COPIES, "            self._await(copied, uses)", "            [use() for use in uses]"),
+        ("tests/gpu/test_waits.py::test_waits_do_not_grow_with_the_tensors[diloco]", "race: "),
+    ),
+    "an asynchronous link sends before the copy is complete": (
+        ("exchange/asynchronous/peers.py", "own.staged.ready()", "pass"),
+        (ASYNCHRONOUS("elastic"), "race: "),
+    ),
+    "an answer is packed beside the update": (
+        ("exchange/asynchronous/snapshots.py", ".stream(current.stream)", ".stream(None)"),
+        (ASYNCHRONOUS("elastic"), "race: "),
+    ),
+    "a puller's copy does not wait for the update": (
+        ("exchange/asynchronous/snapshots.py", ", after=current.stream", ""),
+        (ASYNCHRONOUS("pull"), "race: "),
     ),
 }
 """For each error: the file, its text and the replacement; the test that must fail, and what it then says."""

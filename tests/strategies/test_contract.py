@@ -106,10 +106,6 @@ ON_DEVICE = [
 def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str, backend: str | None) -> None:
     error = max(LIKE_THE_CPU["atol"], 0 if fixed_shares(scheme).scheme.synchronous else 1e-12)
     there = partial(train, tmp_path, scheme, accelerator=Accelerator(), process_group_backend=backend)
-    if scheme == "asynchronous":
-        with pytest.raises(RuntimeError, match="`asynchronous=True` runs on the CPU"):
-            on_device(there)
-        return
     if scheme in BY_THE_CLOCK:
         ranks = on_device(lambda: there(Pace(0.05), Copies(), steps=2 * STEPS))
         check(ranks)

@@ -1,19 +1,41 @@
-"""Snapshots that ranks send and receive in asynchronous gossip."""
+"""Snapshots that ranks send and receive in asynchronous gossip.
+
+On a GPU, :class:`~.snapshot_lock.SnapshotLock` only orders the calls of the host: the last update may still be queued
+when the lock is open. So a snapshot is taken in one of two ways, by any thread:
+
+===========================  ==========================================================================================
+snapshot                     order on the device
+===========================  ==========================================================================================
+for this rank's exchange     packed on the training's stream, and so between two updates; then it travels as in
+                             synchronous gossip (:mod:`~lightning_gossip.replica.snapshots.staging`)
+others, of which there may   copied to the host on another stream, after the training's work so far; the lock stays open
+be several at a time         until the copy is complete
+===========================  ==========================================================================================
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.replica.snapshots.anchor import Anchor
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.pieces import HOST, beside_training, empty_bytes
+from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
+from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.locked_memory import host_bytes
 
 log = logging.getLogger(__name__)
+
+OWN = "own"
+"""Key of the snapshot for this rank's request, or for the one exchange that it has accepted."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +48,7 @@ class CurrentParameters:
         layout: layout of a snapshot.
         tensors: parameters by name.
         anchor: see :mod:`~lightning_gossip.replica.snapshots.anchor`.
+        stream: on which the parameters change; None on the CPU.
     """
 
     step: int
@@ -33,14 +56,25 @@ class CurrentParameters:
     layout: FlatLayout
     tensors: Mapping[str, Tensor]
     anchor: Anchor
+    stream: Any = None
+
+    @property
+    def device(self) -> torch.device:
+        """Device of the parameters."""
+        return HOST if self.stream is None else self.stream.device
+
+    def pack(self, buffer: FlatBuffer) -> None:
+        """Write the snapshot to ``buffer``."""
+        buffer.pack(self.tensors, self.anchor.tensors)
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A copy of the parameters at the beginning of a step."""
+    """A copy of the parameters at the beginning of a step; with ``staged``, it is still on its way to ``buffer``."""
 
     of: CurrentParameters
     buffer: FlatBuffer
+    staged: StagedSnapshot | None = None
 
     @property
     def step(self) -> int:
@@ -60,6 +94,49 @@ class Snapshot:
     def header(self, message: Message, number: int = 0) -> Header:
         """Return the message header for the snapshot; ``number``: see :class:`~.agreement.Outgoing`."""
         return Header(message, self.step, self.buffer.layout.nbytes, self.fingerprint, number, self.of.version)
+
+
+class Buffers:
+    """Host memory for the snapshots of one rank, by their purpose, and one snapshot's memory on a GPU.
+
+    Args:
+        stages: whether the snapshot for this rank's exchange passes through the GPU's memory.
+    """
+
+    def __init__(self, stages: bool) -> None:
+        self._stages = stages
+        self._on_host: dict[Hashable, FlatBuffer] = {}
+        self._staging: Staging | None = None
+        self._on_device: FlatBuffer | None = None
+
+    def on_host(self, key: Hashable, current: CurrentParameters) -> FlatBuffer:
+        """Return the buffer for a purpose, which one thread uses at a time."""
+        buffer, layout, device = self._on_host.get(key), current.layout, current.device
+        if buffer is None or buffer.layout.fingerprint != layout.fingerprint:
+            memory = empty_bytes(layout.nbytes, HOST) if device == HOST else host_bytes(layout.nbytes, device)
+            buffer = self._on_host[key] = FlatBuffer(layout, memory)
+        return buffer
+
+    def take(self, key: Hashable, current: CurrentParameters, write: Callable[[FlatBuffer], None]) -> Snapshot:
+        """Take a snapshot with ``write``; the caller prevents changes of the parameters."""
+        buffer, layout, device = self.on_host(key, current), current.layout, current.device
+        if key != OWN or not self._stages or device == HOST:
+            with beside_training(device, after=current.stream):
+                write(buffer)
+            return Snapshot(current, buffer)
+        with selected(device), torch.get_device_module(device).stream(current.stream):
+            self._staging = staging = self._staging or Staging(device)
+            staging.before_packing()
+            if self._on_device is None or self._on_device.layout is not layout:
+                self._on_device = FlatBuffer.empty(layout, device)
+            write(self._on_device)
+            return Snapshot(current, buffer, staging.stage(self._on_device, buffer.storage, int(not layout.narrows)))
+
+    def close(self) -> None:
+        """Release the memory, once no copy uses it."""
+        if self._staging is not None:
+            self._staging.settle()
+        self._on_host, self._staging, self._on_device = {}, None, None
 
 
 @dataclass(frozen=True)

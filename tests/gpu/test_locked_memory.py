@@ -1,0 +1,116 @@
+"""Page-locked memory follows the trained parameters, and is as the estimate says."""
+
+from __future__ import annotations
+
+import gc
+
+import pytest
+import torch
+from forked import Recorder
+from gpu_fits import Network, train
+from on_device import counts, device, needs_stand_in, on_device
+from ranks import run_ranks
+from schemes import strategy_of
+from torch import nn
+
+from benchmarks.shared.stand_in.memory import locked_bytes
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.host_memory import footprint
+from lightning_gossip.replica.snapshots import host_copies
+from lightning_gossip.rules.mixing import ElasticMixing
+from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.transport.pairwise.link_transport import LinkTransport
+from lightning_gossip.transport.pairwise.shared_memory import RemoteBuffer
+
+pytestmark = [pytest.mark.device, needs_stand_in]
+
+BUFFER = 2**14
+"""Bytes of a buffer for pieces; two threads have two each."""
+
+TRAINED = 2**17  # bytes; with the layers it is a little above a power of two
+
+
+class Peak(Recorder):
+    def on_fit_end(self, trainer, module):
+        torch.save({"locked": counts["all"]["page-locked bytes"]}, self.folder / f"rank_{trainer.global_rank}.pt")
+
+
+def peaks(folder, strategy):
+    module = Network()
+    module.trained = nn.Parameter(torch.zeros(TRAINED // 8, dtype=torch.float64))
+    module.frozen = nn.Parameter(torch.zeros(TRAINED // 2, dtype=torch.float64), requires_grad=False)
+    module.layer.register_forward_hook(lambda layer, x, y: y + module.trained.sum() * 1e-6)
+
+    def with_small_buffers():
+        host_copies.BUFFER_BYTES = BUFFER
+        return train(folder, strategy, module, 32, recorder=Peak(folder), max_epochs=1)
+
+    ranks = on_device(with_small_buffers)
+    return [rank["locked"] for rank in ranks], sum(p.nbytes for p in module.parameters() if p.requires_grad)
+
+
+@pytest.mark.cases("elastic-options0")
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("elastic", {}),
+        ("elastic", {"shared_memory": False}),
+        ("elastic, 16 bits", {"shared_memory": False}),
+        ("asynchronous", {}),
+        ("diloco", {}),
+        ("downpour", {}),
+    ],
+)
+def test_only_trained_parameters_take_page_locked_memory(tmp_path, name, options):
+    found, trained = peaks(tmp_path, strategy := strategy_of(name, **options))
+    # a process also locks the partner's two slots, which are no further memory
+    mappings = 2 if name == "elastic" and not options else 1
+    expected = footprint(strategy.scheme.as_json(), 8).locked * trained
+    assert all(expected <= locked <= mappings * expected + 4 * BUFFER + 2**10 for locked in found), (found, expected)
+
+
+def test_shared_memory_locks_nothing_more_without_a_partner_on_the_host(monkeypatch):
+    monkeypatch.setattr(RemoteBuffer, "open", lambda *_: None)
+
+    def body(me, shares):
+        model = {"trained": torch.ones(1024, device=device(), requires_grad=True)}
+        model["frozen"] = torch.ones(2**16, device=device())
+        transport = LinkTransport(me.links, me.coordinator, shares, device())
+        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), transport, lambda: model)
+        for _ in range(3):
+            exchange.begin_step()
+            exchange.end_step()
+        me.coordinator.barrier("all have exchanged")
+        locked = locked_bytes()
+        me.coordinator.barrier("all have counted")
+        exchange.close()
+        return locked
+
+    def both():
+        found = []
+        for shares in (False, True):
+            found.append(run_ranks(2, lambda me, shares=shares: body(me, shares))[0])
+            gc.collect()
+        return found, locked_bytes()
+
+    (over_links, with_slots), left = on_device(both)
+    assert with_slots == over_links
+    assert left == over_links - 2 * 2 * 4096, "each rank has locked one snapshot to send, and one that it receives"
+
+
+def test_the_locked_part_grows_when_parameters_are_unfrozen():
+    def body(me):
+        model = {name: torch.full((1024,), float(me.rank), device=device()) for name in ("first", "later")}
+        transport = LinkTransport(me.links, me.coordinator, gpu=device())
+        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), transport, lambda: model)
+        for tensor in model.values():
+            tensor.requires_grad_()
+            for _ in range(2):
+                exchange.begin_step()
+                exchange.end_step()
+        exchange.close()
+        return torch.cat(list(model.values())).detach().cpu()
+
+    found, copies = on_device(lambda: (run_ranks(2, body), [*counts["training"], *counts["other"]]))
+    assert all(values.eq(0.5).all() for values in found)
+    assert "pageable bytes to the device" not in copies
