@@ -16,13 +16,15 @@ from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import watch
 from lightning_gossip.membership import process_groups
+from lightning_gossip.trainer.launch import connecting
 
 ANSWERED = ("get", "add", "check", "compare_set", "wait", "multi_get", "delete_key", "num_keys")
 
 INSIDE_TORCH = [
     (watch, "_in_time", 2),  # a connection to the store: TCP's handshake, and torch's ping
-    (dist, "init_process_group", 4),  # it waits for the other's address, reads it, connects, and says who it is
-    (process_groups, "gloo_group", 4),
+    (connecting, "client", 3),  # the first one, after a probe
+    (dist, "init_process_group", 7),  # gloo waits for the other's host and address, reads them, and connects
+    (process_groups, "gloo_group", 7),
     # the receiver says that it is ready, and the data follow
     *((dist.ProcessGroup, name, 1) for name in ("allgather", "broadcast", "barrier", "alltoall_base")),
     (dist.ProcessGroup, "allreduce", 2),
@@ -49,7 +51,8 @@ class RoundTrips:
         return trips
 
     def _ask(self, request):
-        self._trips += [request] * (request not in self._asked)
+        waits_first = request.startswith(("get", "multi_get"))  # torch asks for a value after it has waited for the key
+        self._trips += [request] * (request not in self._asked) * (1 + waits_first)
         self._asked.add(request)
 
     def _watch(self, owner, name, note):

@@ -25,6 +25,8 @@ WORTHWHILE = 1.05
 """Factor by which further machines must reach the same loss sooner."""
 START_TRIPS, VALIDATION_TRIPS = 40, 30
 """Round trips of the start, and of an epoch's end with a validation and a checkpoint; a test counts them."""
+_ROUND_TRIPS = 8
+"""Further ones in other threads, about: for the round before a validation, TCP's start, and the epoch's first batch."""
 MOST_MACHINES = 4096
 LEAST_ROUNDS = 4
 """With fewer rounds in the whole training, or with transfers of more than ``HARDLY`` steps, no worth is estimated."""
@@ -102,7 +104,7 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     between = seconds_between_rounds(steps, transfer, own)
     stepping = training.steps * fastest * (1 + own / between)  # the fastest machine's, if it made all steps
     pauses = max(1, training.validations) * (transfer + own + (slowest - fastest) / 2)
-    pauses += (START_TRIPS + training.validations * VALIDATION_TRIPS) * 2 * workload.latency_ms / 1e3
+    pauses += (START_TRIPS + training.validations * (VALIDATION_TRIPS + _ROUND_TRIPS)) * 2 * workload.latency_ms / 1e3
     # Validation data is split evenly, so the slowest machine decides.
     pauses += training.validations * training.validation_seconds * slowest / fastest / len(steps)
     trained = stepping / sum(fastest / step for step in steps)
