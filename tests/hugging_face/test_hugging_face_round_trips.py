@@ -20,12 +20,13 @@ def test_a_training_takes_few_round_trips(tmp_path, monkeypatch, min_replicas):
         found = {phase: [] for phase in BOUNDS}
 
         def ends(phase):
-            return lambda *_: found[phase].extend(trips.take())
+            # with `min_replicas`, the first step publishes the start for processes that join later
+            return lambda state, *_: found[phase if state.global_step > 1 else "start"].extend(trips.take())
 
         trips.take()
         options = {"period": "auto", "independent": True, "min_replicas": min_replicas}
         callback = lightning_gossip.ReplicaCallback(lightning_gossip.LocalSGD, **options)
-        phases = {"train_begin": "start", "step_end": "steps", "evaluate": "evaluation", "save": "checkpoint"}
+        phases = {"step_end": "steps", "evaluate": "evaluation", "save": "checkpoint"}
         counting = on(**{f"on_{event}": ends(phase) for event, phase in phases.items()})
         settings = {"num_train_epochs": 1, "eval_strategy": "epoch", "save_strategy": "epoch", "logging_steps": 5}
         trainer_of(tmp_path / "out", callback, counting, data={"train_dataset": texts(80)}, **settings).train()

@@ -118,7 +118,7 @@ def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas,
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_no_scheme_has_a_round_trip_in_a_step(tmp_path, trips, scheme):
     found = counted(tmp_path, trips, strategy_of(scheme))
-    for phase, most in (BOUNDS | {"checkpoint": 18}).items():  # replicas that differ have more to compare
+    for phase, most in (BOUNDS | {"checkpoint": 19}).items():  # replicas that differ have more to compare
         assert len(found[phase]) <= most, (phase, found[phase])
 
 

@@ -97,7 +97,7 @@ def test_shards_travel_in_parts_in_turn(tmp_path, monkeypatch):
     for rank in ranks:
         assert {eighth for entry in rank["record"] for eighth in range(*entry.get("range", [0]))} == set(range(8))
     one, other = (ranks[rank]["steps"] for rank in (0, 2))
-    assert any(not torch.equal(one[80][name], other[80][name]) for name in one[80])
+    assert any(not torch.equal(one[40][name], other[40][name]) for name in one[40])
     torch.testing.assert_close(one[-1], other[-1], rtol=0, atol=1e-12)
     torch.testing.assert_close(ranks[0]["state"], one[-1], rtol=0, atol=1e-12)
 
