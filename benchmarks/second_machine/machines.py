@@ -39,14 +39,12 @@ class Link:
         round_trip_ms: added between the second machine and the others.
         loss: share of the packets that are lost there.
         burst: bytes that pass at once after a pause; None for the usual bucket.
-        congestion: TCP's congestion control on all machines.
     """
 
     mbit: float = 0
     round_trip_ms: float = 0
     loss: float = 0
     burst: int | None = None
-    congestion: str = "cubic"
 
 
 class Paced(pl.LightningModule):
@@ -97,8 +95,6 @@ def on_machines(
     fork = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
         network.set_rate(link.mbit, link.burst)
-        for rank in range(network.ranks):
-            network.run(rank, f"echo {link.congestion} > /proc/sys/net/ipv4/tcp_congestion_control")
         if link.round_trip_ms or link.loss:
             network.delay(1, link.round_trip_ms / 2, link.loss)
         if elastic:

@@ -71,7 +71,6 @@ CASES = {
     "far:logger": replace(FAR, program=("logger", "sync_dist")),
     "far:min_replicas": replace(FAR, program=("min_replicas",)),
     "far:loss": Case(link=Link(100, 40, 0.001)),
-    "far:bbr": Case(link=Link(100, 40, 0.001, congestion="bbr")),
     "far:150ms": Case(link=Link(100, 150)),
     "far:0ms": Case(),
     "alone": Case((1,)),
