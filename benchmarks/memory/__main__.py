@@ -3,7 +3,7 @@
     python -m benchmarks.memory            # needs Linux and a C++ compiler; run only one at a time
     python -m benchmarks.memory --table    # print existing results
 
-The device is a stand-in (``benchmarks/shared/stand_in.py``). A figure is the slope between two sizes of the model, so
+The device is a stand-in (``benchmarks/shared/stand_in``). A figure is the slope between two sizes of the model, so
 memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
 are those of rank 0's process without the device, and without Downpour's server. A donor's transfer buffers keep their
 size, and distort its host's figure for training. The host's figure for a validation is too low by the gradients, which

@@ -6,7 +6,7 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.gloo_store`: the store through which they connect; :mod:`.listener`: links that are opened without a schedule
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
-* :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of the CUDA runtime in helper threads
+* :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
 * :mod:`.locked_memory`: host memory that a GPU copies in the background
 
 The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with

@@ -33,6 +33,7 @@ def test_a_training_has_no_race_and_equals_that_on_the_cpu(tmp_path, case):
     found = on_device(lambda: train(tmp_path, strategy_of(name, **options)))
     on_cpu = strategy_of(name, **options | {"process_group_backend": "gloo"})
     torch.testing.assert_close(states(found), states(train(tmp_path, on_cpu, accelerator="cpu")), **LIKE_THE_CPU)
+    assert "nccl" in case or not any(rank["nccl"] for rank in found), "the package has used NCCL unasked"
 
 
 @pytest.mark.long

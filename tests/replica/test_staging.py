@@ -1,4 +1,4 @@
-"""Copies in the background of training, on the CPU, whose streams do nothing. For CUDA: `python -m benchmarks.gpu`."""
+"""Copies in the background of training, on the CPU, whose streams do nothing. For CUDA: `tests/gpu`."""
 
 from __future__ import annotations
 

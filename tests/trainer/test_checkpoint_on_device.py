@@ -46,7 +46,7 @@ def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
         saved = torch.load(tmp_path / "last.ckpt", "cpu")
         return saved["merged"], saved["state_dict"]["layer.2.bias"]
 
-    merged, bias = on_device(train)
+    merged, bias = on_device(train, traced=False)
     assert torch.equal(merged, 2 * bias)
 
 
@@ -58,4 +58,4 @@ def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, evaluate, pl
         options = {"accelerator": Accelerator(), "plugins": [plugin() for plugin in plugins], "max_epochs": 1}
         return fit(tmp_path, Wide(), strategy, recorder=Measures(tmp_path), **options)
 
-    assert max(rank["added"] for rank in on_device(train, piece=2**14)) < 0.25 * 8 * WIDTH**2
+    assert max(rank["added"] for rank in on_device(train, piece=2**14, traced=False)) < 0.25 * 8 * WIDTH**2
