@@ -140,13 +140,14 @@ class ClaimedBatches:
         asking: whether a request to the counter is in progress.
         in_flight: number of batches that this rank trains during two requests to the counter.
         exhausted: whether the queue has no further batch for this rank.
+        evens_out: whether :meth:`even_out` was called.
     """
 
     def __init__(self, queue: BatchQueue, rank: int | None) -> None:
         self.queue = queue
         self.issued: list[int] = []
         self.asking = False
-        self.exhausted = False
+        self.exhausted = self.evens_out = False
         self.in_flight = 0
         self._held: deque[tuple[int, int]] = deque()  # ticket and number of the claimed batches that are not issued
         self._end = queue.size
@@ -206,6 +207,7 @@ class ClaimedBatches:
 
     def even_out(self) -> None:
         """Shorten the queue so that every member gets the same number of batches, if all claim at the same speed."""
+        self.evens_out = True
         self._end = len(self.queue.members) * (self.queue.size // len(self.queue.members))
         self._held = deque((draw, number) for draw, number in self._held if draw < self._end)
         self.exhausted = self.exhausted or self._last >= self._end - 1
