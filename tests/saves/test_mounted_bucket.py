@@ -5,17 +5,17 @@ from __future__ import annotations
 import errno
 import json
 import os
-import time
 
 import pytest
 import torch
+from waiting import until
 
 from lightning_gossip.monitoring.run_folder import METADATA_FILE, write_metadata
 from lightning_gossip.saves import disk
 
 
-@pytest.fixture
-def written(monkeypatch):
+@pytest.fixture(params=[True, False], ids=["large", "small"])
+def written(request, monkeypatch):
     """Return the names of the files that are written."""
     names, synced, save = [], set(), torch.save
 
@@ -25,8 +25,8 @@ def written(monkeypatch):
     def save_slowly(contents, file):
         names.append(os.path.basename(file.name))
         synced.clear()
-        time.sleep(5 * disk._FLUSH)
-        if file.fileno() in synced:
+        if request.param and file.name.endswith(".tmp"):  # it is synced while it is written
+            until(lambda: file.fileno() in synced)
             raise OSError(errno.EPERM, "Operation not permitted")
         save(contents, file)
 
