@@ -37,6 +37,8 @@ def table(stats):
     numbers, notes = defaultdict(Counter), defaultdict(dict)
     for outcome in ("passed", "failed", "error", "skipped"):
         for report in stats.get(outcome, ()):
+            if outcome == "skipped" and report.when == "collect":  # a file that needs another library
+                continue
             test, _, case = report.nodeid.rpartition("::")[2].removesuffix("]").partition("[")
             numbers[test]["failed" if outcome == "error" else outcome] += 1
             if outcome != "passed":
