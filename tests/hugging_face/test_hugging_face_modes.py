@@ -317,5 +317,5 @@ def test_sigterm_to_one_process_leaves_the_other_training(tmp_path):
 def test_an_untested_version_of_transformers_gets_a_warning(monkeypatch):
     for version in ("4.56.2", "6.0.0"):
         monkeypatch.setattr("lightning_gossip.host.versions.version", {"transformers": version}.get)
-        with pytest.warns(UserWarning, match=f"tested with transformers 4.57 to .*, but {version} is installed"):
+        with pytest.warns(UserWarning, match=f"tested with transformers 4.57 to .*, but transformers {version} is"):
             ReplicaCallback(LocalSGD)
