@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -38,7 +38,7 @@ class NcclTransport(Transport):
         self._coordinator = coordinator
         self._buffers = BufferPool(device)  # 0: payload to send; others: received
         # NCCL's watchdog would end the process without naming the partner, so it comes later than our timeout
-        self._group: Any = dist.new_group(backend="nccl", timeout=2 * coordinator.timeout)
+        self._group = cast(dist.ProcessGroup, dist.new_group(backend="nccl", timeout=2 * coordinator.timeout))
         dist.barrier(group=self._group)  # NCCL requires a collective of all ranks as the first call on a group
 
     def send_buffer(self, nbytes: int, at_most: int) -> Tensor:
