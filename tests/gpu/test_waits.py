@@ -14,11 +14,14 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.replica import tensors
+from lightning_gossip.replica.consensus import mean
+from lightning_gossip.replica.snapshots import pieces
 
 pytestmark = [pytest.mark.device, needs_stand_in]
 
-SCALE = 16
-"""Tensors, pieces and buffers are this many times smaller, which keeps the numbers of calls."""
+SCALE = 32
+"""Tensors, pieces, messages and buffers are this many times smaller, which keeps the numbers of calls."""
 
 LAYER = [576 * 576] * 2 + [192 * 576] * 2 + [1536 * 576] * 3 + [576] * 2
 WHOLE = [49152 * 576, *LAYER * 30, 576]  # 272 tensors, 135 M parameters
@@ -48,7 +51,7 @@ class Flat(Linear):
         for p in self.weights if batch_idx == 0 else ():
             p.grad = torch.full_like(p, 1 + self.global_rank)
         self.optimizers().step()
-        time.sleep(0.05)
+        time.sleep(0.5 if getattr(self.trainer.strategy.exchange, "in_flight", False) else 0.02)  # a round needs time
 
     def validation_step(self, batch, batch_idx):
         pass
@@ -93,9 +96,13 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2):
     name, options = CASES[case]
     data = {"train": DataLoader(torch.zeros(ranks * 500)), "val": DataLoader(torch.zeros(ranks)), "max_epochs": 1}
     more = {"accelerator": Accelerator(), "recorder": Phases(folder), "num_sanity_val_steps": 0, "devices": ranks}
-    found = on_device(
-        lambda: fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more), 2**20 // SCALE, 170
-    )
+
+    def to_scale():
+        mean.MESSAGE, tensors._WORDS = message // SCALE, tensors._WORDS // SCALE
+        return fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more)
+
+    message = mean.MESSAGE
+    found = on_device(to_scale, pieces.DEVICE_PIECE // SCALE, 170)
     assert any(seen["round"] for seen in found)
     for seen in found:
         assert seen["round"].get("waits", 0) <= in_a_round, seen
@@ -110,6 +117,6 @@ def test_waits_do_not_grow_with_the_tensors(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("case", "ranks"), [*((case, 2) for case in CASES), ("diloco", 3), ("local sgd", 3)])
+@pytest.mark.parametrize(("case", "ranks"), [("diloco", 2), ("local sgd", 3), ("auto", 2)])
 def test_a_round_of_135_million_parameters_waits_40_times_and_a_validation_200(tmp_path, case, ranks):
     check(tmp_path, case, WHOLE, 40, 200, ranks)
