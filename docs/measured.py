@@ -24,9 +24,12 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+import lightning_gossip
+from benchmarks.memory.__main__ import DTYPES, SETUPS
 from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
+from lightning_gossip.exchange.host_memory import footprint
 
 ROOT = Path(__file__).parents[1]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
@@ -85,6 +88,15 @@ def value(file: str, column: str, **where: Any) -> float:
     if len(found) != 1:
         raise ValueError(f"{len(found)} rows of {file}.csv match {where}, expected 1")
     return float(found[0][column])
+
+
+def locked(setup: str, dtype: str) -> float:
+    """Return the estimate of page-locked memory for a set-up of ``benchmarks.memory``."""
+    name, arguments = SETUPS[setup]
+    if name == "alone":
+        return 0.0
+    scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
+    return footprint(scheme.as_json(), DTYPES[dtype].itemsize).locked
 
 
 def middle(file: str, column: str, **where: Any) -> float:
@@ -276,7 +288,7 @@ def rounded_consensus() -> float:
 FUNCTIONS = {
     function.__name__: function
     for function in (
-        rounded_consensus,
+        rounded_consensus, locked,
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
         tuned, mapped, faster, sooner, min, max,

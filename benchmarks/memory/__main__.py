@@ -44,6 +44,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip_delay": ("ElasticGossip", _ROUNDS | {"delay": 1, "shared_memory": False}),
     "gossip_int4": ("ElasticGossip", _INT4),
     "gossip_outer": ("ElasticGossip", _INT4 | {"outer_lr": 0.7, "outer_momentum": 0.9}),
+    "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "dealt": False}),
     "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "dealt": False}),
 }
 _WIDTH = 256
