@@ -80,7 +80,7 @@ class Pieces:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._writes: list[Callable[[], None]] = []
+        self._writes: list[Callable[[], object]] = []
 
     def __enter__(self) -> Pieces:
         return self
