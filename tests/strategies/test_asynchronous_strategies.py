@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
+from lightning_gossip.trainer.epochs import pace
 
 pytestmark = pytest.mark.forks
 
@@ -94,6 +95,13 @@ def check_access(ranks: list[dict[str, Any]], every_batch_is_a_step: bool = True
         assert not never & set(rank["readable"])
 
 
+@pytest.fixture
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let fast ranks run ahead: with fixed shares they would pause, once they know the slow one's pace."""
+    monkeypatch.setattr(pace, "FASTER", 0)
+
+
+@pytest.mark.usefixtures("_no_pauses")
 @pytest.mark.cases("2")
 @pytest.mark.parametrize("devices", [2, 4])
 def test_fast_ranks_do_not_wait_and_only_optimizers_change_the_mean(tmp_path: Path, devices: int) -> None:
@@ -261,6 +269,7 @@ class Logged(Recorder):
         super().on_fit_end(trainer, pl_module)
 
 
+@pytest.mark.usefixtures("_no_pauses")
 def test_the_monitor_logs_lags_and_the_share_of_busy_rounds(tmp_path: Path) -> None:
     ranks = fit(
         tmp_path,
