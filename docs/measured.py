@@ -253,6 +253,13 @@ def faster(setup: str, link: str = "100", which: Any = median) -> float:
     return float(which(ratios.faster(_file("second_machine_samples"), f"{setup}:{link}")))
 
 
+def planned(case: str) -> float:
+    """Return how many times as fast as one machine the planner expects a case of the same samples to be."""
+    from benchmarks.second_machine import samples  # it imports Lightning
+
+    return samples.planned(samples.CASES[case])
+
+
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
@@ -291,7 +298,7 @@ FUNCTIONS = {
         rounded_consensus, locked,
         value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
         straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
-        tuned, mapped, faster, sooner, min, max,
+        tuned, mapped, faster, planned, sooner, min, max,
     )
 }  # fmt: skip
 
