@@ -4,7 +4,9 @@
 the result depends only on its shortest beginning that is complete. So all ranks compute the same result, whenever they
 read, and no rank has to decide for the others.
 
-* The first entry gives the barrier's reason. Entries with another reason do not count.
+* The first entry that does not *yield* gives the barrier's reason. Entries with another reason do not count.
+* A rank that would take part in any other barrier first appends an entry that yields. If such entries are complete
+  before any other one, they are the barrier.
 * An entry says how much of the log of members its rank has read. A beginning is complete if it has an arrival of every
   member after the longest such log. A rank that reads of a loss while it waits therefore appends again.
 """
@@ -15,6 +17,7 @@ import ast
 import json
 import math
 from collections.abc import Callable, Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from torch.distributed import Store
@@ -35,6 +38,7 @@ class Arrival(NamedTuple):
         log_length: number of entries of the log of members that the rank has read.
         clock, skipped, ending: see :class:`~.barrier.Barrier`.
         value: see :func:`as_text`.
+        yields: whether the rank takes part in any other barrier first.
     """
 
     rank: int
@@ -45,6 +49,7 @@ class Arrival(NamedTuple):
     skipped: bool = False
     ending: bool = False
     value: str | None = None
+    yields: bool = False
 
 
 def key_of(barrier: int, name: str = "arrivals") -> str:
@@ -61,6 +66,19 @@ def append(store: Store, key: str, arrival: Arrival) -> None:
 def read(store: Store, key: str) -> list[Arrival]:
     """Return a list as it is now."""
     return [Arrival(*json.loads(line)) for line in (value_of(store, key) or b"").splitlines()]
+
+
+def caller(arrivals: Sequence[Arrival]) -> Arrival | None:
+    """Return the first entry of a list that does not yield."""
+    return next((arrival for arrival in arrivals if not arrival.yields), None)
+
+
+def outcome(own: Arrival, arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]]) -> list[Arrival] | None:
+    """Return :func:`complete` for the rank that has appended ``own``; if that yields, perhaps the entry of a caller."""
+    if not own.yields:
+        return complete([arrival for arrival in arrivals if not arrival.yields], awaited)
+    alike = list(takewhile(lambda arrival: arrival.yields and arrival.reason == own.reason, arrivals))
+    return complete(alike, awaited) or list(arrivals[len(alike) :][:1]) or None
 
 
 def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]]) -> list[Arrival] | None:

@@ -14,7 +14,7 @@ from torch.distributed import HashStore
 from waiting import until
 
 from lightning_gossip.coordination import arrivals
-from lightning_gossip.coordination.arrivals import Arrival, as_text, complete, from_text
+from lightning_gossip.coordination.arrivals import Arrival, as_text, complete, from_text, outcome
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 
@@ -65,6 +65,30 @@ def test_the_last_rank_needs_one_round_trip_and_old_keys_go(coordinators, ranks,
     until(lambda: not any(store.store.check([arrivals.key_of(number)]) for number in (1, 2)))
 
 
+@pytest.mark.parametrize("elastic", [False, True], ids=["fixed", "elastic"])
+def test_a_wait_for_all_follows_other_barriers_and_ends_in_one_round_trip(coordinators, elastic):
+    store, (last, *others) = coordinators(3, elastic)
+    with ThreadPoolExecutor(2) as pool:
+        waiting = [pool.submit(each.wait_for_all, "the end", each.barrier) for each in others]
+        until(lambda: len(arrivals.read(store.store, arrivals.key_of(1))) == 2)
+        assert last.barrier("a validation").number == 1
+        until(lambda: len(arrivals.read(store.store, arrivals.key_of(2))) == 2)
+        before = store.round_trips[threading.current_thread()]
+        barrier = last.wait_for_all("the end", pytest.fail)
+        assert store.round_trips[threading.current_thread()] == before + 1
+        assert [each.result(20) for each in waiting] == [barrier] * 2
+
+
+def test_waits_for_different_reasons_do_not_hang(coordinators):
+    def follow(reason):
+        raise LookupError(reason)
+
+    _, both = coordinators(2, elastic=False)
+    with ThreadPoolExecutor(2) as pool:
+        waiting = [pool.submit(each.wait_for_all, f"end {each.rank}", follow) for each in both]
+        assert [str(each.exception(20)) for each in waiting] == ["end 1", "end 0"]
+
+
 def test_ranks_that_wait_continue_without_a_rank_that_is_lost_meanwhile(coordinators):
     store, (first, second, _) = coordinators(3, elastic=True)
     with ThreadPoolExecutor(2) as pool:
@@ -89,6 +113,17 @@ def test_the_result_does_not_depend_on_when_a_rank_reads():
         assert results[first:] == [list(order[:first])] * (len(results) - first)
         counted = results[first]
         assert {each.process for each in counted} >= set(awaited(max(each.log_length for each in counted)))
+
+
+def test_ranks_that_yield_agree_on_whether_they_follow_a_caller_that_may_be_lost():
+    entries = [(0, "0.0", 0), (1, "1.0", 0), (0, "0.0", 1), (1, "1.0", 1)]
+    waiting = [Arrival(rank, "the end", name, log_length, yields=True) for rank, name, log_length in entries]
+    found = set()
+    for order in permutations([*waiting, Arrival(2, "a save", "2.0")]):
+        results = [outcome(own, order[:read], awaited) for read in range(len(order) + 1) for own in waiting]
+        [result] = {tuple(result) for result in results if result is not None}
+        found.add(result[0].reason)
+    assert found == {"the end", "a save"}
 
 
 def test_claims_and_arrivals_with_another_reason_do_not_count():

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 from ranks import Rank, run_ranks
-from torch.distributed import HashStore
+from torch.distributed import HashStore, PrefixStore
 from waiting import until
 
 from lightning_gossip.coordination.actions import ScheduledActions
@@ -111,6 +111,21 @@ def test_watching_ranks_see_that_another_rank_waits_for_all() -> None:
             rank.coordinator.barrier("all have looked")
 
     run_ranks(3, body)
+
+
+def test_a_rank_makes_no_request_once_the_holder_of_the_store_may_end() -> None:
+    polls_at_leaving = []
+
+    class Watched(PrefixStore):
+        def add(self, key: str, amount: int) -> int:
+            if key == "left":
+                polls_at_leaving.append(coordinator._thread.is_alive())
+            return super().add(key, amount)
+
+    store = Watched("run", HashStore())
+    coordinator = Coordinator(lambda: store, 1, 2, SHORT)
+    coordinator.close()
+    assert polls_at_leaving == [False]
 
 
 def test_barriers_leave_no_keys_behind() -> None:

@@ -125,7 +125,7 @@ def reason(coordinator: ElasticCoordinator) -> str:
 
 @pytest.mark.parametrize(
     ("key", "value", "read", "expected"),
-    [("meet/0/word", "7", decision, "7"), ("meet/1/arrivals", '[1, "validation"]', reason, "validation")],
+    [("meet/0/word", "7", decision, "7"), ("meet/1/arrivals", '[1, "validation"]\n', reason, "validation")],
 )
 def test_a_disconnected_rank_does_not_wait_for_keys_that_others_delete(
     key: str, value: str, read: Callable[[ElasticCoordinator], str], expected: str

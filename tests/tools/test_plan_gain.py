@@ -61,7 +61,7 @@ def test_the_worth_in_loss_follows_the_simulation(plan, machines, transfer_steps
 def test_the_start_and_each_validation_wait_for_round_trips(plan):
     options = "--parameters 1k --mbit 1000 --step-ms 100 100 --steps 1000 --validations 3 --latency-ms"
     near, far = (float(plan(f"{options} {ms}")[0][1]["seconds"]) for ms in (0, 20))
-    assert far - near == pytest.approx(0.04 * (START_TRIPS + 3 * (VALIDATION_TRIPS + 9)), abs=0.01)
+    assert far - near == pytest.approx(0.04 * (START_TRIPS + 3 * (VALIDATION_TRIPS + 8)), abs=0.01)
 
 
 def test_a_slow_machine_delays_validations(plan):

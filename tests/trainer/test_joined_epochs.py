@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 from waiting import until
 
 from lightning_gossip import LocalSGDStrategy
+from lightning_gossip.coordination import arrivals
 from lightning_gossip.membership.elastic import place_among
 from lightning_gossip.trainer.epochs.decisions import LAST_BATCHES
 from lightning_gossip.trainer.epochs.remaining_batches import EpochPosition, RemainingBatches, TrainingData
@@ -173,8 +174,12 @@ class JoinsLate(Callback):
     def on_load_checkpoint(self, trainer: pl.Trainer, pl_module: pl.LightningModule, checkpoint: Any) -> None:
         coordinator: Any = trainer.strategy.coordinator  # type: ignore[attr-defined]
         if coordinator.incarnation:
-            arrivals = f"await/{LAST_BATCHES}/{coordinator._waits[LAST_BATCHES] + 1}"
-            until(lambda: coordinator._store.check([f"{arrivals}/{rank}.0" for rank in (0, 1, 3)]), seconds=60)
+
+            def waiting() -> set[int]:
+                arrived = arrivals.read(coordinator._store, arrivals.key_of(coordinator._barriers + 1))
+                return {each.rank for each in arrived if each.reason == LAST_BATCHES}
+
+            until(lambda: waiting() == {0, 1, 3}, seconds=60)
 
 
 @pytest.mark.long

@@ -95,7 +95,7 @@ def test_epochs_leave_no_keys(tmp_path, strategy):
         def on_train_epoch_start(self):
             until(lambda: not self.trainer.strategy.coordinator._obsolete)  # a helper thread deletes them
             self.trainer.strategy.barrier()
-            self.waits.append(sum("/await/" in key for key in store().list_keys()))
+            self.waits.append(sum("/meet/" in key for key in store().list_keys()))
             self.trainer.strategy.barrier()
 
     def body(rank):

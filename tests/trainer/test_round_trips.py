@@ -109,17 +109,31 @@ def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas,
     for phase, most in BOUNDS.items():
         assert len(found[phase]) <= most * (2 if min_replicas else 1), (phase, found[phase])
     if not min_replicas:
-        # a rank that finds another one at the barrier of an epoch's end need not ask whether all have come
         assert 0 <= START_TRIPS - len(found.pop("start")) <= 1, "the planner counts others"
-        assert 0 <= VALIDATION_TRIPS - sum(map(len, found.values())) <= 2, "the planner counts others"
+        assert sum(map(len, found.values())) == VALIDATION_TRIPS, "the planner counts others"
 
 
 @pytest.mark.cases("elastic, delay", "asynchronous")
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_no_scheme_has_a_round_trip_in_a_step(tmp_path, trips, scheme):
     found = counted(tmp_path, trips, strategy_of(scheme))
-    for phase, most in (BOUNDS | {"checkpoint": 19}).items():  # replicas that differ have more to compare
+    for phase, most in BOUNDS.items():
         assert len(found[phase]) <= most, (phase, found[phase])
+
+
+def test_a_save_ends_with_a_barrier_after_what_a_subclass_adds(tmp_path):
+    class Adding(LocalSGDStrategy):
+        def save_checkpoint(self, *arguments, **options):
+            super().save_checkpoint(*arguments, **options)
+            self.saved_at = self.coordinator.round_trips
+
+    class Saves(Linear):
+        def on_train_epoch_end(self):
+            self.trainer.save_checkpoint(tmp_path / "last.ckpt")
+            recorded(self)["barriers"] = self.trainer.strategy.coordinator.round_trips - self.trainer.strategy.saved_at
+
+    ranks = fit(tmp_path, Saves(), Adding(period=2, start_method="fork"), max_epochs=1)
+    assert [rank["barriers"] for rank in ranks] == [1, 1]
 
 
 @pytest.mark.cases("elastic, 16 bits")
