@@ -55,6 +55,8 @@ class Tracer(TorchDispatchMode):
             return func(*args, **kwargs)
         if kwargs.pop("pin_memory", False):
             return pinned(func(*args, **kwargs))
+        if kind.__name__.startswith("_foreach_") and kind.__name__.endswith("_"):
+            torch.autograd.graph.increment_version(args[0])  # CUDA's kernels do this themselves
         if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
             return copied
         names, changed = _arguments(func)
