@@ -10,6 +10,7 @@ import pytest
 import torch
 from forked import Linear, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
+from lightning.pytorch.plugins import Precision
 from saved import replica_of
 from torch.utils.data import DataLoader
 
@@ -125,6 +126,15 @@ def test_a_hook_that_replaces_entries_on_some_ranks_does_not_block_others(tmp_pa
     assert all(value.dtype == torch.float64 for value in exact)
     mean = torch.stack(exact).mean(0)
     torch.testing.assert_close(saved["state_dict"]["layer.weight"].double(), mean, rtol=2e-3, atol=2e-3)
+
+
+def test_entries_that_a_precision_plugin_adds_are_averaged(tmp_path: Path) -> None:
+    class Adding(Precision):
+        def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            checkpoint["state_dict"]["own"] = torch.tensor(float(torch.distributed.get_rank()))
+
+    _, saved, _ = train(tmp_path, Linear(), plugins=[Adding()])
+    assert saved["state_dict"]["own"] == 0.5
 
 
 @pytest.mark.long
