@@ -49,6 +49,11 @@ class Adversaries(Linear):
             optimizer.step()
             optimizer.zero_grad()
 
+    def on_train_batch_start(self, *_: Any) -> None:
+        if client := getattr(self.trainer.strategy.exchange, "client", None):  # a worker could end before the other
+            client.drain()
+            self.trainer.strategy.barrier()
+
     def on_train_epoch_end(self) -> None:
         stats = self.trainer.strategy.exchange.stats
         if hasattr(stats, "exchanges"):  # Downpour counts pushes
