@@ -95,7 +95,9 @@ def test_epochs_leave_no_keys(tmp_path, strategy):
         def on_train_epoch_start(self):
             until(lambda: not self.trainer.strategy.coordinator._obsolete)  # a helper thread deletes them
             self.trainer.strategy.barrier()
-            self.waits.append(sum("/meet/" in key for key in store().list_keys()))
+            numbers = [int(key.split("/meet/")[1].split("/")[0]) for key in store().list_keys() if "/meet/" in key]
+            # the list before this barrier's is being deleted, and the other rank may be at the next one
+            self.waits.append(sum(number < self.trainer.strategy.coordinator._barriers - 1 for number in numbers))
             self.trainer.strategy.barrier()
 
     def body(rank):
