@@ -13,7 +13,6 @@ read, and no rank has to decide for the others.
 
 from __future__ import annotations
 
-import ast
 import json
 import math
 from collections.abc import Callable, Sequence
@@ -26,6 +25,9 @@ from lightning_gossip.coordination.store.server import value_of
 
 _LONGEST_VALUE = 2048
 """Characters of a value that travels with an arrival. Waiting ranks read the whole list again and again."""
+
+_DEEPEST = 32
+_CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, dict, set, bytes)}
 
 
 class Arrival(NamedTuple):
@@ -103,24 +105,36 @@ def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]
 
 def as_text(value: Any) -> str | None:
     """Return a small value of Python's plain types as text for :func:`from_text`; None for any other value."""
-    parts = [value]
-    for part in parts:
-        if type(part) in (list, tuple, dict, set) and len(parts) + len(part) <= _LONGEST_VALUE:
-            parts += [*part, *part.values()] if type(part) is dict else part
+    parts = [(value, 0)]
+    for part, depth in parts:
+        if type(part) in _CONTAINERS.values() and depth < _DEEPEST and len(parts) + len(part) <= _LONGEST_VALUE:
+            parts += [(item, depth + 1) for item in _items(part)]
         elif not _is_literal(part):
             return None
-    text = repr(value)
-    brackets = sum(map(text.count, "([{"))  # Python's parser refuses more than 200 within each other
-    return text if len(text) <= _LONGEST_VALUE and brackets < 200 else None
+    text = json.dumps(_tagged(value))
+    return text if len(text) <= _LONGEST_VALUE else None
 
 
 def from_text(text: str) -> Any:
     """Return the value of :func:`as_text`. This runs no code."""
-    return ast.literal_eval(text)
+    # not `ast.literal_eval`: before Python 3.11.8 and 3.12.2 it fails if another thread parses at the same time
+    return json.loads(text, object_hook=lambda tagged: _CONTAINERS[tagged["type"]](tagged["of"]))
+
+
+def _items(container: Any) -> list[Any]:
+    return list(map(list, container.items()) if type(container) is dict else container)
+
+
+def _tagged(value: Any) -> Any:
+    """Return a value in JSON's types, in which an object names the type of a container."""
+    if type(value) not in _CONTAINERS.values():
+        return value
+    items = list(map(_tagged, _items(value)))
+    return items if type(value) is list else {"type": type(value).__name__, "of": items}
 
 
 def _is_literal(value: Any) -> bool:
-    if type(value) in (str, bytes):
+    if type(value) is str:
         return len(value) <= _LONGEST_VALUE
     if type(value) in (int, float):
         return abs(value) < math.inf if type(value) is float else value.bit_length() <= 1024

@@ -1,5 +1,7 @@
 """A barrier is one round trip to the store, and all ranks compute the same result from its list of arrivals."""
 
+import ast
+import gc
 import math
 import threading
 from collections import Counter, OrderedDict, namedtuple
@@ -133,11 +135,30 @@ def test_claims_and_arrivals_with_another_reason_do_not_count():
 
 
 PLAIN = [None, True, -3, 0.1, -0.0, "a\nb'é", b"\x00", (), set(), (1,), [1, (2.5, {"a"})], {1: {"b": [None]}}]
+PLAIN += [{(1, 2): 1.0}, {"type": "set", "of": []}, "\udc80", 10**100]
 
 
 @pytest.mark.parametrize("value", PLAIN, ids=repr)
 def test_plain_values_arrive_with_their_types(value):
     assert repr(from_text(as_text(value))) == repr(value)
+
+
+def test_values_are_read_while_other_code_parses_python():
+    """The collector's callback stands for another thread: those get their turn when the collector runs finalizers."""
+
+    def parse(phase, info):
+        ast.parse("1")
+
+    value, thresholds = [(k, [k]) for k in range(20)], gc.get_threshold()
+    text = as_text(value)
+    gc.callbacks.append(parse)
+    gc.set_threshold(5)
+    try:
+        read = from_text(text)
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(parse)
+    assert read == value
 
 
 def contains_itself():
@@ -161,6 +182,7 @@ OTHERS = {
     "long list": [0] * 1000,
     "huge number": 10**5000,
     "deep": nested(300),
+    "long bytes": bytes(3000),
     "cycle": contains_itself(),
 }
 
