@@ -106,9 +106,8 @@ def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
     model, state = {"p": torch.full((3,), 8.0)}, OuterState(OuterStep())
     state.track_new(model)
     model["p"] -= 2
-    buffers = RoundBuffers(layout := FlatLayout(model, wire_dtype), 1, HOST).for_weights(layout)
-    buffers.fill(state.global_parameters, model, sends=False)
-    buffers.weigh(3.0)
+    buffers = RoundBuffers(layout := FlatLayout(model, wire_dtype), 1, HOST).for_weights(None, lambda: layout)
+    buffers.fill(state.global_parameters, model, 3.0)
     assert buffers.rounded.views["p"].tolist() == [6, 6, 6]
     round_ = Round(1, 0, model, buffers, (0,), scale=0.5)
     round_.make_step(buffers.sent, state)
