@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
+from lightning_gossip.replica.checks.overwrites import OverwriteCheck
 
 pytestmark = pytest.mark.forks
 
@@ -241,6 +242,24 @@ def test_a_loop_tells_gradients_that_undo_exchanges_from_hidden_copies(tmp_path,
         torch.testing.assert_close(others, [expected] * 2)
     for error in run_processes(tmp_path, 2, partial(loop, kind, Hidden), expect_errors=True):
         assert "The optimizer Hidden overwrites exchanges" in str(error)
+
+
+@pytest.mark.parametrize("begins", [0, 29, 30, 100])
+def test_a_hidden_copy_is_found_soon_after_it_begins_to_overwrite(begins):
+    p, check = torch.ones(3), OverwriteCheck("Late")
+
+    def train(steps):
+        for step in range(steps):
+            check.before_update()
+            if step > begins:
+                p.fill_(1)
+            check.after_update()
+            check.before_exchange([p])
+            p.fill_(1 if step < begins else 2)
+            check.after_exchange()
+
+    with pytest.raises(RuntimeError, match="The optimizer Late overwrites exchanges"):
+        train(begins + 15)
 
 
 @pytest.mark.cases("LocalSGD")

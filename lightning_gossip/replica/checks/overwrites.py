@@ -29,6 +29,9 @@ _PARAMETERS = 8
 _COMPARISONS, _OFFSETS = 1000, 2
 """An optimizer is trusted once it has passed this number of either."""
 
+_EARLY, _LATER = 30, 13
+"""The first exchanges are all compared, and then one in this many: it waits for the device. A prime, so that it also
+meets an optimizer that writes its copy back only every few steps."""
 
 _RETURNS, _EXCHANGES = 3, 50
 """Number of exchanges in a row that must be undone for an error, and number of exchanges after which checks end."""
@@ -120,7 +123,7 @@ class OverwriteCheck:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._comparisons = self._offsets = 0
+        self._exchanges = self._comparisons = self._offsets = 0
         self._parameters: Sequence[Tensor] = ()  # empty unless an exchange came after the last update
         self._before: list[Tensor] = []
         self._after: list[Tensor] = []
@@ -130,7 +133,9 @@ class OverwriteCheck:
 
     def before_exchange(self, parameters: Sequence[Tensor]) -> None:
         """Note elements of the ``parameters`` that the optimizer trains, as its last update left them."""
-        if not self._parameters and self._comparisons < _COMPARISONS and self._offsets < _OFFSETS:
+        self._exchanges += 1
+        is_due = self._exchanges <= _EARLY or self._exchanges % _LATER == 0
+        if is_due and not self._parameters and self._comparisons < _COMPARISONS and self._offsets < _OFFSETS:
             real = [p for p in parameters if p.is_floating_point()]
             self._parameters = real[:: 1 + len(real) // _PARAMETERS]
             self._before = self._samples()
