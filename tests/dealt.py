@@ -52,7 +52,7 @@ class Numbered(Dataset[Any]):
 
 
 class Walk(Linear):
-    """Record which samples this rank trained in each epoch, and when its epoch ended.
+    """Record which samples this rank trained in each epoch, and when its steps ended.
 
     Args:
         rows: number of rows of the training set.
@@ -73,8 +73,7 @@ class Walk(Linear):
             time.sleep(self.pauses[self.trainer.global_rank])
         if recorded(self).get("first") is None:
             recorded(self)["first"] = self.trainer.num_training_batches
-        ends = recorded(self).setdefault("ends", {})
-        ends[self.trainer.current_epoch] = time.monotonic()
+        recorded(self).setdefault("ends", {}).setdefault(self.trainer.current_epoch, []).append(time.monotonic())
         lasts = recorded(self).setdefault("lasts", {})
         lasts[self.trainer.current_epoch] = self.trainer.is_last_batch
         return super().training_step((torch.atleast_2d(x), torch.atleast_1d(y)), batch_idx)
@@ -103,6 +102,12 @@ class Watcher(Recorder):
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         self.seen["global_step"], self.seen["epoch"] = trainer.global_step, trainer.current_epoch
         super().on_fit_end(trainer, pl_module)
+
+
+def late_batches(results: list[dict[str, Any]], epoch: int) -> int:
+    """Return how many batches the slow rank 0 ended after the first rank had none left: those it had claimed."""
+    first = min(result["ends"][epoch][-1] for result in results)
+    return sum(end > first for end in results[0]["ends"][epoch])
 
 
 def downpour(**kwargs: Any) -> DownpourStrategy:

@@ -12,12 +12,13 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from dealt import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, samples, train
+from dealt import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, late_batches, samples, train
 from forked import recorded
 from lightning.pytorch.callbacks import LearningRateFinder
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+from lightning_gossip.batches.batch_queue import AHEAD
 
 pytestmark = pytest.mark.forks
 
@@ -31,9 +32,8 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
     for epoch in range(3):
         assert samples(results, epoch) == list(range(400))
         counts = batches(results, epoch)
-        assert counts[0] < 35 < min(counts[1:]), "20, where all had 50 with fixed shards"
-        ends = [result["ends"][epoch] for result in results]
-        assert max(ends) - min(ends) < 0.06 * 2 + 0.15, "two batches of the slow one, and a busy machine"
+        assert counts[0] < 50 < min(counts[1:]), "20 and 60, where all had 50 with fixed shards"
+        assert late_batches(results, epoch) <= 1 + AHEAD
         assert all(result["lasts"][epoch] for result in results), "`is_last_batch` was set at the last batch"
         orders.add(tuple(results[1]["epochs"][epoch][0]))
     assert len(orders) == 3, "each epoch has another order"
