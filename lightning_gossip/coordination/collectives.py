@@ -13,6 +13,9 @@ from torch import Tensor
 
 T = TypeVar("T")
 
+GatherBytes = Callable[[bytes], list[bytes]]
+"""Does what :func:`gathered_bytes` does."""
+
 
 def gathered(value: T) -> list[T]:
     """Return the values of all ranks, which must be picklable; a collective."""

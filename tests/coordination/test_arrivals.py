@@ -7,6 +7,7 @@ import threading
 from collections import Counter, OrderedDict, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from itertools import permutations
 
 import numpy as np
@@ -56,11 +57,11 @@ def test_the_last_rank_needs_one_round_trip_and_old_keys_go(coordinators, ranks,
     store, (last, *others) = coordinators(ranks, elastic)  # rank 0 also deletes the keys
     with ThreadPoolExecutor(ranks) as pool:
         for number in (1, 2, 3):
-            waiting = [pool.submit(other.barrier, "a test", value=str(other.rank)) for other in others]
+            waiting = [pool.submit(other.barrier, "a test", value=partial(str, other.rank)) for other in others]
             key = arrivals.key_of(number)
             until(lambda key=key: len(arrivals.read(store.store, key)) == ranks - 1)
             before = store.round_trips[threading.current_thread()]
-            barrier = last.barrier("a test", value="0")
+            barrier = last.barrier("a test", value=lambda: "0")
             assert store.round_trips[threading.current_thread()] == before + 1
             assert barrier.values == tuple(map(str, range(ranks)))
             assert [each.result(20) for each in waiting] == [barrier] * (ranks - 1)
@@ -81,6 +82,22 @@ def test_a_wait_for_all_follows_other_barriers_and_ends_in_one_round_trip(coordi
         assert [each.result(20) for each in waiting] == [barrier] * 2
 
 
+@pytest.mark.parametrize("elastic", [False, True], ids=["fixed", "elastic"])
+def test_a_wait_for_all_shares_the_values_from_after_the_barriers_that_it_followed(coordinators, elastic):
+    (store, (last, other)), followed = coordinators(2, elastic), []
+
+    def follow(reason):
+        followed.append(reason)
+        other.barrier(reason)
+
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(other.wait_for_all, "the end", follow, value=lambda: f"after {followed}")
+        until(lambda: arrivals.read(store.store, arrivals.key_of(1)))
+        last.barrier("a save")
+        barrier = last.wait_for_all("the end", pytest.fail, value=lambda: "last")
+        assert waiting.result(20).values == barrier.values == ("last", "after ['a save']")
+
+
 def test_waits_for_different_reasons_do_not_hang(coordinators):
     def follow(reason):
         raise LookupError(reason)
@@ -94,7 +111,7 @@ def test_waits_for_different_reasons_do_not_hang(coordinators):
 def test_ranks_that_wait_continue_without_a_rank_that_is_lost_meanwhile(coordinators):
     store, (first, second, _) = coordinators(3, elastic=True)
     with ThreadPoolExecutor(2) as pool:
-        waiting = [pool.submit(each.barrier, "a test", value=str(each.rank)) for each in (first, second)]
+        waiting = [pool.submit(each.barrier, "a test", value=partial(str, each.rank)) for each in (first, second)]
         until(lambda: len(arrivals.read(store.store, arrivals.key_of(1))) == 2)
         first.declare_lost(2, "a test")
         one, other = (each.result(20) for each in waiting)

@@ -23,7 +23,7 @@ from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short
 
 WORTHWHILE = 1.05
 """Factor by which further machines must reach the same loss sooner."""
-START_TRIPS, VALIDATION_TRIPS = 40, 22
+START_TRIPS, VALIDATION_TRIPS = 39, 19
 """Round trips of the start, and of an epoch's end with a validation and a checkpoint; a test counts them."""
 _ROUND_TRIPS = 7
 """Further ones in other threads, about: for the round before a validation, TCP's start, and the epoch's first batch."""

@@ -88,11 +88,15 @@ class Intervals:
             with steps.at(done, step, acts=True):
                 self._run(pending if is_news else [])
 
-    def end(self, steps: TrainingSteps, validates: bool) -> None:
-        """Count up to the last batch of all ranks, and run what is due; ``validates``: this rank wants a validation."""
+    def last_vote(self, steps: TrainingSteps, validates: bool) -> tuple[int, ...]:
+        """Return what :meth:`end` needs of this rank; ``validates``: whether it wants a validation."""
+        is_last = self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
+        return steps.reached, steps.vote[1], is_last, validates, self.is_validated, steps.has_run_dry
+
+    def end(self, steps: TrainingSteps, votes: list[tuple[int, ...]]) -> None:
+        """Count up to the last batch of all ranks, and run what is due."""
         progress = self._trainer.fit_loop.epoch_loop.batch_progress
-        own = steps.reached, steps.vote[1], progress.is_last_batch, validates, self.is_validated, steps.has_run_dry
-        reached, most, lasts, wanted, validated, dry = zip(*self._membership.gather(own, "the last steps"), strict=True)
+        reached, most, lasts, wanted, validated, dry = zip(*votes, strict=True)
         progress.is_last_batch, self.is_validated, steps.is_finite = all(lasts), all(validated), any(dry)
         self.run_due(steps, max(reached))
         with steps.at(max(reached), max(steps.vote[1], *most)):

@@ -110,7 +110,7 @@ class TrainingSteps:
 
     def _windows(self, position: int) -> int:
         every = self._trainer.accumulate_grad_batches
-        return -(-position // every) if position >= self.share else position // every
+        return position // every + bool(position % every and position >= self.share)
 
     def _steps_at(self, position: int) -> int:
         if self._trainer.lightning_module.automatic_optimization or not self._batches:
@@ -194,9 +194,9 @@ class TrainingSteps:
 
     @property
     def _validates_every(self) -> tuple[float, int]:
-        """Batches between validations, and the batches before this epoch that count."""
+        """Batches between validations, and the batches before this epoch that count, if the epoch has any."""
         trainer = self._trainer
-        if not counts.validates_in_epoch(trainer) or trainer.val_check_batch in (None, math.inf):
+        if trainer.val_check_batch in (None, math.inf):
             return math.inf, 0
         interval = trainer.val_check_interval
         every = max(1, int(self.share * interval)) if isinstance(interval, float) else interval
@@ -207,7 +207,8 @@ class TrainingSteps:
         before, steps = (self._position.steps + self._steps_at(each) for each in (position - 1, position))
         every, earlier = self._validates_every
         saves = counts.checkpoints_at(self._trainer, steps) if steps > before else []
-        return saves + [counts.VALIDATION] * ((earlier + position) % every == 0)
+        validates = (earlier + position) % every == 0 and counts.validates_in_epoch(self._trainer)
+        return saves + [counts.VALIDATION] * validates
 
     @property
     def pending(self) -> list[str]:
@@ -215,11 +216,15 @@ class TrainingSteps:
         position = self._here
         return self._due_at(position.done) if position.done > position.acted else []
 
-    def until_validation(self) -> float:
-        """Return the number of batches of all ranks between the current one and a validation; ``inf`` if unknown."""
-        (every, earlier), done = self._validates_every, self._here.done
-        if every == math.inf or (position := done + every - (earlier + done) % every) > self._last:
-            return math.inf
+    def until_consensus(self) -> float:
+        """Return the number of batches of all ranks until a validation or the training's end; ``inf`` if unknown."""
+        trainer, (every, earlier), done = self._trainer, self._validates_every, self._here.done
+        position = self._last if self.stops_early or trainer.current_epoch + 1 == trainer.max_epochs else math.inf
+        if every < math.inf and counts.validates_in_epoch(trainer):
+            due = done + every - (earlier + done) % every
+            position = due if due <= self._last else position
+        if position == math.inf:
+            return position
         return min(position * self._ranks(), self._dealing.queue.total) - (self._dealing.begun() or 0)
 
     @property
