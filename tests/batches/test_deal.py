@@ -7,6 +7,7 @@ import itertools
 import random
 import threading
 import time
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -126,6 +127,23 @@ def test_no_step_waits_for_a_counter_that_is_several_steps_away(trip: int) -> No
             claimed.ask()
             answers[step + trip] = (count := count + tickets), tickets
     assert claimed.ended
+
+
+@pytest.mark.parametrize(
+    ("trips", "in_flight"),
+    [([0.001] * 14 + [2.0] * 2, 0), ([0.001, 0.04] * 8, 0), ([0.001, 0.001, 0.16] * 5, 2), ([0.16], 3)],
+    ids=["stalls", "a busy processor", "a busy link", "a distant store"],
+)
+def test_a_rank_claims_ahead_for_requests_that_are_often_slow(trips: list[float], in_flight: int) -> None:
+    def body(rank: Rank) -> int:
+        store = HashStore()
+        with closing(QueueClient(lambda: store, rank.coordinator)) as client:
+            client.open(0, BatchQueue(0, (0,)))
+            client._trips.extend(trips)
+            client._steps.append(0.1)
+            return client._in_flight()
+
+    assert run_ranks(1, body) == [in_flight]
 
 
 def test_only_the_claimed_batches_of_a_lost_rank_are_lost() -> None:
