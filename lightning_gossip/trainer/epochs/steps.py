@@ -196,7 +196,7 @@ class TrainingSteps:
     def _validates_every(self) -> tuple[float, int]:
         """Batches between validations, and the batches before this epoch that count, if the epoch has any."""
         trainer = self._trainer
-        if trainer.val_check_batch in (None, math.inf):
+        if trainer.val_check_batch in (None, 0, math.inf):
             return math.inf, 0
         interval = trainer.val_check_interval
         every = max(1, int(self.share * interval)) if isinstance(interval, float) else interval
