@@ -16,8 +16,7 @@ def faster(rows: list[Row], case: str) -> list[float]:
     def speeds(name: str) -> list[float]:
         return [int(row["batches"]) / float(row["seconds"]) for row in find(rows, {"case": name})]
 
-    group = case.partition(":")[0]
-    own = speeds(f"{group}:alone" if group in ("short", "far") else "alone")
+    own = speeds("short:alone" if case.startswith("short:") else "alone")
     return [speed / median(own) for speed in speeds(case)] if own else []
 
 

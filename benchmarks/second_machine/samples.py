@@ -66,18 +66,16 @@ CASES = {
     "short:alone": replace(SHORT, machines=(1,)),
     "short:plain": SHORT,
     **{f"short:{name}": replace(SHORT, program=(name,)) for name in ("sync_dist", "max_time", "sampler", "stream")},
-    "far:alone": Case((1,)),
+    "alone": Case((1,)),
     "far:plain": FAR,
     "far:logger": replace(FAR, program=("logger", "sync_dist")),
     "far:min_replicas": replace(FAR, program=("min_replicas",)),
     "far:loss": Case(link=Link(100, 40, 0.001)),
     "far:150ms": Case(link=Link(100, 150)),
-    "far:0ms": Case(),
-    "alone": Case((1,)),
     **{f"{name}:{mbit}": Case(machines, Link(mbit)) for mbit in (100, 1000) for name, machines in SETUPS.items()},
     **{f"{name}:falling": Case(machines, falls=True) for name, machines in SETUPS.items()},
 }
-"""By importance. A case is compared with "short:alone", "far:alone" or "alone"."""
+"""By importance. A case is compared with "short:alone" or "alone"."""
 
 PHASES = ("start", "steps", "validations", "checkpoints_and_end")
 WIDTH = 1024
