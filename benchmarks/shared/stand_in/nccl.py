@@ -32,6 +32,7 @@ used: set[tuple[int, ...]] = set()
 _NO_BACKEND = "No backend type associated with device type cpu"
 _streams: dict[str, streams.Stream] = {}  # by the name of a group that has NCCL and is not aborted
 _without_gloo: set[str] = set()
+_fallbacks = torch.library.Library("_", "IMPL")  # its kernels go with it
 
 
 def _host_view(tensor: Tensor) -> Tensor:
@@ -121,6 +122,8 @@ def _batch_isend_irecv(operations: list[dist.P2POp]) -> list[_Work]:
 def install() -> None:
     """Let ``torch.distributed`` serve the device."""
     tracer.handlers.update(c10d=_collective, _c10d_functional=_collective)
+    if not torch._C._dispatch_has_backend_fallback(torch._C.DispatchKey.AutogradPrivateUse1):  # as in torch 2.9
+        _fallbacks.fallback(torch.library.fallthrough_kernel, "AutogradPrivateUse1")
     dist.Backend.backend_capability["gloo"].append(NAME)  # gloo takes tensors of a GPU, too
     dist.Backend.default_device_backend_map[NAME] = "nccl"
     create, destroy, reduce = c10d._new_process_group_helper, dist.destroy_process_group, dist.all_reduce
