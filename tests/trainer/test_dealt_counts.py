@@ -115,7 +115,9 @@ def test_an_epoch_can_end_with_the_first_finished_rank(tmp_path: Path) -> None:
     for epoch in range(2):
         counts = batches(results, epoch)
         assert max(counts) == 40
-        assert counts[0] < 30, "it has made 13 when the first rank finishes"
+        assert counts[0] < 30
+        ends = [result["ends"][epoch][-1] for result in results]
+        assert max(ends) - min(ends) < 0.5
         assert all(result["lasts"][epoch] for result in results)
     assert [epoch for epoch, _ in results[0]["validated"]] == [0, 1]
 
