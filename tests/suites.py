@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterable
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 DEADLINE = pytest.StashKey[float]()
+ON_LINUX = sys.platform == "linux"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -33,6 +35,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.forks)
         if has(item, "forks") or has(item, "launches"):
             item.add_marker(pytest.mark.processes)
+            item.add_marker(pytest.mark.linux)
+        if has(item, "linux") and not ON_LINUX:
+            item.add_marker(pytest.mark.skip(reason="needs Linux"))
         tests[item.nodeid.partition("[")[0]].append(item)
     by_name = [argument for argument in config.args if argument.endswith("]")]
     for cases in tests.values() if not by_name else ():  # a case that the command names has no others beside it

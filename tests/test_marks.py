@@ -39,6 +39,14 @@ def test_programs_run_before_forks_and_forks_before_threads_and_none_of_them_twi
     assert collect(source, "-m", "not processes") == ["test_slow"]
 
 
+@pytest.mark.parametrize("on_linux", [True, False])
+def test_what_needs_linux_is_skipped_elsewhere(collect, monkeypatch, on_linux):
+    monkeypatch.setattr(suites, "ON_LINUX", on_linux)
+    marks = ["device", "forks", "launches", "linux", "processes"]
+    source = "\n".join(f"@pytest.mark.{mark}\ndef test_{mark}(): pass" for mark in marks)
+    assert sorted(collect(source, "-m", "skip")) == ([] if on_linux else [f"test_{mark}" for mark in marks[:-1]])
+
+
 def test_all_cases_run_unless_some_are_named(collect):
     assert len(collect(COMBINED.replace("@pytest.mark.cases({named})", ""))) == 6
     assert collect(COMBINED.format(named="'b-2', 'c-2'")) == ["test[b-2]", "test[c-2]"]
