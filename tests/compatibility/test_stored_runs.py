@@ -9,10 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import dealt
 import forked
 import pandas as pd
 import pytest
 import torch
+import write_counted_steps
 import write_loops
 import write_shared_replicas
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -32,7 +34,7 @@ VAL_LOSS = -8.0741043
 
 @pytest.mark.forks
 @pytest.mark.cases(
-    "0.1.0/gossip", "0.2.0/asynchronous", "0.3.0+6b72598/diloco_int4", "0.3.0+6b72598/downpour", "0.3.0+dfcd5c7/dealt"
+    "0.1.0/gossip", "0.2.0/asynchronous", "0.3.0+83a04ab/diloco_int4", "0.3.0+6b72598/downpour", "0.3.0+dfcd5c7/dealt"
 )
 @pytest.mark.parametrize("run", RUNS, ids=str)
 def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) -> None:
@@ -93,16 +95,33 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
 
 
 @pytest.mark.forks
+@pytest.mark.cases("auto-None", "downpour-None", "asynchronous-True")
+@pytest.mark.parametrize("on_demand", [None, True])
+@pytest.mark.parametrize("scheme", write_counted_steps.SCHEMES)
+def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_demand, tmp_path):
+    """The program counts steps, and had its batches on demand by default when it was saved."""
+    shutil.unpack_archive(STORED / "counted_steps_83a04ab.zip", tmp_path)
+    before = [row for rows in json.loads((tmp_path / scheme / "trained.json").read_text()) for row in rows]
+    ranks = write_counted_steps.train(tmp_path, scheme, tmp_path / scheme / "step=15.ckpt", dealt=on_demand)
+    rows = list(range(write_counted_steps.ROWS))
+    assert sorted([*before, *dealt.samples(ranks, 0)]) == rows
+    assert dealt.samples(ranks, 1) == rows
+    dealt.alike(ranks)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab"])
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
-def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, tmp_path: Path) -> None:
-    shutil.unpack_archive(STORED / "loops_6b72598.zip", tmp_path)
+def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
     ended = write_loops.train(tmp_path, kind, resume=True)
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
 
 
-@pytest.mark.cases("6b72598")
+@pytest.mark.cases("83a04ab")
 @pytest.mark.forks
-@pytest.mark.parametrize("version", ["0.3.0", "6b72598"])
+@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab"])
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
@@ -178,7 +197,7 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
 
 @pytest.mark.forks
 @pytest.mark.cases("shards-6b72598")
-@pytest.mark.parametrize("version", ["dfcd5c7", "6b72598"])
+@pytest.mark.parametrize("version", ["dfcd5c7", "6b72598", "83a04ab"])
 @pytest.mark.parametrize("kind", write_shared_replicas.KINDS)
 def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     """Their files leave out the frozen layer, and what the replica's first rank has.
