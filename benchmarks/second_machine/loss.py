@@ -11,10 +11,7 @@ from __future__ import annotations
 
 import argparse
 import copy
-import subprocess
-import tempfile
 from functools import partial
-from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
@@ -27,7 +24,7 @@ from token_data import windows
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import AutoTokenizer
 
-from benchmarks import RESULTS, ROOT
+from benchmarks import RESULTS
 from benchmarks.finetune.text import keep_tokens
 from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
 from benchmarks.second_machine.ratios import alone, best, sooner
@@ -39,14 +36,14 @@ from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
 
 FILE = RESULTS / "second_machine_loss.csv"
-PAIRS = {"far:10": (1, 10), "far:50": (1, 50), "before:50": (1, 50), "far:1": (1, 1), "far-slower:1": (3, 1)}
+PAIRS = {"far:10": (1, 10), "far:50": (1, 50), "far:1": (1, 1), "far-slower:1": (3, 1)}
 PAIRS |= {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
 """How many times slower the second machine is, and how many steps of the first one a transfer takes; by importance.
 
-"far" has a round trip of 40 ms. So has "before", which trains with the commit ``BEFORE``, whose rounds are all whole.
+"far" has a round trip of 40 ms.
 """
 
-BEFORE, ROUND_TRIP_MS = "6b72598", 40
+ROUND_TRIP_MS = 40
 
 LENGTHS = (1, 1.4, 2)
 """Steps of one machine alone, relative to those of the first machine of two."""
@@ -91,16 +88,7 @@ def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], 
 
 def link_of(setup: str, mbit: float) -> Link:
     """Return the link of a set-up. The usual bucket would let a whole part of this small model pass at once."""
-    return Link(mbit, ROUND_TRIP_MS, burst=16_000) if setup.startswith(("far", "before")) else Link(mbit)
-
-
-def unpack(commit: str, folder: Path) -> Path:
-    """Write the package of a commit of this repository into ``folder``, and return that."""
-    archive = subprocess.run(
-        ["git", "archive", commit, "lightning_gossip"], cwd=ROOT, stdout=subprocess.PIPE, check=True
-    )
-    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    return folder
+    return Link(mbit, ROUND_TRIP_MS, burst=16_000) if setup.startswith("far") else Link(mbit)
 
 
 def measure(args: argparse.Namespace) -> None:
@@ -119,10 +107,7 @@ def measure(args: argparse.Namespace) -> None:
             key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
             key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
-                with tempfile.TemporaryDirectory() as folder:
-                    package = unpack(BEFORE, Path(folder)) if setup.startswith("before") else None
-                    train = partial(fit, task, batches, lr, seed)
-                    result = on_machines(train, steps, link_of(setup, mbit), package=package)
+                result = on_machines(partial(fit, task, batches, lr, seed), steps, link_of(setup, mbit))
                 row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result
                 append(args.out, [row], 6)
                 print(row, flush=True)

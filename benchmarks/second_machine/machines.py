@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 import logging
 import multiprocessing
 import os
-import sys
 import tempfile
 import threading
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -24,6 +22,7 @@ import torch
 
 from benchmarks.shared.namespaces import ENVIRONMENT, INTERFACE, Network
 from benchmarks.shared.ranks import environment, watch
+from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination.store.server import VARIABLE, listen
 
 Fit = Callable[[dict[str, Any], float], dict[str, Any]]
@@ -76,7 +75,7 @@ def on_machines(
     link: Link,
     falls_after: float | None = None,
     elastic: bool = False,
-    package: Path | None = None,
+    strategy: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return the values of the first machine, with the ``seconds`` of the one that took longest, and all ``batches``.
 
@@ -86,24 +85,25 @@ def on_machines(
         link: of each machine.
         falls_after: seconds after which the links have a quarter of their rate.
         elastic: whether the strategy has ``min_replicas=1``. A process on the first machine then holds the store.
-        package: a folder with another version of ``lightning_gossip``, which then trains.
+        strategy: arguments of ``LocalSGDStrategy``, beside or in place of ``period="auto", wire_dtype="int4"``.
 
     Raises:
         RuntimeError: if a rank failed.
         NetworkUnavailable: if namespaces cannot be created.
     """
     fork = multiprocessing.get_context("fork")
+    arguments = {"period": "auto", "wire_dtype": "int4", "min_replicas": 1 if elastic else None, **(strategy or {})}
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
         network.set_rate(link.mbit, link.burst)
         if link.round_trip_ms or link.loss:
             network.delay(1, link.round_trip_ms / 2, link.loss)
-        if elastic:
+        if arguments["min_replicas"]:
             listens = fork.Event()
             fork.Process(target=_store, args=(network, listens.set), daemon=True).start()  # ends with the network
             if not listens.wait(30):
                 raise RuntimeError("the store did not start within 30 s")
         folders = [Path(name) / str(rank) for rank in range(len(steps))]
-        ranks = [fork.Process(target=_rank, args=(fit, network, steps, path, elastic, package)) for path in folders]
+        ranks = [fork.Process(target=_rank, args=(fit, network, steps, path, arguments)) for path in folders]
         for process in ranks:
             process.start()
         fall = threading.Timer(falls_after or 0, network.set_rate, [link.mbit / (4 if falls_after else 1), link.burst])
@@ -125,21 +125,7 @@ def _store(network: Network, on_listening: Callable[[], None]) -> None:
     time.sleep(3600)
 
 
-def _strategy(package: Path | None) -> Any:
-    """Return ``LocalSGDStrategy``, of the version in ``package`` if that is given."""
-    if package is not None:
-        for name in [name for name in sys.modules if name.partition(".")[0] == "lightning_gossip"]:
-            del sys.modules[name]
-        sys.path.insert(0, str(package))
-    module = importlib.import_module("lightning_gossip")
-    if package is not None and not Path(str(module.__file__)).is_relative_to(package):
-        raise RuntimeError(f"lightning_gossip was imported from {module.__file__}, not from {package}")
-    return module.LocalSGDStrategy
-
-
-def _rank(
-    fit: Fit, network: Network, steps: Sequence[float], folder: Path, elastic: bool, package: Path | None
-) -> None:
+def _rank(fit: Fit, network: Network, steps: Sequence[float], folder: Path, arguments: Mapping[str, Any]) -> None:
     rank, machines = int(folder.name), len(steps)
     network.enter(rank)
     folder.mkdir()
@@ -150,6 +136,8 @@ def _rank(
     options |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     if machines > 1:
         os.environ |= ENVIRONMENT | environment(rank, machines, 1, network.address(0), 29500)
-        os.environ |= {"TORCHELASTIC_RUN_ID": "second-machine"} | ({VARIABLE: "True"} if elastic else {})
-        options["strategy"] = _strategy(package)(period="auto", wire_dtype="int4", min_replicas=1 if elastic else None)
+        os.environ |= {"TORCHELASTIC_RUN_ID": "second-machine"} | (
+            {VARIABLE: "True"} if arguments["min_replicas"] else {}
+        )
+        options["strategy"] = LocalSGDStrategy(**arguments)
     (folder / "result.json").write_text(json.dumps(fit(options, steps[rank])))
