@@ -24,12 +24,9 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
-import lightning_gossip
-from benchmarks.memory.__main__ import DTYPES, SETUPS
 from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
-from lightning_gossip.exchange.host_memory import footprint
 
 ROOT = Path(__file__).parents[1]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
@@ -90,15 +87,6 @@ def value(file: str, column: str, **where: Any) -> float:
     return float(found[0][column])
 
 
-def locked(setup: str, dtype: str) -> float:
-    """Return the estimate of page-locked memory for a set-up of ``benchmarks.memory``."""
-    name, arguments = SETUPS[setup]
-    if name == "alone":
-        return 0.0
-    scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
-    return footprint(scheme.as_json(), DTYPES[dtype].itemsize).locked
-
-
 def middle(file: str, column: str, **where: Any) -> float:
     """Return the median of a column over the rows that match ``where``."""
     found = _rows(file, where)
@@ -117,25 +105,20 @@ def to_none(setup: str, rate: int = 200) -> float:
     return _ratio("network", setup, "none", rate_mbit=rate)
 
 
-def outer_to_ddp(setup: str, rate: int = 200) -> float:
-    """Return the same as :func:`to_ddp` for the set-ups with outer steps and other methods for slow links."""
-    return _ratio("network_outer", "ddp", setup, rate_mbit=rate)
-
-
-def outer_to_none(setup: str, rate: int = 200, file: str = "network_outer") -> float:
-    """Return the same as :func:`to_none` for these set-ups; torchft is compared with a plain loop."""
+def outer_to_none(setup: str, rate: int = 200) -> float:
+    """Return the same as :func:`to_none` for outer steps and other packages; torchft beside a plain loop."""
     alone = "plain none" if setup.startswith("torchft") else "none"
-    return _ratio(file, setup, alone, rate_mbit=rate)
-
-
-def own_to_none(setup: str, rate: int = 200) -> float:
-    """Return the same as :func:`outer_to_none` if each rank has its own processor."""
-    return outer_to_none(setup, rate, "network_own_processors")
+    return _ratio("network_outer", setup, alone, rate_mbit=rate)
 
 
 def one_host(setup: str) -> float:
     """Return the step time of 4 ranks on one host, relative to no communication."""
     return _ratio("exchange", setup, "none", model="mlp", ranks=4)
+
+
+def decent_dp() -> float:
+    """Return the same for decent-dp, relative to a plain loop without communication."""
+    return _ratio("exchange", "decent-dp", "plain none", model="mlp", ranks=4)
 
 
 def dtype(name: str, rate: int = 0) -> float:
@@ -164,13 +147,6 @@ def straggler(setup: str) -> float:
     """Return the step time of all ranks except a slow one, relative to theirs without communication."""
     own, alone = (_of_others("network_straggler", name) for name in (setup, "none"))
     return median(own[round_] / alone[round_] for round_ in own.keys() & alone.keys())
-
-
-def whole(setup: str, slow_rank: int = 0) -> float:
-    """Return the time of a complete training with one rank 3 times slower, relative to equal ranks."""
-    of_all = {"setup": setup, "samples": 60000}
-    slower = value("network_whole", "seconds", factor=3, slow_rank=slow_rank, **of_all)
-    return slower / value("network_whole", "seconds", factor=1, **of_all)
 
 
 def updates_to_97(setup: str) -> float:
@@ -240,34 +216,14 @@ def tuned(scheme: str, lora: int, column: str = "loss", steps: int = 100) -> flo
     return fmean(float(row[column]) for row in _best(_rows("finetune", where), ("lr",)))
 
 
-def mapped(scheme: str, lora: int, ranks: int = 2, steps: int = 100) -> float:
-    """Return the loss of a fine-tuning of pythia-14m in per cent of DDP's with the same seeds."""
-    same = {"model": "EleutherAI/pythia-14m", "lora": lora, "steps": steps, "warmup": 0, "wire": "float32"}
-    ddp = {row["seed"]: float(row["loss"]) for row in _best(_rows("finetune", same | {"scheme": "ddp"}), ("lr",))}
-    own = _best(_rows("finetune", same | {"scheme": scheme, "ranks": ranks}), ("lr",))
-    return 100 * fmean(float(row["loss"]) / ddp[row["seed"]] for row in own)
-
-
 def faster(setup: str, link: str = "100", which: Any = median) -> float:
     """Return how many times as fast as one machine several train the same samples; the case is "setup:link"."""
     return float(which(ratios.faster(_file("second_machine_samples"), f"{setup}:{link}")))
 
 
-def planned(case: str) -> float:
-    """Return how many times as fast as one machine the planner expects a case of the same samples to be."""
-    from benchmarks.second_machine import samples  # it imports Lightning
-
-    return samples.planned(samples.CASES[case])
-
-
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
-
-
-def fault(run: str, column: str) -> float:
-    """Return a column of a training in which ranks are killed."""
-    return value("faults_accuracy", column, run=run, seed=1234)
 
 
 def storm(scheme: str, column: str = "") -> float:
@@ -282,11 +238,6 @@ def storm(scheme: str, column: str = "") -> float:
     return float(run["steps"]) / (float(run["live_s"]) * float(free["steps"]) / float(free["live_s"]))
 
 
-def frozen(strategy: str, column: str) -> float:
-    """Return a column of the measurements with a frozen base."""
-    return value("frozen", column, label="after", strategy=strategy)
-
-
 def rounded_consensus() -> float:
     """Return the largest difference in loss between a rounded consensus model and the exact mean, in per cent."""
     return max(100 * abs(float(row["rounded"]) / float(row["exact"]) - 1) for row in _rows("consensus", {}))
@@ -295,10 +246,9 @@ def rounded_consensus() -> float:
 FUNCTIONS = {
     function.__name__: function
     for function in (
-        rounded_consensus, locked,
-        value, middle, to_ddp, to_none, outer_to_ddp, outer_to_none, own_to_none, one_host, dtype, machines, stalls,
-        straggler, whole, updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, fault, storm, frozen,
-        tuned, mapped, faster, planned, sooner, min, max,
+        value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
+        updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
+        sooner, min, max,
     )
 }  # fmt: skip
 

@@ -138,7 +138,7 @@ def test_broken_links_are_reported(target: str) -> None:
 
 
 def test_links_are_found() -> None:
-    assert {"choose.md", "howto/slow_links.md"} <= set(links("docs/index.md"))
+    assert {"./docs/choose.md", "./docs/howto/slow_links.md"} <= set(links("README.md"))
 
 
 # Numbers

@@ -1,4 +1,4 @@
-"""Check the table in docs/lightning.md: each row names tests that run on two or more processes."""
+"""Check the table in docs/differences.md: each row names tests that run on two or more processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent
-PAGE = TESTS.parent / "docs" / "lightning.md"
+PAGE = TESTS.parent / "docs" / "differences.md"
 
 FEATURES = "strategies/test_features.py"
 STRATEGIES = "strategies/test_strategies.py"

@@ -7,10 +7,6 @@ import yaml
 from pages import ROOT
 
 
-def test_the_guide_prints_the_recipe_that_the_tests_submit():
-    assert (ROOT / "examples/slurm.sh").read_text() in (ROOT / "docs/howto/clusters.md").read_text()
-
-
 @pytest.mark.soak
 def test_the_manifest_fits_the_schema_of_kubernetes():
     schemas = pytest.importorskip("kubernetes_validate")

@@ -73,15 +73,15 @@ def test_a_rank_of_a_plain_loop_takes_its_own_gpu(machine, monkeypatch, gpus, ex
     assert current == [2] * (expected != "cpu")
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
 @pytest.mark.parametrize(("gpus", "accelerator"), [(0, "cpu"), (1, "cpu"), (4, "cuda")])
-def test_the_first_programs_take_gpus_if_each_rank_gets_one(machine, page, gpus, accelerator):
+def test_the_first_program_takes_gpus_if_each_rank_gets_one(machine, gpus, accelerator):
     machine(gpus)
-    [program] = (found["body"] for found in FENCE.finditer((ROOT / page).read_text()) if ".fit(" in found["body"])
+    [program] = (
+        found["body"] for found in FENCE.finditer((ROOT / "README.md").read_text()) if ".fit(" in found["body"]
+    )
     trainer = mock.Mock()
     with mock.patch.multiple("lightning", Trainer=trainer, seed_everything=mock.Mock()):
-        with mock.patch("lightning.pytorch.Trainer", trainer):
-            exec(program, {"__name__": "__main__"})
+        exec(program, {"__name__": "__main__"})
     assert trainer.call_args.kwargs["accelerator"] == accelerator
 
 

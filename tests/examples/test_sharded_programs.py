@@ -24,7 +24,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.mark.soak
 def test_the_program_of_the_guide_runs_on_two_nodes(tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "howto" / "gpu_machines.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "howto" / "gpus.md").read_text()
     [program] = [block for block in re.findall(r"```python no-run\n(.*?)```", page, re.S) if "fully_shard" in block]
     (tmp_path / "train.py").write_text(program)
     options = f"--nnodes 2 --nproc-per-node 2 --master-addr 127.0.0.1 --master-port {free_port()}"

@@ -1,4 +1,4 @@
-"""The program with 4-bit LoRA of docs/howto/hugging_face.md, on two machines with disks of their own.
+"""The program with 4-bit LoRA of docs/howto/other_trainers.md, on two machines with disks of their own.
 
 It downloads SmolLM2-135M-Instruct, and needs root, iproute2 and `pip install -e '.[dev,libraries]'`.
 """
@@ -24,7 +24,7 @@ pytest.importorskip("bitsandbytes")
 pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.soak, pytest.mark.timeout(1500)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PAGE = Path(__file__).parents[2] / "docs" / "howto" / "hugging_face.md"
+PAGE = Path(__file__).parents[2] / "docs" / "howto" / "other_trainers.md"
 SMALL = {
     "period=50": "period=2",
     "save_steps=200": "save_steps=4, per_device_train_batch_size=1, use_cpu=True, bf16=False, learning_rate=1e-3,"

@@ -9,7 +9,7 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools.plan.gain import START_TRIPS, VALIDATION_TRIPS
 from lightning_gossip.tools.plan.simulation import TCP_SHARE
 
-PAGE = Path(__file__).parents[2] / "docs" / "plan.md"
+PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
 
 
 @pytest.fixture

@@ -120,7 +120,7 @@ def test_sigterm_on_the_launching_process_ends_the_run(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: Path) -> None:
-    """docs/howto/many_machines.md describes this start: a store, and torch's variables.
+    """docs/howto/lost_machines.md describes this start: a store, and torch's variables.
 
     The run begins without the missing rank.
     """
