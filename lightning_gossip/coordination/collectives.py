@@ -27,11 +27,11 @@ def gathered(value: T) -> list[T]:
 
 def gathered_bytes(data: bytes) -> list[bytes]:
     """Return the bytes of all ranks, which must have the same length; a collective."""
-    device = collective_device()
-    mine = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(device)
-    rows = [torch.empty_like(mine) for _ in range(group_size())]
-    dist.all_gather(rows, mine, group=_group.get())
-    return [row.cpu().numpy().tobytes() for row in rows]
+    mine = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(collective_device())
+    # gloo gathers in a ring, with a round trip for each further rank; sending to all at once takes one
+    is_ring = mine.is_cpu and group_size() > 2
+    rows = all_to_all(mine.repeat(group_size())) if is_ring else start_all_gather(mine)()
+    return [row.numpy().tobytes() for row in rows.cpu()]
 
 
 _group: ContextVar[dist.ProcessGroup | None] = ContextVar("group", default=None)
