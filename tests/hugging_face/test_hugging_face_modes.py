@@ -138,9 +138,25 @@ def test_unequal_batch_sizes_divide_the_rows_in_proportion(tmp_path):
         return found
 
     for fast, slow in zip(*run_ranks(tmp_path, body), strict=True):
-        assert [list(map(len, fast)), list(map(len, slow))] == [[3, 3, 3, 3, 2] * 2, [1] * 10]
+        assert [list(map(len, fast)), list(map(len, slow))] == [[3, 3, 3, 3, 1] * 2, [1] * 10]
         for epoch in (slice(5), slice(5, 10)):
-            assert {row for batch in fast[epoch] + slow[epoch] for row in batch} == set(range(18))
+            assert sorted(row for batch in fast[epoch] + slow[epoch] for row in batch) == list(range(18))
+
+
+@pytest.mark.long
+def test_a_resume_with_other_sizes_of_the_same_sum_trains_the_rows_that_are_left(tmp_path):
+    def body(rank):
+        found = []
+        for sizes, folder in (((2, 2), None), ((3, 1), str(tmp_path / "checkpoint-2"))):
+            found.append(seen_by(model := made()))
+            settings = {"save_steps": 2, "num_train_epochs": 1, "per_device_train_batch_size": sizes[rank]}
+            callback, data = ReplicaCallback(LocalSGD, period="auto"), {"train_dataset": numbered(20)}
+            trainer_of(tmp_path, callback, model=model, data=data, **settings).train(resume_from_checkpoint=folder)
+        return found[0][:2] + found[1]
+
+    fast, slow = run_ranks(tmp_path, body)
+    assert [list(map(len, fast)), list(map(len, slow))] == [[2, 2, 3, 3, 3], [2, 2, 1, 1, 1]]
+    assert sorted(row for batch in fast + slow for row in batch) == list(range(20))
 
 
 @pytest.mark.long

@@ -1,0 +1,75 @@
+"""Division of each step's rows among ranks with different batch sizes, so that all make the same steps.
+
+Every rank goes through the same rows in the same order, in turns. Of the rows of a turn, it keeps one batch, or several
+if it accumulates more batches than others. No row is sent to another rank.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, cycle, islice
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Share:
+    """The part of each turn's rows that ``rank`` trains on, given the batch sizes and accumulations of all ranks."""
+
+    rank: int
+    sizes: Sequence[int]
+    accumulations: Sequence[int]
+
+    @staticmethod
+    def among(rank: int, sizes: Mapping[int, int]) -> Share:
+        """Return the share of ``rank`` among ranks that accumulate alike, given their batch sizes by rank."""
+        return Share(list(sizes).index(rank), list(sizes.values()), [1] * len(sizes))
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether all ranks have the same batch size and accumulation."""
+        return len(set(self.sizes)) == len(set(self.accumulations)) == 1
+
+    @property
+    def turns(self) -> int:
+        """Number of turns in a step."""
+        return math.gcd(*self.accumulations)
+
+    @property
+    def rows(self) -> list[int]:
+        """Number of rows in a turn, by rank."""
+        return [size * count // self.turns for size, count in zip(self.sizes, self.accumulations, strict=True)]
+
+    def of(self, rows: Sequence[Any], spare: Sequence[Any]) -> list[list[Any]]:
+        """Return this rank's batches of a turn.
+
+        A short last turn is divided in the same proportion. ``spare`` rows fill it only so far that no batch is empty;
+        or, with equal shares, that all batches have one size, as under DDP.
+        """
+        owners = [rank for rank, count in enumerate(self.accumulations) for _ in range(count // self.turns)]
+        sizes = [-(-len(rows) * self.sizes[rank] // sum(self.rows)) for rank in owners]
+        while not self.is_equal and sum(sizes) > len(rows) and max(sizes) > 1:
+            sizes[sizes.index(max(sizes))] -= 1
+        first = owners.index(self.rank)
+        own = islice(chain(rows, cycle(spare)), sum(sizes[:first]), None)
+        return [list(islice(own, size)) for size in sizes[first : first + owners.count(self.rank)]]
+
+    def count(self, rows: int, drop_last: bool) -> int:
+        """Return how many of an epoch's ``rows`` this rank gets, with the gaps after short batches before its last."""
+        turns, rest = divmod(rows, sum(self.rows))
+        *batches, last = self.of(range(0 if drop_last else rest), [0])
+        return turns * self.rows[self.rank] + (len(batches) * self.sizes[self.rank] + len(last) if last else 0)
+
+
+class SharedBatches:
+    """A share of each batch of a batch sampler, with the attributes of accelerate's ``BatchSamplerShard``."""
+
+    def __init__(self, batch_sampler: Any, share: Share) -> None:
+        self.batch_sampler, self.batch_size, self._share = batch_sampler, sum(share.rows), share
+
+    def __len__(self) -> int:
+        return len(self.batch_sampler) * len(self._share.of([], []))
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return (batch for turn in self.batch_sampler for batch in self._share.of(turn, turn))
