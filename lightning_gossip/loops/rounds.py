@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Unpack
 
 import torch
 from torch import nn
 
 from lightning_gossip.exchange.diloco import diloco
 from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
-from lightning_gossip.loops.replicas import Replicas
+from lightning_gossip.loops.replicas import LoopOptions, Replicas
 
 
 class LocalSGD(Replicas):
@@ -48,7 +48,7 @@ class LocalSGD(Replicas):
         delay: int = 0,
         fragments: int = 1,
         wire_dtype: torch.dtype | str | None = None,
-        **options: Any,
+        **options: Unpack[LoopOptions],
     ) -> None:
         super().__init__(module, PeriodicAveraging(period, delay, fragments, wire_dtype, None), **options)
 
@@ -79,7 +79,7 @@ class DiLoCo(Replicas):
         fragments: int = 1,
         wire_dtype: torch.dtype | str | None = "auto",
         outer_warmup: int | None = None,
-        **options: Any,
+        **options: Unpack[LoopOptions],
     ) -> None:
         scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup)
         super().__init__(module, scheme, **options)
