@@ -1,1 +1,1 @@
-"""Costs of a parameter server, the effect of stragglers, and the accuracy of its model."""
+"""The accuracy of a parameter server's model."""

@@ -4,7 +4,6 @@
     python -m benchmarks.exchange --models mlp --ranks 4 --rounds 30  # one model and number of ranks
     python -m benchmarks.exchange --setups '32'                       # outer steps, and their reference
     python -m benchmarks.exchange --setups asynchronous --steps 64    # and synchronous gossip with the same period
-    python -m benchmarks.exchange --plot                              # draw the existing results
 
 All set-ups train the same model in alternating blocks of steps (`shared/side_by_side.py`). Each block is a row in
 ``results/exchange.csv``. Existing rounds of blocks are not measured again, so you can stop the program and continue
@@ -34,7 +33,6 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks import RESULTS
 from benchmarks.exchange.plain_loop import DecentSetup, PlainDDPSetup
-from benchmarks.exchange.plots import draw
 from benchmarks.exchange.summary import PARTS, print_table, summarize
 from benchmarks.shared import machine
 from benchmarks.shared.meters import InterfaceMeter, MemoryMeter, PartsMeter
@@ -60,12 +58,6 @@ MEASURED = (
     *PARTS, "idle_us",
 )  # fmt: skip
 """Columns with numbers; empty if a set-up does not have them."""
-BARS = {
-    ("mlp", 4, "matching"): 1.15,
-    ("mlp", 4, "matching, TCP"): 1.30,
-    ("mlp", 4, "matching, p 1/8"): 1.06,
-}
-"""Upper limits of the step times relative to no communication, by model, ranks and set-up."""
 
 
 class MemoryTraffic(Callback):
@@ -189,12 +181,11 @@ def main() -> None:
     add("--seconds", type=float, default=8 * 3600.0, help="time after which no new round starts; run again to continue")
     add("--out", type=csv_file, default=RESULTS / "exchange.csv", help="CSV file of the rows")
     add("--table", action="store_true", help="print existing results without measuring")
-    add("--plot", action="store_true", help="draw existing results without measuring; the plot is saved next to --out")
     args = parser.parse_args()
     if args.steps < WARM_UP or args.steps % WARM_UP:
         parser.error(f"--steps must be a multiple of {WARM_UP}, got {args.steps}")
     setups = make_setups()
-    if not (args.table or args.plot or importlib.util.find_spec("decent_dp")):
+    if not (args.table or importlib.util.find_spec("decent_dp")):
         del setups["decent-dp"]
         print("decent-dp is not installed (pip install decent-dp==0.2.3): skipped", file=sys.stderr)
     if args.setups is not None:
@@ -203,12 +194,6 @@ def main() -> None:
         references = {setup.reference for setup in chosen.values()}
         setups = {name: setup for name, setup in setups.items() if name in chosen or name in references}
     compared = {name: setup.reference for name, setup in setups.items()}
-    if args.plot:
-        drawn = {name: reference for name, reference in compared.items() if name != reference}
-        if not (summaries := summarize(read(args.out), drawn)):
-            parser.error(f"--plot draws the rows of {args.out}, and there are none")
-        draw(summaries, BARS, args.out.with_suffix(".png"))
-        return
     for model in args.models:
         for ranks in args.ranks:
             cell = {"model": model, "ranks": ranks}

@@ -1,1 +1,1 @@
-"""Loss after fine-tuning pretrained models with rare exchanges; see ``README.md``."""
+"""Loss after fine-tuning pretrained models with rare exchanges."""

@@ -3,7 +3,6 @@
     python -m benchmarks.finetune --schemes ddp,local-sgd:10 --lrs 1e-3,2e-3         # LoRA on text
     python -m benchmarks.finetune --schemes diloco:10:0.7:0.9 --ranks 2,4 --seeds 0,1,2
     python -m benchmarks.finetune --lora 0 --schemes ddp,alone,end --lrs 2e-4        # all weights
-    python -m benchmarks.finetune --task images --data-dir DIR --lrs 2e-4            # resnet18 on CIFAR-10
     python -m benchmarks.finetune --table                                            # print existing results
 
 Replicas exchange by the package's own rules and schedules. Existing rows are not computed again.
@@ -17,24 +16,19 @@ import math
 import multiprocessing
 import os
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from image_data import DataNotFoundError
-
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser
-from benchmarks.shared.replicas import Task, train
+from benchmarks.shared.replicas import train
 from benchmarks.shared.rounds import Run
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show, spread
 from lightning_gossip.rules.outer import OuterStep
 
 FILE = "finetune.csv"
-MODELS = {"text": "distilbert/distilgpt2", "images": "resnet18.a1_in1k"}
-"""The pretrained models by task."""
 SHOWN = ("model", "lora", "steps", "ranks", "scheme", "wire", "delay", "warmup", "momentum", "lr")
 SCHEMES = {
     "ddp": "",
@@ -81,7 +75,7 @@ def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
     """Yield the trainings that the options describe, each after the columns that identify it."""
     options = args.seeds, args.ranks, args.momenta, args.lrs, args.schemes
     for seed, ranks, momentum, lr, name in itertools.product(*options):
-        columns = {"task": args.task, "model": args.model, "lora": args.lora, "steps": args.steps, "scheme": name}
+        columns = {"task": "text", "model": args.model, "lora": args.lora, "steps": args.steps, "scheme": name}
         has_rounds = name.startswith(("local-sgd", "diloco"))
         columns |= {"wire": args.wire, "delay": args.delay} if has_rounds else {"wire": "float32", "delay": 0}
         columns |= {"warmup": args.outer_warmup if name.startswith("diloco") else 0}
@@ -102,22 +96,15 @@ def table(rows: list[Row]) -> None:
     shown = []
     for key, some in sorted(groups.items(), key=lambda group: (*group[0][:-1], float(group[0][-1]))):
         gaps = [100 * (float(row["loss"]) / lowest[_equal(row)] - 1) for row in some if _equal(row) in lowest]
-        accuracies = [100 * float(row["accuracy"]) for row in some if row["accuracy"]]
         loss = f"{fmean(float(row['loss']) for row in some):.4f}"
-        accuracy = f"{fmean(accuracies):.1f}" if accuracies else ""
-        shown.append([*key, str(len(some)), loss, spread(gaps, "+.1f", " %"), accuracy])
-    head = (*SHOWN, "seeds", "loss", "to DDP's", "%")
+        shown.append([*key, str(len(some)), loss, spread(gaps, "+.1f", " %")])
+    head = (*SHOWN, "seeds", "loss", "to DDP's")
     show("fine-tuning, all replicas in one process", head, shown)
 
 
 def _equal(row: Row) -> tuple[str, ...]:
     """Return the columns in which a training must agree with DDP's for a comparison."""
     return tuple(row[key] for key in ("task", "model", "lora", "steps", "seed"))
-
-
-def _task(args: argparse.Namespace) -> Task:
-    module: Any = import_module(f"benchmarks.finetune.{args.task}")  # the libraries of one task take seconds to import
-    return module.Text(args.model, args.lora) if args.task == "text" else module.Images(args.model, args.data_dir)
 
 
 def _compute(job: tuple[dict[str, Any], Run]) -> tuple[dict[str, Any], dict[str, float | None]]:
@@ -128,10 +115,8 @@ def main() -> None:
     global task  # forked processes share its memory
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--task", choices=tuple(MODELS), default="text", help="text: Python's standard library; images: CIFAR-10")
-    add("--model", help="a causal language model of Hugging Face, or a model of timm; a small one by default")
-    add("--lora", type=at_least(0), help="rank of the adapters on text, 8 by default; 0 trains all weights")
-    add("--data-dir", type=Path, help="folder with CIFAR-10; downloaded by default")
+    add("--model", default="distilbert/distilgpt2", help="a causal language model of Hugging Face")
+    add("--lora", type=at_least(0), default=8, help="rank of the adapters; 0 trains all weights")
     add("--steps", type=at_least(0), default=100, help="number of updates; 0 measures the pretrained model")
     add("--schemes", type=listed(scheme), default=["ddp"], help="some of " + ", ".join(SCHEMES))
     add("--wire", choices=("float32", "int8", "int4"), default="float32", help="transfers of LocalSGD and DiLoCo")
@@ -145,18 +130,13 @@ def main() -> None:
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
-    if args.task == "images" and args.lora:
-        parser.error(f"--lora needs --task text, got {args.lora}")
-    args.model = args.model or MODELS[args.task]
-    args.lora = (8 if args.task == "text" else 0) if args.lora is None else args.lora
     file = args.out / FILE
     existing = read(file)
     missing = {str(job): job for job in jobs(args) if not find(existing, job[0])}
     if missing and not args.table:
-        try:
-            task = _task(args)
-        except DataNotFoundError as error:
-            parser.error(str(error))
+        from benchmarks.finetune.text import Text  # its libraries take seconds to import
+
+        task = Text(args.model, args.lora)
         with multiprocessing.get_context("fork").Pool(args.processes) as pool:
             for columns, measured in pool.imap_unordered(_compute, missing.values()):
                 append(file, [columns | measured], digits=6)

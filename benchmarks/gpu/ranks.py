@@ -10,7 +10,6 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-import torch.distributed as dist
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 
 from benchmarks.shared.ranks import fork_ranks
@@ -34,15 +33,6 @@ def _run(function: Callable[[], None]) -> None:
     torch.set_num_threads(1)
     torch.set_float32_matmul_precision("high")
     function()
-
-
-def in_group(function: Callable[[], None]) -> None:
-    """Call ``function`` within a default group on gloo, which Lightning's trainings then share."""
-    dist.init_process_group("gloo", timeout=TIMEOUT)
-    try:
-        function()
-    finally:
-        dist.destroy_process_group()
 
 
 def make_trainer(device: torch.device, strategy: Any, **kwargs: Any) -> pl.Trainer:

@@ -1,4 +1,4 @@
-"""The files of the benchmark's rows, and the machine that they name."""
+"""The file of the benchmark's rows, and the machine that they name."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import torch
 from benchmarks.shared.rows import read
 from benchmarks.shared.tables import markdown
 
-SPEED, PROFILE = "gpu_speed.csv", "gpu_profile.csv"
-"""Names of the result files."""
+SPEED = "gpu_speed.csv"
 
 
 def machine(device: torch.device) -> dict[str, str]:
@@ -22,7 +21,5 @@ def machine(device: torch.device) -> dict[str, str]:
 
 def print_tables(results: Path) -> None:
     """Print all of ``results`` as Markdown."""
-    for name in (SPEED, PROFILE):
-        if rows := read(results / name):
-            print()
-            print("\n".join(markdown(list(rows[0]), [list(row.values()) for row in rows], words=(0, 1, 2, 3))))
+    if rows := read(results / SPEED):
+        print("\n".join(markdown(list(rows[0]), [list(row.values()) for row in rows], words=(0, 1, 2, 3))))

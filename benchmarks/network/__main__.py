@@ -2,7 +2,6 @@
 
     python -m benchmarks.network [--rates 200 1000 50]   # steps/s and link use at these rates in Mbit/s
     python -m benchmarks.network --outer --rates 200     # outer steps, and other methods for slow links
-    python -m benchmarks.network --own-processors --rates 200  # outer steps, as if each rank had its own processor
     python -m benchmarks.network --stalls                # every rank stalls now and then
     python -m benchmarks.network --straggler 3           # one rank always takes 3 times as long
     python -m benchmarks.network --machines --rates 200  # two machines with two ranks each
@@ -19,8 +18,7 @@ loopback, the others over rank 0's link.
 With --stalls and --straggler links are not limited, and a step sleeps instead of computing, as if each rank had its own
 processor. (On shared processors the others would use the time of a stalled rank, which hides the loss.) With --outer
 the ranks train with outer steps, with DDP and torch's communication hooks, and with torchft in a plain loop. With
---own-processors they do the same without DDP, and steps sleep. With --machines, two ranks share a namespace and its
-link, and average their gradients in every step.
+--machines, two ranks share a namespace and its link, and average their gradients in every step.
 
 Rows go to ``results/network*.csv``. Existing rounds are not measured again, so you can stop the program and continue
 later. The time to 97 % on MNIST is the number of updates to reach it, from ``python -m benchmarks.network.accuracy``,
@@ -91,7 +89,6 @@ def main() -> None:
     kinds.add_argument(
         "--outer", action="store_true", help="instead: outer steps, DDP with communication hooks, and torchft"
     )
-    kinds.add_argument("--own-processors", action="store_true", help="instead: outer steps, with steps that sleep")
     kinds.add_argument("--stalls", action="store_true", help="instead: steps that stall")
     kinds.add_argument(
         "--straggler", type=float, metavar="FACTOR", help="instead: the steps of one rank take FACTOR times as long"
@@ -108,7 +105,7 @@ def main() -> None:
         parser.error(f"--straggler must be above 1 and at most 100, got {args.straggler:g}")
     if args.rounds < 1:
         parser.error(f"--rounds must be at least 1, got {args.rounds}")
-    flags = {"outer": args.outer, "own": args.own_processors, "stalls": args.stalls, "straggler": args.straggler}
+    flags = {"outer": args.outer, "stalls": args.stalls, "straggler": args.straggler}
     flags |= {"machines": args.machines, "dtypes": args.dtypes}
     kind = next((kind for kind, given in flags.items() if given), "rates")
     if not (args.table or args.plot):
@@ -122,9 +119,9 @@ def main() -> None:
 def run(kind: str, args: argparse.Namespace) -> None:
     file = args.out / FILES[kind]
     end = time.monotonic() + args.seconds
-    rates = args.rates if kind in ("rates", "outer", "own", "machines", "dtypes") else [0.0]
+    rates = args.rates if kind in ("rates", "outer", "machines", "dtypes") else [0.0]
     setups = report.setups_of(kind)
-    if kind in ("outer", "own") and not torchft_loop.is_installed():
+    if kind == "outer" and not torchft_loop.is_installed():
         setups = [name for name in setups if name not in TORCHFT]
         print(f"{torchft_loop.MISSING}: skipped", file=sys.stderr)
     factor = {"stalls": STALL_FACTOR, "straggler": args.straggler}.get(kind, 1.0)

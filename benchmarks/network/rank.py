@@ -11,14 +11,13 @@ from typing import Any
 
 import torch.distributed as dist
 
-from benchmarks.network.schemes import FILES, OUTER_SETUPS, OWN_SETUPS, TIMEOUT
+from benchmarks.network.schemes import FILES, OUTER_SETUPS, TIMEOUT
 from benchmarks.network.setups import (
     LinkMeter,
     TrafficMeter,
     dtype_setups,
     machine_setups,
     outer_setups,
-    own_processor_task,
     rate_setups,
     sleeping_setups,
     sleeping_task,
@@ -31,8 +30,6 @@ from benchmarks.shared.workloads import TASKS
 
 COLUMNS = ("step_ms", "step_max_ms", "cpu_ms", "payload_mb", "network_mb")
 """Measured values per step, as means over the ranks; ``step_max_ms`` is the slowest rank's."""
-LAST = dict.fromkeys(("outer", "own"), "peak_mb_s")
-"""The last column for some kinds; for the others it is ``link_use``."""
 TASK = TASKS["mlp"]
 
 
@@ -57,13 +54,10 @@ def main() -> None:
     elif args.kind in ("machines", "dtypes"):
         setups = machine_setups() if args.kind == "machines" else dtype_setups()
         model, batch = TASK.model(), TASK.batch()
-    elif args.kind == "own":
-        setups, meters = outer_setups(OWN_SETUPS), (*meters, PeakMeter(seconds=1.0))
-        model, batch = own_processor_task()
     else:
         setups = sleeping_setups()
         model, batch = sleeping_task(args.factor, straggler=0 if args.kind == "straggler" else None)
-    columns = (*COLUMNS, LAST.get(args.kind, "link_use"))
+    columns = (*COLUMNS, "peak_mb_s" if args.kind == "outer" else "link_use")
     began = time.monotonic()
 
     def report(setup: str, round_: int, values: Values) -> None:

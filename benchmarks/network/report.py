@@ -1,40 +1,29 @@
-"""Tables and plots of the existing rows."""
+"""Tables and a plot of the existing rows."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
-from matplotlib.ticker import NullLocator
 from numpy.typing import NDArray
 
 from benchmarks.network.schemes import (
     ACCURACY,
     ACCURACY_FILE,
-    ASYNCHRONOUS,
     DTYPE_SETUPS,
     FILES,
     GOSSIP,
-    HOOKED,
     MACHINES,
-    OUTER,
     OUTER_SETUPS,
-    OWN_SETUPS,
     SETUPS,
     STALLING,
-    TORCHFT,
 )
 from benchmarks.shared import plots
 from benchmarks.shared.plots import COLOURS, Axes, Figure
 from benchmarks.shared.quartiles import quartiles, ratios, without_slowest
 from benchmarks.shared.rows import Row, find, read
 from benchmarks.shared.tables import show
-
-_UNEVEN_LABELS = {
-    "stalls": "Step, to a rank's own mean step",
-    "straggler": "Step of the other ranks, to their own",
-}
 
 Steps = dict[str, NDArray[np.float64]]
 """Step times of each set-up in ms: one number per round, for the same rounds in all set-ups."""
@@ -52,15 +41,14 @@ def whole_rounds(rows: Sequence[Row], setups: Sequence[str], column: str = "step
 
 def setups_of(kind: str) -> Sequence[str]:
     """Return the names of the set-ups that are measured for a kind of :data:`FILES`."""
-    own = {"rates": SETUPS, "outer": OUTER_SETUPS, "own": OWN_SETUPS, "machines": tuple(MACHINES)}
-    own["dtypes"] = DTYPE_SETUPS
+    own = {"rates": SETUPS, "outer": OUTER_SETUPS, "machines": tuple(MACHINES), "dtypes": DTYPE_SETUPS}
     return own.get(kind, STALLING)
 
 
 def steps_of(kind: str, rows: Sequence[Row]) -> Steps:
     """Return the steps of all existing set-ups of a kind at one rate; torchft's may be missing."""
     there = {row["setup"] for row in rows}
-    return whole_rounds(rows, [name for name in setups_of(kind) if kind not in ("outer", "own") or name in there])
+    return whole_rounds(rows, [name for name in setups_of(kind) if kind != "outer" or name in there])
 
 
 def alone(steps: Steps, setup: str) -> NDArray[np.float64]:
@@ -92,8 +80,8 @@ def print_tables(folder: Path, kinds: Iterable[str]) -> None:
                 print(f"{kind}: no complete round yet at {rate} Mbit/s")
             elif kind == "rates":
                 _show_rates(at_rate, steps, float(rate), updates_to_accuracy(folder))
-            elif kind in ("outer", "own"):
-                _show_outer(kind, at_rate, steps, float(rate))
+            elif kind == "outer":
+                _show_outer(at_rate, steps, float(rate))
             elif kind == "machines":
                 _show_sent("two machines with two ranks each", 2, at_rate, steps, float(rate))
             elif kind == "dtypes":
@@ -127,7 +115,7 @@ def _show_rates(rows: Sequence[Row], steps: Steps, rate: float, updates: Mapping
     show(f"{rate:g} Mbit/s, {len(steps['none'])} rounds: medians over rounds", head, table)
 
 
-def _show_outer(kind: str, rows: Sequence[Row], steps: Steps, rate: float) -> None:
+def _show_outer(rows: Sequence[Row], steps: Steps, rate: float) -> None:
     columns = ("payload_mb", "network_mb", "peak_mb_s")
     payload, sent, peak = (whole_rounds(rows, list(steps), name) for name in columns)
     head = ("set-up", "step, ms", "to none", "quartiles", "DDP's to it", "payload, MB", "sent, MB", "peak, MB/s")
@@ -140,12 +128,8 @@ def _show_outer(kind: str, rows: Sequence[Row], steps: Steps, rate: float) -> No
             "" if np.isnan(payload[name]).all() else f"{np.median(payload[name]):.3f}",
             f"{np.median(sent[name]):.3f}", f"{np.median(peak[name]):.1f}",
         ])  # fmt: skip
-    where = {"outer": "outer steps", "own": "a processor for each rank"}[kind]
-    show(f"{where}, {rate:g} Mbit/s, {len(steps['none'])} rounds: medians over rounds", head, table)
-    whole, parts = {
-        "outer": ("DiLoCo, period 32, delay 31", "DiLoCo, period 32, fragments 4, delay 15"),
-        "own": ("DiLoCo, period 200", "DiLoCo, period 200, fragments 4"),
-    }[kind]
+    show(f"outer steps, {rate:g} Mbit/s, {len(steps['none'])} rounds: medians over rounds", head, table)
+    whole, parts = "DiLoCo, period 32, delay 31", "DiLoCo, period 32, fragments 4, delay 15"
     low, middle, high = ratios(peak[parts], peak[whole])
     print(f"peak of 4 fragments to that of one: {middle:.2f} ({low:.2f}–{high:.2f})")
 
@@ -190,102 +174,33 @@ def of_others(rows: Sequence[Row], steps: Steps) -> Steps:
 
 
 def draw(folder: Path) -> list[Path]:
-    """Draw the plots for which there are rows, and return the files."""
-    return plots.draw({
-        folder / "network.png": lambda: _rates_figure(folder),
-        folder / "network_uneven.png": lambda: _uneven_figure(folder),
-        folder / "network_outer.png": lambda: _outer_figure(folder, "outer"),
-        folder / "network_own_processors.png": lambda: _outer_figure(folder, "own"),
-    })  # fmt: skip
+    """Draw the steps a second if there are rows, and return the file."""
+    return plots.draw({folder / "network.png": lambda: _figure(read(folder / FILES["rates"]))})
 
 
-def _rates_figure(folder: Path) -> Figure | None:
-    def shown(rows: Sequence[Row]) -> Steps:
-        steps = steps_of("rates", rows)
-        return {name: 1e3 / steps[name] for name in SETUPS if name != "none again"}
-
-    return _figure_of_rates(
-        read(folder / FILES["rates"]), shown, left=2.0, each=2.4, height=3.4, form="{:.1f}", label="Steps a second"
-    )
-
-
-def _figure_of_rates(
-    rows: Sequence[Row],
-    shown: Callable[[Sequence[Row]], Steps],
-    *,
-    left: float,
-    each: float,
-    height: float,
-    form: str,
-    label: str,
-) -> Figure | None:
-    """Draw the set-ups in ``shown`` for each rate that has a complete round; None if there is no such rate."""
-    at_rates = {rate: shown(find(rows, {"rate_mbit": rate})) for rate in rates_of(rows)}
-    at_rates = {rate: values for rate, values in at_rates.items() if all(map(len, values.values()))}
+def _figure(rows: Sequence[Row]) -> Figure | None:
+    at_rates = {rate: steps_of("rates", find(rows, {"rate_mbit": rate})) for rate in rates_of(rows)}
+    at_rates = {rate: steps for rate, steps in at_rates.items() if len(steps["none"])}
     if not at_rates:
         return None
-    figure = plots.new_figure(left + each * len(at_rates), height)
-    for axes, (rate, values) in zip(plots.panels(figure, len(at_rates)), at_rates.items(), strict=True):
+    figure = plots.new_figure(2.0 + 2.4 * len(at_rates), 3.4)
+    for axes, (rate, steps) in zip(plots.panels(figure, len(at_rates)), at_rates.items(), strict=True):
         axes.set_title(f"{float(rate):,.0f} Mbit/s", fontsize="medium")
-        _bars(axes, values, form)
-        axes.set_xlabel(label)
+        _bars(axes, {name: 1e3 / steps[name] for name in SETUPS if name != "none again"})
+        axes.set_xlabel("Steps a second")
     return figure
 
 
-def _uneven_figure(folder: Path) -> Figure | None:
-    panels: list[tuple[str, Steps, str]] = []
-    for kind, title in (("stalls", "Every rank stalls now and then"), ("straggler", "One rank takes 3 times as long")):
-        rows = read(folder / FILES[kind])
-        steps = whole_rounds(rows, STALLING) if rows else {"none": np.zeros(0)}
-        if not len(steps["none"]):
-            continue
-        own = steps if kind == "stalls" else of_others(rows, steps)
-        shown = {name: own[name] / own["none"] for name in STALLING if not name.startswith("none")}
-        panels.append((title, shown, _UNEVEN_LABELS[kind]))
-    if not panels:
-        return None
-    figure = plots.new_figure(2.0 + 2.8 * len(panels), 2.8)
-    for axes, (title, shown, label) in zip(plots.panels(figure, len(panels)), panels, strict=True):
-        axes.set_title(title, fontsize="medium")
-        _bars(axes, shown, "{:.2f}")
-        axes.axvline(1, color="0.3", linewidth=0.8)
-        axes.set_xlabel(label)
-    return figure
-
-
-def _outer_figure(folder: Path, kind: str) -> Figure | None:
-    def shown(rows: Sequence[Row]) -> Steps:
-        steps = steps_of(kind, rows)
-        return {name: step / alone(steps, name) for name, step in steps.items() if "none" not in name}
-
-    label = "Step, to one without communication"
-    figure = _figure_of_rates(
-        read(folder / FILES[kind]), shown, left=2.8, each=3.2, height=3.8, form="{:.2f}", label=label
-    )
-    for axes in () if figure is None else figure.axes:
-        axes.set_xscale("log")
-        high = 1.5 * axes.get_xlim()[1]
-        ticks = [tick for tick in (1, 2, 5, 10, 20) if tick < high]
-        axes.set_xticks(ticks, [str(tick) for tick in ticks])
-        axes.set_xlim(0.8, high)
-        axes.xaxis.set_minor_locator(NullLocator())
-        axes.axvline(1, color="0.3", linewidth=0.8)
-    return figure
-
-
-def _bars(axes: Axes, values: Steps, form: str) -> None:
+def _bars(axes: Axes, values: Steps) -> None:
     """Draw medians with quartiles, the first at the top."""
-    colours = {"none": "0.6", "ddp": COLOURS[1], "downpour": COLOURS[2]}
-    kinds: dict[str, Iterable[str]] = {COLOURS[0]: (*GOSSIP, *OUTER), COLOURS[3]: ASYNCHRONOUS, COLOURS[1]: HOOKED}
-    colours |= {name: colour for colour, names in kinds.items() for name in names} | dict.fromkeys(TORCHFT, "0.6")
+    colours = {"none": "0.6", "ddp": COLOURS[1], "downpour": COLOURS[2]} | dict.fromkeys(GOSSIP, COLOURS[0])
     for place, (name, value) in enumerate(values.items()):
         low, median, high = quartiles(value)
         error = [[median - low], [high - median]]
         axes.barh(place, median, xerr=error, color=colours[name], height=0.7, error_kw={"elinewidth": 0.8})
-        axes.annotate(form.format(median), (high, place), (3, 0), textcoords="offset points", va="center", fontsize=7)
+        axes.annotate(f"{median:.1f}", (high, place), (3, 0), textcoords="offset points", va="center", fontsize=7)
     labels = {"none": "no communication", "ddp": "DDP", "downpour": "Downpour"}
-    labels |= {name: f"gossip, {name}" for name in (*GOSSIP, *ASYNCHRONOUS)}
-    labels |= {name: name.replace("ddp", "DDP") for name in HOOKED}
+    labels |= {name: f"gossip, {name}" for name in GOSSIP}
     axes.set_yticks(range(len(values)), [labels.get(name, name) for name in values])
     axes.set_ylim(len(values) - 0.4, -0.6)
     axes.set_xlim(0, 1.18 * max(quartiles(value)[2] for value in values.values()))

@@ -41,8 +41,6 @@ OUTER: dict[str, dict[str, Any]] = {
     "DiLoCo, period 32, fragments 4, delay 15": {"period": 32, "fragments": 4, "delay": 15},
     "elastic, outer step, period 32": {"period": 32, "outer_lr": 0.7, "outer_momentum": 0.9},
     "elastic, outer step, period 32, delay 31": {"period": 32, "delay": 31, "outer_lr": 0.7, "outer_momentum": 0.9},
-    "DiLoCo, period 200": {"period": 200},
-    "DiLoCo, period 200, fragments 4": {"period": 200, "fragments": 4},
 }
 """Arguments of DiLoCo (LocalSGD is a special case) and of elastic gossip, by name."""
 HOOKED: dict[str, Callable[[], HookedDDP]] = {
@@ -61,11 +59,9 @@ TORCHFT: dict[str, dict[str, int]] = {
 """Arguments of :class:`~benchmarks.network.torchft_loop.TorchftSetup`, by name."""
 OUTER_SETUPS = (
     *("none", "none again", "ddp", *HOOKED),
-    *(name for name in OUTER if "period 200" not in name),
+    *OUTER,
     *("plain none", *TORCHFT),
 )
-OWN_SETUPS = ("none", "none again", *OUTER, "plain none", *TORCHFT)
-"""The set-ups for ranks with their own processors."""
 SETUPS = ("none", "none again", "ddp", *GOSSIP, "downpour")
 STALLING = (
     *("none", "none again", "ddp"),
@@ -103,7 +99,6 @@ def _of_machines(**arguments: Any) -> ElasticGossipStrategy:
 FILES = {
     "rates": "network.csv",
     "outer": "network_outer.csv",
-    "own": "network_own_processors.csv",
     "stalls": "network_stalls.csv",
     "straggler": "network_straggler.csv",
     "machines": "network_machines.csv",
@@ -119,7 +114,7 @@ def make_strategy(name: str, seed: int = 0, evaluate: str = "replica", shared_me
     """Return the strategy of one of :data:`SETUPS`, or of those of :data:`OUTER_SETUPS` that run under Lightning.
 
     Args:
-        name: of the set-up; also one of :data:`OWN_SETUPS`.
+        name: of the set-up.
         seed: of the schedule.
         evaluate, shared_memory: of gossip; by default, ranks in namespaces of one host do not use shared memory.
     """

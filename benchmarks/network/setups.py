@@ -36,8 +36,6 @@ from lightning_gossip.strategies.base import ReplicaStrategy
 
 SLEEP = 0.02
 """Duration of a sleeping step in seconds."""
-OWN_SLEEP = 0.028
-"""Duration of a sleeping step that replaces the perceptron's: its time without communication."""
 STALL_PROBABILITY = 0.1
 
 
@@ -89,7 +87,7 @@ def outer_setups(names: Iterable[str], steps: int = 64) -> list[Setup]:
     """Return the set-ups with these ``names`` that can run here.
 
     Args:
-        names: of :data:`~benchmarks.network.schemes.OUTER_SETUPS` or ``OWN_SETUPS``.
+        names: of :data:`~benchmarks.network.schemes.OUTER_SETUPS`.
         steps: measured steps per block, rounded down to complete periods; at least one period. DDP, whose steps are all
             alike, makes an eighth of them.
     """
@@ -160,32 +158,6 @@ def sleeping_task(factor: float, straggler: int | None) -> tuple[Model, Batch]:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(1234)
         return Sleeper(factor, straggler), (torch.randn(8, 64), torch.randint(10, (8,)))
-
-
-class SleepingNetwork(nn.Sequential):
-    """Has and sends as many parameters as the perceptron, but its steps sleep and train only the last layer.
-
-    So links are as busy as with the perceptron, as if every rank had its own processor. The other eight layers have
-    equal sizes, so that fragments have too.
-    """
-
-    width = 600
-
-    def __init__(self) -> None:
-        super().__init__(*(nn.Linear(self.width, self.width) for _ in range(8)), nn.Linear(self.width, 10))
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        """Return logits of ``inputs`` for the last layer, shape ``(batch, width)``."""
-        time.sleep(OWN_SLEEP)
-        logits: Tensor = self[-1](inputs)
-        return logits
-
-
-def own_processor_task() -> tuple[Model, Batch]:
-    """Return a model with a :class:`SleepingNetwork`, the same on every rank, and its batch."""
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(1234)
-        return Model(SleepingNetwork(), nesterov), (torch.randn(8, SleepingNetwork.width), torch.randint(10, (8,)))
 
 
 class LinkMeter(Meter):

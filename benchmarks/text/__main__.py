@@ -1,14 +1,12 @@
-"""Train text models with schemes that exchange rarely; measure loss, bytes sent, and wall time on slow links.
+"""Train text models with schemes that exchange rarely; measure the loss and the bytes sent.
 
     python -m benchmarks.text                                 # all rows, three seeds
     python -m benchmarks.text --rows ddp,diloco-25 --seeds 0  # some rows
-    python -m benchmarks.text --table                         # print existing results; --plot draws them
+    python -m benchmarks.text --table                         # print existing results
 
 All schemes train the model of ``examples/gpt.py`` on the same amount of text, the source code of Python's standard
 library; each rank has its own contiguous part of it. The ranks are processes of this host, and links are not limited.
-Updates and bytes are measured; the time on links of 200 Mbit/s is computed (`links.py`) from the step time, which
-``python -m benchmarks.text.step`` measures. Existing rows in ``results/text.csv`` are not trained again; the curves are
-in ``results/text_curves.csv``.
+Existing rows in ``results/text.csv`` are not trained again; the curves are in ``results/text_curves.csv``.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import fork_ranks
 from benchmarks.shared.rows import append, find, read
-from benchmarks.text.report import against_diloco, draw, load, table, tried
+from benchmarks.text.report import against_diloco, load, table, tried
 from benchmarks.text.schemes import OUTER, PAIRWISE, ROWS, Choice, Row, chosen
 from benchmarks.text.training import EVERY, Point, Setting, as_columns, train
 
@@ -64,7 +62,6 @@ def parse_arguments() -> argparse.Namespace:
     )
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add("--table", action="store_true", help="print existing results without training")
-    add("--plot", action="store_true", help="draw existing results without training")
     args = parser.parse_args()
     if args.steps % EVERY:
         parser.error(f"--steps must be a multiple of {EVERY}, got {args.steps}")
@@ -115,12 +112,9 @@ def main() -> None:
     end = time.monotonic() + args.seconds
     setting = Setting(args.model, args.steps, args.batch, args.context, args.seeds[0], args.after, args.first_seed)
     choices = {name: choice_of(ROWS[name], args) for name in args.rows}
-    if args.plot or args.table:
+    if args.table:
         curves = load(args.out, setting, choices, args.seeds)
-        if args.plot:
-            draw(curves, args.out, args.model)
-        else:
-            print(table(curves), *against_diloco(curves), "", tried(args.out, setting), sep="\n")
+        print(table(curves), *against_diloco(curves), "", tried(args.out, setting), sep="\n")
     else:
         for seed, name in itertools.product(args.seeds, args.rows):
             if time.monotonic() >= end:

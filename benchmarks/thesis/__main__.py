@@ -1,7 +1,7 @@
 """Reproduce the tables and plots of arXiv:1812.02407 with this package's examples, and compare the numbers.
 
-    python -m benchmarks.thesis --table mnist-alpha0.5-w4 --data-dir ../shared/data
-    python -m benchmarks.thesis --rows EG-4-0.031,GS-4-0.031 --seeds 1235,1236 --data-dir ../shared/data
+    python -m benchmarks.thesis --table mnist-alpha0.5-w4 --data-dir DIR
+    python -m benchmarks.thesis --rows EG-4-0.031,GS-4-0.031 --seeds 1235,1236 --data-dir DIR
     python -m benchmarks.thesis --plots-only     # draw the existing results without training
 
 A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose command line is printed. Existing rows in

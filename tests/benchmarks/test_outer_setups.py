@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -10,8 +9,8 @@ import torch
 
 from benchmarks.exchange.__main__ import RARE, make_setups
 from benchmarks.network import report, torchft_loop
-from benchmarks.network.schemes import HOOKED, OUTER, OUTER_SETUPS, OWN_SETUPS, TORCHFT, make_strategy
-from benchmarks.network.setups import OWN_SLEEP, SleepingNetwork, outer_setups
+from benchmarks.network.schemes import HOOKED, OUTER, OUTER_SETUPS, TORCHFT, make_strategy
+from benchmarks.network.setups import outer_setups
 from benchmarks.network.torchft_loop import by_layers
 from benchmarks.shared.ddp_hooks import HookedDDP
 from benchmarks.shared.meters import peak_rate
@@ -75,21 +74,6 @@ def test_blocks_of_period_32_have_whole_periods(monkeypatch: pytest.MonkeyPatch)
         for name, plan in setups.items():
             if "period 32" in name:
                 assert (plan.steps, plan.warm_up) == (64, 64)
-        rare = {setup.name: setup.plan(Plan()) for setup in outer_setups(OWN_SETUPS, steps=64)}
-        assert "ddp" not in rare
-        assert (rare["DiLoCo, period 200"].steps, rare["DiLoCo, period 200"].warm_up) == (200, 200)
-
-
-def test_the_sleeping_network_is_as_large_as_the_perceptron() -> None:
-    network = SleepingNetwork()
-    size, perceptrons = (sum(p.numel() for p in of.parameters()) for of in (network, perceptron()))
-    assert size == pytest.approx(perceptrons, rel=0.01)
-    parts = [sum(p.numel() for p in part.parameters()) for part in by_layers(network, 4)]
-    assert max(parts) < 1.01 * size / 4
-    began = time.perf_counter()
-    network(torch.zeros(1, SleepingNetwork.width)).sum().backward()
-    assert time.perf_counter() - began >= OWN_SLEEP
-    assert [p.grad is not None for p in network.parameters()] == [False] * 16 + [True] * 2
 
 
 def test_fragments_consist_of_whole_layers() -> None:

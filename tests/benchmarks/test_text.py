@@ -1,8 +1,7 @@
-"""benchmarks/text: row ids, bytes, computed times, summaries of curves, and a training with two ranks."""
+"""benchmarks/text: row ids, bytes, summaries of curves, and a training with two ranks."""
 
 from __future__ import annotations
 
-import math
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -14,9 +13,8 @@ import pytest
 
 from benchmarks import ROOT
 from benchmarks.shared.rows import append, read
-from benchmarks.text import step
-from benchmarks.text.links import BANDWIDTH, LATENCY, Link, means, reduced, ring
-from benchmarks.text.report import Curve, against_diloco, load, payload, sooner, table, tried
+from benchmarks.text.links import means, reduced, ring
+from benchmarks.text.report import Curve, against_diloco, load, payload, table, tried
 from benchmarks.text.schemes import OUTER, POST_LOCAL_START, POWERSGD_START, ROWS, Choice, Row, chosen
 from benchmarks.text.training import Setting
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy
@@ -24,10 +22,10 @@ from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy
 SETTING = Setting("nano", 200, 64, 64, seed=0)
 
 
-def curve(row: Row, loss: Sequence[float], seconds: Sequence[float], mb_sent: float = 1.0) -> Curve:
+def curve(row: Row, loss: Sequence[float], mb_sent: float = 1.0) -> Curve:
     updates = np.arange(len(loss), dtype=float)
     sent = np.linspace(0, mb_sent, len(loss))
-    return Curve(row, 0, updates, np.array(loss), sent, [loss[-1]] * row.ranks, 0.0, np.array(seconds))
+    return Curve(row, 0, updates, np.array(loss), sent, [loss[-1]] * row.ranks, 0.0)
 
 
 def test_row_ids_and_titles() -> None:
@@ -64,55 +62,22 @@ def test_bytes_reduced_by_ddp() -> None:
     assert reduced(row, 600, 10.0, 0.0) == (POST_LOCAL_START - 1 + 21) * 10
 
 
-def test_computed_times_match_values_by_hand() -> None:
-    size = 1e6
-    wire = size * 8 / (BANDWIDTH * 1448 / 1514)
-    quick, slow = Link(compute=0.01, payload=size), Link(compute=1.0, payload=size)
-    reduce = 1.5 * wire + 6 * LATENCY
-    assert quick.seconds(Row("ddp"), 10) == pytest.approx(10 * (0.01 / 3 + reduce))
-    assert slow.seconds(Row("ddp"), 10) == pytest.approx(10)  # all of it overlaps with the backward pass
-    assert quick.seconds(Row("diloco", 5), 10) == pytest.approx(8 * 0.01 + 2 * reduce)
-    assert quick.seconds(Row("elastic-outer", 5), 10) == pytest.approx(8 * 0.01 + 2 * (wire + LATENCY))
-    assert slow.seconds(Row("diloco", 5), 10) == slow.seconds(Row("elastic", 5), 10) == 10
-    assert quick.seconds(Row("asynchronous", 5), 10) == pytest.approx(10 * 0.01)  # a snapshot takes four steps
-    local = quick.seconds(Row("post-local", 25), 200) - quick.seconds(Row("post-local", 25), 99)
-    assert local == pytest.approx(101 * 0.01 + 5 * reduce)
-    compressed = Link(0.01, size, compressed=size / 100, compressing=0.02)
-    one = compressed.seconds(Row("powersgd-1"), POWERSGD_START + 1) - compressed.seconds(
-        Row("powersgd-1"), POWERSGD_START
-    )
-    assert one == pytest.approx(0.02 + 1.5 * wire / 100 + 18 * LATENCY)
-
-
-def test_the_time_to_a_loss_is_interpolated_between_evaluations() -> None:
-    own = curve(Row("diloco", 25), [4.0, 3.0, 3.5, 2.0], [0.0, 10.0, 20.0, 30.0])
-    assert own.reaches(4.0) == 0
-    assert own.reaches(3.5) == 5
-    assert own.reaches(2.5) == pytest.approx(25)
-    assert math.isnan(own.reaches(1.9))
-    ddp = curve(Row("ddp"), [4.0, 2.0], [0.0, 400.0])
-    # DDP has 2.06 after 388 s, the other after 29.4
-    assert sooner(own, ddp) == pytest.approx(388 / 29.4)
-    assert math.isnan(sooner(curve(Row("diloco", 25), [2.0, 1.9], [0.0, 10.0]), ddp)), "it starts below that loss"
-
-
 def test_the_table_compares_seed_by_seed() -> None:
     curves = {
-        "ddp": [curve(Row("ddp"), [4.0, 2.0], [0.0, 400.0], mb_sent=100)],
-        "diloco-25": [curve(Row("diloco", 25), [4.0, 2.05], [0.0, 20.0], mb_sent=6)],
-        "elastic-outer-25": [curve(Row("elastic-outer", 25), [4.0, 2.0705], [0.0, 20.0], mb_sent=4)],
+        "ddp": [curve(Row("ddp"), [4.0, 2.0], mb_sent=100)],
+        "diloco-25": [curve(Row("diloco", 25), [4.0, 2.05], mb_sent=6)],
+        "elastic-outer-25": [curve(Row("elastic-outer", 25), [4.0, 2.0705], mb_sent=4)],
     }
-    head, _, ddp, diloco, elastic = table(curves).splitlines()
-    assert "sooner to DDP's + 3 %" in head
+    _, _, ddp, diloco, elastic = table(curves).splitlines()
     assert "| +0.0 % |" in ddp
     assert "| +2.5 % |" in diloco
     assert "| 6 | 0.0600 |" in diloco
-    assert elastic.endswith("| – |")
+    assert elastic.endswith("| 4 | 0.0400 |")
     [line] = against_diloco(curves)
     assert line == "elastic gossip, outer step, period 25: +1.00 % of DiLoCo's loss, 0.667 of its bytes"
 
 
-def test_rows_get_their_times_from_the_measured_steps(tmp_path: Path) -> None:
+def test_complete_trainings_are_loaded(tmp_path: Path) -> None:
     key = SETTING.key(ROWS["ddp"], Choice(0.003))
     choices = {"ddp": Choice(0.003), "diloco-25": Choice(0.003)}
     looks = [
@@ -122,16 +87,12 @@ def test_rows_get_their_times_from_the_measured_steps(tmp_path: Path) -> None:
     append(tmp_path / "text_curves.csv", [key | look for look in looks])
     assert load(tmp_path, SETTING, choices, [0]) == {}  # only a complete training has a row
     append(tmp_path / "text.csv", [key | {"loss": 2.5, "distance": 0.0}])
-    for round_, cpu_ms in enumerate((10.0, 30.0, 20.0)):
-        row = {"model": "nano", "context": 64, "windows": 16, "setup": "none", "round": round_, "cpu_ms": cpu_ms}
-        append(tmp_path / step.FILE, [row])
     [own] = load(tmp_path, SETTING, choices, [0, 1])["ddp"]
     assert own.updates.tolist() == [0, 100, 200]
     assert own.replicas == [2.5, 2.5]
     assert tried(tmp_path, SETTING).count("\n") == 1  # one learning rate alone allows no comparison
     append(tmp_path / "text.csv", [key | {"lr": 0.001, "loss": 2.6, "distance": 0.0}])
     assert "| DDP |  | 2.600 | 2.500 |" in tried(tmp_path, SETTING)
-    assert own.seconds[-1] == pytest.approx(Link(0.02, payload("nano")).seconds(Row("ddp"), 200))
 
 
 @pytest.mark.soak

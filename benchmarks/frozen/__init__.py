@@ -1,1 +1,0 @@
-"""Cost of a large frozen base model in validations and checkpoints."""
