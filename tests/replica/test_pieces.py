@@ -13,7 +13,7 @@ from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, alone_in_storage, host_copy
+from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, alone_in_storage, copy_all, host_copy
 from lightning_gossip.replica.snapshots.reserve import Reserve
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
@@ -34,6 +34,20 @@ def test_a_piece_of_a_tensor_with_any_strides_is_written_back():
             pieces.changed(tensor, where).neg_()
         expected[where] *= -1
         assert torch.equal(host_copy(tensor, torch.float64).view(-1), expected.double())
+
+
+@pytest.mark.device
+def test_tensors_of_several_dtypes_are_copied_to_a_device_and_within_it():
+    def copy_twice():
+        sources = {"layer": torch.full([3], 1.5), "norm": torch.full([2], 2.5), "next layer": torch.full([4], 3.5)}
+        for _ in range(2):
+            dtypes = {name: torch.float32 if name == "norm" else torch.bfloat16 for name in sources}
+            targets = {name: torch.empty_like(sources[name], dtype=dtypes[name], device=device()) for name in sources}
+            copy_all(targets, sources)
+            sources = targets
+        return [tensor.tolist() for tensor in targets.values()]
+
+    assert on_device(copy_twice) == [[1.5] * 3, [2.5] * 2, [3.5] * 4]
 
 
 def rounds(me, model, wire_dtype):

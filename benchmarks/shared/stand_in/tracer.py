@@ -16,7 +16,7 @@ from torch.distributed import ProcessGroupGloo
 from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass_type
 
 from benchmarks.shared.stand_in.memory import is_locked, launch, pinned, transfer, used_by_host
-from benchmarks.shared.stand_in.streams import NAME, count, current_stream
+from benchmarks.shared.stand_in.streams import NAME, count, current_stream, report, where
 
 aten = torch.ops.aten
 
@@ -57,6 +57,9 @@ class Tracer(TorchDispatchMode):
             return pinned(func(*args, **kwargs))
         if kind.__name__.startswith("_foreach_") and kind.__name__.endswith("_"):
             torch.autograd.graph.increment_version(args[0])  # CUDA's kernels do this themselves
+        if kind is aten._foreach_copy_ and len({each.dtype for each in args[0] if is_there(each)}) > 1:
+            # https://github.com/pytorch/pytorch/issues/173383
+            report(f"targets of several dtypes at {where()}: CUDA writes them wrongly in torch 2.9 and 2.10")
         if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
             return copied
         names, changed = _arguments(func)

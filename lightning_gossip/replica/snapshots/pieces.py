@@ -130,12 +130,15 @@ class Pieces:
 def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
     """Write to ``targets`` the sources with their names and shapes; between the host and a device, in pieces."""
     devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
-    if len(devices) == 1:
-        torch._foreach_copy_(list(targets.values()), [sources[name] for name in targets])
-        return
-    for batch in batches(targets, DEVICE_PIECE):
-        with Pieces(next(device for device in devices if device != HOST)) as pieces:
-            torch._foreach_copy_(pieces.changed_all(targets, batch, reads=False), pieces.read_all(sources, batch))
+    # in torch 2.9 and 2.10, CUDA writes mixed targets wrongly: https://github.com/pytorch/pytorch/issues/173383
+    for dtype in dict.fromkeys(target.dtype for target in targets.values()):
+        alike = {name: target for name, target in targets.items() if target.dtype == dtype}
+        if len(devices) == 1:
+            torch._foreach_copy_(list(alike.values()), [sources[name] for name in alike])
+            continue
+        for batch in batches(alike, DEVICE_PIECE):
+            with Pieces(next(device for device in devices if device != HOST)) as pieces:
+                torch._foreach_copy_(pieces.changed_all(alike, batch, reads=False), pieces.read_all(sources, batch))
 
 
 def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
