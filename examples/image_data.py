@@ -154,7 +154,8 @@ def _decoded(source: Source, folder: Path) -> tuple[Labelled, Labelled]:
     state = _state(files)
     key = hashlib.sha256(str(folder.resolve()).encode()).hexdigest()[:16]
     cache = CACHE / f"{source.name}-{key}.pt"
-    if cache.exists() and (saved := torch.load(cache, mmap=True, weights_only=True))["state"] == state:
+    if cache.exists() and torch.load(cache, mmap=True, weights_only=True)["state"] == state:
+        saved = torch.load(cache, mmap=True, weights_only=True)  # only now: Windows cannot replace a mapped file
         return Labelled(*saved["train"]), Labelled(*saved["test"])
     classes = {part: sorted({file.label for file in found}) for part, found in files.items()}
     if not classes["train"] or classes["train"] != classes["test"]:

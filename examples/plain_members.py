@@ -37,7 +37,7 @@ def main() -> None:
 
     device = choose_device(args.accelerator, args.rank, args.ranks)
     host, port = args.store.split(":")
-    store = TCPStore(host, int(port))
+    store = TCPStore(host, int(port), use_libuv=False)  # torch for Windows has no libuv
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)

@@ -197,9 +197,7 @@ class Loops:
         """Leave what the kernel leaves after SIGKILL: closed connections, no heartbeat, and no message."""
         gossip, run = stay.gossip, stay.gossip._membership
         stay.died_at = gossip.steps
-        run.coordinator._closing.set()
-        run.coordinator._pause.set()
-        run.coordinator._thread.join()
+        run.coordinator._end_threads()
         gossip._run.exchange.close()
         run.transfer.close()
         run._group.spoil()

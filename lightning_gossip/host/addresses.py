@@ -12,6 +12,7 @@ import os
 import socket
 import time
 from ipaddress import ip_address, ip_network
+from typing import Any
 
 import psutil
 
@@ -87,7 +88,7 @@ def own_address(peer: str) -> str:
 
 
 def interfaces() -> dict[str, list[str]]:
-    """Return the addresses of each interface that has some; gloo listens on the first."""
+    """Return the addresses of each interface that has some, IPv4 first."""
     found = {
         name: [entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)]
         for name, entries in psutil.net_if_addrs().items()
@@ -155,7 +156,7 @@ def named_interface() -> str:
 
 
 def gloo_addresses(names: str | None = None) -> list[str]:
-    """Return where gloo listens: on the interfaces ``names`` (those of the environment), or at the host's name.
+    """Return where this package listens: on the interfaces ``names`` (those of the environment), or at the host's name.
 
     Raises:
         ValueError: if there is no such interface.
@@ -201,8 +202,32 @@ def choose_interface(main: str | None) -> None:
         _chosen = "" if main is None else interface_of(own_address(main))
         if _chosen:
             os.environ[INTERFACE] = _chosen
-    for address in gloo_addresses():
+    for address in (*gloo_addresses(), *_bound_by_gloo()):
         refuse_public(address, "the links between ranks")
+
+
+def _bound_by_gloo() -> list[str]:
+    """Return the addresses that gloo binds when it is told an interface or nothing, as by torch's groups.
+
+    gloo takes the first address in the system's order, which may begin with IPv6, so only a trial can tell. If that
+    shows nothing, all addresses count that gloo might take. Without a public one among them, the result is empty.
+    """
+    names, known = list(filter(None, os.environ.get(INTERFACE, "").split(","))), interfaces()
+    possible = [address for name in names or known for address in known[name]]
+    if allows_public() or not any(map(is_public, possible)):
+        return []
+    from torch.distributed import ProcessGroupGloo
+
+    gloo: Any = ProcessGroupGloo
+    before = listening()
+    devices = [gloo.create_device(interface=name) for name in names] or [gloo.create_default_device()]
+    bound = [address for address, _ in listening() - before]
+    return bound if len(bound) >= len(devices) else possible
+
+
+def listening() -> set[tuple[str, int]]:
+    """Return the addresses and ports at which this process listens."""
+    return {own.laddr for own in psutil.Process().net_connections("tcp") if own.status == psutil.CONN_LISTEN}
 
 
 def on_one_machine(world_size: int) -> bool | None:

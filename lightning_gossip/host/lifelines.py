@@ -15,6 +15,9 @@ from contextlib import suppress
 
 from lightning_gossip.host.addresses import family_of
 
+_CONNECTING = (errno.EINPROGRESS, errno.EALREADY, errno.EWOULDBLOCK, 10022)  # the last two on Windows: WSAEINVAL
+_CLOSED = (errno.ECONNRESET, errno.ECONNABORTED, errno.EPIPE)
+
 _all: weakref.WeakSet[Lifelines] = weakref.WeakSet()
 
 
@@ -27,8 +30,8 @@ class Lifelines:
         self.address = f"{host} {self._listener.getsockname()[1]}"
         self._lock = threading.Lock()
         self._watchers: list[socket.socket] = []
-        self._lines: dict[str, socket.socket] = {}
-        self._reached: set[str] = set()  # addresses whose last attempt to connect has succeeded
+        self._lines: dict[str, socket.socket] = {}  # by the name of a process, because another may get its port
+        self._reached: set[str] = set()  # those whose last attempt to connect has succeeded
         self._gone: set[str] = set()
         _all.add(self)
 
@@ -40,30 +43,27 @@ class Lifelines:
                 self._watchers.append(self._listener.accept()[0])
                 self._watchers[-1].setblocking(False)
 
-    def is_gone(self, address: str) -> bool:
-        """Whether the process with this :attr:`address` has ended since an earlier call reached it."""
+    def is_gone(self, name: str, address: str) -> bool:
+        """Whether the process ``name``, which has this :attr:`address`, has ended since an earlier call reached it."""
         host, port = address.split()
-        with self._lock:
-            while address not in self._gone and self._listener.fileno() >= 0:
-                if (line := self._lines.get(address)) is None:
-                    line = self._lines[address] = socket.socket(family_of(host))
+        with self._lock, suppress(OSError):  # such as no free descriptor, which says nothing about that process
+            while name not in self._gone and self._listener.fileno() >= 0:
+                if (line := self._lines.get(name)) is None:
+                    line = self._lines[name] = socket.socket(family_of(host))
                     line.setblocking(False)
-                result = line.connect_ex((host, int(port)))  # a repeated call returns the state of the first
-                if result in (errno.EINPROGRESS, errno.EALREADY):
+                # only on Linux does a repeated `connect` return the failure of the first
+                result = line.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) or line.connect_ex((host, int(port)))
+                if is_connected := result in (0, errno.EISCONN):
+                    self._reached.add(name)
+                if result in _CONNECTING or (is_connected and _is_open(line)):
                     break
-                if result in (0, errno.EISCONN):
-                    self._reached.add(address)
-                    if _is_open(line):
-                        break
-                    del self._lines[address]
-                    continue
-                self._lines.pop(address).close()
-                if result == errno.ECONNREFUSED and address in self._reached:
-                    self._gone.add(address)
-                if result != errno.ECONNRESET:  # an ending process may close its port after its connections
-                    self._reached.discard(address)
-                break
-            return address in self._gone
+                self._lines.pop(name).close()
+                if result == errno.ECONNREFUSED and name in self._reached:
+                    self._gone.add(name)
+                if not is_connected and result not in _CLOSED:  # an ending process may close its port last
+                    self._reached.discard(name)
+                    break
+        return name in self._gone
 
     def close(self) -> None:
         """Close the port and all connections: to the others, this process has ended."""

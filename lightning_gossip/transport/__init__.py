@@ -3,6 +3,7 @@
 It may import ``coordination``. Read :mod:`.interface` first: it defines what an exchange needs from a transport.
 
 * :mod:`.header` and :mod:`.link`: connections between two processes, and the header before each payload
+* :mod:`.socket_group`: their connection on macOS and Windows, where gloo cannot be interrupted
 * :mod:`.gloo_store`: the store through which they connect; :mod:`.listener`: links that are opened without a schedule
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
@@ -12,7 +13,7 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
 ``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.
 
-Behaviour of gloo in torch 2.14:
+Behaviour of gloo in torch 2.14, on Linux:
 
 * ``Work.is_completed()`` is False until ``wait()`` returns, and signal handlers do not run in it: helper threads wait.
 * A ``wait()`` that times out closes all connections of its group: each pair of ranks has a group of its own.

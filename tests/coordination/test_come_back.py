@@ -28,7 +28,7 @@ from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank
-from lightning_gossip.transport.pairwise.shared_memory import AVAILABLE, SLOTS
+from lightning_gossip.transport.pairwise.shared_memory import SLOTS
 
 TIMEOUT = timedelta(seconds=20)
 
@@ -88,7 +88,7 @@ def test_a_joining_rank_knows_the_incarnation_of_its_donor() -> None:
         joiner.close()
 
 
-@pytest.mark.skipif(not AVAILABLE, reason="anonymous shared memory is Linux's")
+@pytest.mark.linux
 def test_buffers_that_a_lost_process_held_are_free_after_its_rank_rejoins() -> None:
     store = HashStore()
     coordinator = coordinator_of(store, 0, 2)

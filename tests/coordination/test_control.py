@@ -119,7 +119,9 @@ def test_a_rank_makes_no_request_once_the_holder_of_the_store_may_end() -> None:
     class Watched(PrefixStore):
         def add(self, key: str, amount: int) -> int:
             if key == "left":
-                polls_at_leaving.append(coordinator._thread.is_alive())
+                polls_at_leaving.append(
+                    coordinator._poller.thread.is_alive() or coordinator._heartbeat.thread.is_alive()
+                )
             return super().add(key, amount)
 
     store = Watched("run", HashStore())

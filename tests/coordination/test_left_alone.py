@@ -25,9 +25,7 @@ def coordinator_of(store: HashStore, rank: int, incarnation: int = 0) -> Elastic
 
 def die(member: ElasticCoordinator) -> None:
     """Stop the heartbeat without a message."""
-    member._closing.set()
-    member._pause.set()
-    member._thread.join()
+    member._end_threads()
 
 
 def close(member: ElasticCoordinator) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from functools import partial
 
 import pytest
@@ -14,6 +15,7 @@ from waiting import until
 
 from lightning_gossip import Gossip, LocalSGD, ReplicaFabricStrategy
 from lightning_gossip.__main__ import main
+from lightning_gossip.host import addresses
 from lightning_gossip.parameter_server.server.process import serve_shard
 from lightning_gossip.trainer.options import TIMEOUT
 
@@ -129,6 +131,24 @@ def test_the_variable_allows_public_addresses(machines, tmp_path, min_replicas):
     train = training(tmp_path, "downpour", nodes=2, min_replicas=min_replicas)
     nodes = machines.nodes(train, range(2), MASTER_ADDR="203.0.113.1", **ALLOWED)
     assert listening_in_training(machines, nodes) == [{"203.0.113.1"}, {"203.0.113.2"}]
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/sys/net/ipv6"), reason="needs IPv6")
+@pytest.mark.parametrize(("interface", "refused"), [("", True), ("eth0", False)])
+def test_the_guard_judges_the_address_that_gloo_binds(tmp_path, interface, refused):
+    """One interface has a private and a public address, and the host's name has both, the public one first."""
+
+    def choose():
+        (hosts := tmp_path / "hosts").write_text(f"2001:db8::1 both\n{machines.address(0)} both\n")
+        subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)  # this fork has mounts of its own
+        addresses.choose_interface(None)
+
+    with Machines(2, tmp_path) as machines:
+        machines.run(0, "echo 0 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
+        machines.run(0, "ip address add 2001:db8::1/64 dev eth0 nodad")
+        process = machines.fork(0, choose, "both", GLOO_SOCKET_IFNAME=interface)
+        assert machines.exit_codes([process], 20) == [refused], process.printed()
+    assert ("the public address 2001:db8::1" in process.printed()) == refused
 
 
 def test_the_address_of_the_store_command(machines):

@@ -14,13 +14,13 @@ from waiting import until
 
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.header import LinkError
-from lightning_gossip.transport.link import Link, gloo_device
+from lightning_gossip.transport.link import Link, link_device
 
 LIMIT = timedelta(seconds=20)
 
 
 def joining_end(store: HashStore, incarnation: int) -> Link:
-    return Link(store, gloo_device(), f"joining2.{incarnation}", "donor0", LIMIT)
+    return Link(store, link_device(), f"joining2.{incarnation}", "donor0", LIMIT)
 
 
 def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:

@@ -84,9 +84,7 @@ class Worker:
 
     def die(self) -> None:
         """Leave what the kernel leaves after SIGKILL: closed connections, no heartbeat, and no message."""
-        self.coordinator._closing.set()
-        self.coordinator._pause.set()
-        self.coordinator._thread.join()
+        self.coordinator._end_threads()
         if self.client._links is not None:
             self.client._links._closing.set()
         for link in self.links():

@@ -93,7 +93,7 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
 def test_epochs_leave_no_keys(tmp_path, strategy):
     class Counted(Linear):
         def on_train_epoch_start(self):
-            until(lambda: not self.trainer.strategy.coordinator._obsolete)  # a helper thread deletes them
+            until(lambda: not self.trainer.strategy.coordinator._poller.obsolete)  # a helper thread deletes them
             self.trainer.strategy.barrier()
             numbers = [int(key.split("/meet/")[1].split("/")[0]) for key in store().list_keys() if "/meet/" in key]
             # the list before this barrier's is being deleted, and the other rank may be at the next one

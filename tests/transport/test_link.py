@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import stat
-import sys
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -21,7 +20,7 @@ from waiting import until
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
-from lightning_gossip.transport.link import Link, Links, gloo_device
+from lightning_gossip.transport.link import Link, Links, link_device
 
 LIMIT = timedelta(seconds=20)
 
@@ -37,7 +36,7 @@ def connections(port: int) -> int:
     return found
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="connections are counted in /proc")
+@pytest.mark.linux
 def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
     ends = 6
     server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False)
@@ -62,10 +61,11 @@ def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
         links.close()
 
 
+@pytest.mark.linux
 def test_a_link_is_closed_while_gloo_waits_for_the_other_ends_address() -> None:
     store = HashStore()
     PrefixStore("link/a/b", store).set("b", "here")  # and never again
-    link = Link(store, gloo_device(), "a", "b", LIMIT)
+    link = Link(store, link_device(), "a", "b", LIMIT)
     future = link.submit(lambda: link.receive_header())
     until(lambda: store.check(["link/a/b/0/0"]))
     link.close()
@@ -100,7 +100,7 @@ def test_links_leave_no_keys_behind() -> None:
 
 
 def test_a_failed_link_ends_its_thread_without_being_closed() -> None:
-    link = Link(HashStore(), gloo_device(), "a", "b", LIMIT)
+    link = Link(HashStore(), link_device(), "a", "b", LIMIT)
     asked = threading.Event()
 
     def fails() -> None:
@@ -183,9 +183,10 @@ def test_an_invalid_header_is_rejected() -> None:
     assert Header.from_tensor(header.to_tensor()) == header
 
 
+@pytest.mark.linux
 def test_payloads_do_not_wait_for_the_header() -> None:
     store, header, checked = HashStore(), Header(Kind.SNAPSHOT, 1, 4), []
-    early, late = (Link(store, gloo_device(), *ends, LIMIT) for ends in ("ab", "ba"))
+    early, late = (Link(store, link_device(), *ends, LIMIT) for ends in ("ab", "ba"))
     payloads = torch.arange(16, dtype=torch.uint8).view(4, 4)
 
     def trade() -> None:

@@ -239,8 +239,12 @@ class RemoteBuffer:
 
     @property
     def owner_lives(self) -> bool:
-        """Whether the owner still runs and has not closed its buffer."""
-        return os.path.lexists(self.address.path)
+        """Whether the owner still runs and has not closed its buffer; also True if this process cannot tell."""
+        try:
+            os.lstat(self.address.path)
+        except OSError as error:
+            return error.errno not in (errno.ENOENT, errno.ESRCH)
+        return True
 
     def has_begun(self, when: int) -> bool:
         """Whether the owner has announced the snapshot of :func:`version` ``when`` or a later one."""
