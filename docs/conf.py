@@ -10,8 +10,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from pygments.lexers.special import TextLexer
-
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
@@ -66,6 +64,12 @@ html_copy_source = False
 html_show_sphinx = False
 
 
+def nest_benchmarks(app: Any, name: str, source: list[str]) -> None:
+    """Put the benchmarks' pages below their README, which should show no directive in the repository."""
+    if name == "benchmarks/README":
+        source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\n*/README\nresults/*\n```\n"
+
+
 def setup(app: Any) -> None:
-    """Show Mermaid diagrams as text, because the site loads no script for them."""
-    app.add_lexer("mermaid", TextLexer)
+    """Register the hook above."""
+    app.connect("source-read", nest_benchmarks)
