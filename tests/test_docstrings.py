@@ -1,0 +1,115 @@
+"""Documented arguments are those of the signatures: in docstrings, and in the table of docs/reference.md."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Unpack, get_type_hints
+
+import pytest
+from pages import ROOT
+
+import lightning_gossip
+from lightning_gossip.loops.replicas import LoopOptions, Replicas
+from lightning_gossip.trainer.options import CommonOptions
+
+STRATEGIES = {
+    "elastic gossip": ["ElasticGossip"],
+    "gossiping SGD": ["Gossip"],
+    "gossip": ["ElasticGossip", "Gossip"],
+    "LocalSGD": ["LocalSGD"],
+    "DiLoCo": ["DiLoCo"],
+    "Downpour": ["Downpour"],
+    "all": ["ElasticGossip", "Gossip", "LocalSGD", "DiLoCo", "Downpour"],
+}
+"""The strategies by their names in the table's column "of"."""
+
+
+def documented(docstring: str | None, section: str = "Args") -> list[str]:
+    """Return the names in a section of a docstring whose indentation has been removed."""
+    found = re.search(rf"^{section}:\n((?: .*\n?)+)", docstring or "", re.MULTILINE)
+    entries = re.findall(r"^ {4}(\*{0,2}\w+(?:, \w+)*):", found[1], re.MULTILINE) if found else []
+    return [name.lstrip("*") for entry in entries for name in entry.split(", ")]
+
+
+def taken(node: ast.ClassDef | ast.FunctionDef) -> set[str] | None:
+    """Return the names of the arguments; None for a class that inherits its constructor."""
+    if isinstance(node, ast.FunctionDef):
+        return {argument.arg for argument in ast.walk(node.args) if isinstance(argument, ast.arg)}
+    for part in node.body:
+        if isinstance(part, ast.FunctionDef) and part.name in ("__init__", "__new__"):
+            return taken(part)
+    fields = {part.target.id for part in node.body if isinstance(part, ast.AnnAssign)}
+    return fields or None
+
+
+def unknown_arguments(source: str) -> Iterator[str]:
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef) and (names := taken(node)) is not None:
+            yield from (f"{node.name}({name})" for name in documented(ast.get_docstring(node)) if name not in names)
+
+
+def test_docstrings_name_only_arguments_that_exist():
+    files = (ROOT / "lightning_gossip").rglob("*.py")
+    assert [name for file in files for name in unknown_arguments(file.read_text(encoding="utf-8"))] == []
+
+
+def test_an_argument_that_does_not_exist_is_reported():
+    source = '''
+class Link:
+    """A link.
+
+    Args:
+        rank, store: the first line,
+            timeout: and the second.
+    """
+    def __init__(self, rank): ...
+'''
+    assert list(unknown_arguments(source)) == ["Link(store)"]
+
+
+@pytest.mark.parametrize("name", STRATEGIES["all"])
+def test_each_argument_of_a_strategy_is_described_once(name):
+    strategy = getattr(lightning_gossip, f"{name}Strategy")
+    arguments = list(inspect.signature(strategy.__init__).parameters)[1:]
+    common = [name for name in documented(inspect.getdoc(CommonOptions)) if name in arguments]
+    assert sorted(documented(inspect.getdoc(strategy)) + common) == sorted(arguments)
+
+
+def test_type_checkers_see_the_options_of_the_loops():
+    parameters = inspect.signature(Replicas).parameters.values()
+    keywords = [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
+    hints = get_type_hints(Replicas.__init__)
+    assert get_type_hints(LoopOptions) == {name: hints[name] for name in keywords}
+    assert sorted(documented(inspect.getdoc(lightning_gossip.Gossip), "Keyword Args")) == sorted(keywords)
+    for loop in (lightning_gossip.Gossip, lightning_gossip.LocalSGD, lightning_gossip.DiLoCo):
+        assert get_type_hints(loop.__init__)["options"] == Unpack[LoopOptions]
+
+
+def table() -> Iterator[tuple[str, str, str | None]]:
+    """Yield the strategy, the name and the default of each argument in the table; None for a default left out."""
+    page = (ROOT / "docs" / "reference.md").read_text(encoding="utf-8")
+    for row in page.partition("| argument | of | default | meaning |\n")[2].split("\n\n")[0].splitlines()[1:]:
+        names, owners, defaults = (cell.strip().replace("`", "").split(", ") for cell in row.split("|")[1:4])
+        for strategy in (strategy for owner in owners for strategy in STRATEGIES[owner]):
+            for name, default in zip(names, defaults if any(defaults) else [None] * len(names), strict=True):
+                yield strategy, name, default
+
+
+def value_of(text: str) -> object:
+    if duration := re.fullmatch(r"(\d+) (seconds|minutes)", text):
+        return timedelta(**{duration[2]: int(duration[1])})
+    return ast.literal_eval(text)
+
+
+@pytest.mark.parametrize("name", STRATEGIES["all"])
+def test_the_table_has_the_arguments_and_defaults_of_a_strategy(name):
+    signature = inspect.signature(getattr(lightning_gossip, f"{name}Strategy").__init__)
+    defaults = {key: value.default for key, value in signature.parameters.items() if key not in ("self", "ddp")}
+    rows = [(argument, default) for strategy, argument, default in table() if strategy == name]
+    assert sorted(argument for argument, _ in rows) == sorted(defaults)
+    stated = {argument: value_of(default) for argument, default in rows if default is not None}
+    assert stated == {argument: defaults[argument] for argument in stated}
