@@ -5,11 +5,12 @@
 CANDIDATES := python3.11 python3.12 python3.13 python3.14 python3 python
 SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))
 PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/null && echo $$python && break; done)
-# nproc would print OMP_NUM_THREADS
-WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc))
+# nproc would print OMP_NUM_THREADS. macOS has only getconf, which also counts cores that a container may not use.
+WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
 IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
 MINUTES ?= 60
 TEST_DEVICE ?= cuda
+WINE_FOLDER ?= build/wine
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
@@ -18,7 +19,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: demo demo-faults test test-quick test-long test-gpu soak test-oldest lint types docs build clean
+.PHONY: demo demo-faults test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
 
 demo: $(INSTALLED)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -39,6 +40,13 @@ test-long: $(INSTALLED)
 test-gpu: $(INSTALLED)
 	TEST_DEVICE=$(TEST_DEVICE) PYTORCH_NVML_BASED_CUDA_CHECK=1 PYTHONPATH=tests \
 	  $(BIN)/python -m pytest -p gpu_table --long -m device --minutes 9 $(IN_ORDER)
+
+# The tests that need no Linux, with Windows' own Python and torch; tests/wine.sh says what it needs.
+# Wine 8 cannot load the libraries of Hugging Face that are written in Rust.
+test-wine:
+	tests/wine.sh $(WINE_FOLDER) -m pytest -m "not processes and not slow" \
+	  --ignore tests/hugging_face --ignore tests/libraries --ignore tests/loops/test_accelerate.py
+	tests/wine.sh $(WINE_FOLDER) -m pytest --long tests/test_any_system.py
 
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
 soak: export SEED ?= $(shell date +%j%H)

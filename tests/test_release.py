@@ -50,6 +50,7 @@ if __name__ == "__main__":
 @pytest.mark.soak
 @pytest.mark.processes
 @pytest.mark.timeout(600)
+@pytest.mark.linux
 def test_the_installed_wheel_trains_and_runs_its_command(tmp_path: Path) -> None:
     pytest.importorskip("build")
 

@@ -16,7 +16,7 @@ OWN_PROC = ("unshare", "--mount-proc")
 """The start of a command that shows it the processes of its own machine in ``/proc``."""
 
 _NEW_MOUNTS, _PRIVATE_TREE = 0x20000, 0x44000  # CLONE_NEWNS; MS_REC | MS_PRIVATE
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = ctypes.CDLL(None, use_errno=True) if os.name == "posix" else None  # tests import this on Windows, too
 
 
 class ProcessNumbers:

@@ -47,7 +47,7 @@ _PREFIX = "gossip-bench"
 _NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-\w+")
 _SUBNET = "10.77.0"
 _TOOLS = ("ip", "tc", "setpriv", "unshare")
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks the last
 _SETTINGS = (
     "echo cubic > /proc/sys/net/ipv4/tcp_congestion_control;"  # Linux' default; a host may have set another
     " echo 1 2> /dev/null > /proc/sys/net/ipv6/conf/all/disable_ipv6 || true"

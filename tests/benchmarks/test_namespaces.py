@@ -17,7 +17,7 @@ from waiting import until
 from benchmarks import ROOT
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, burst_bytes, check_requirements, remove_leftovers
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 HOLD = """
 import os, sys, time
@@ -100,7 +100,7 @@ def test_ranks_cannot_reach_the_hosts_loopback(network: Any) -> None:
 
 @pytest.mark.cases("15")
 @pytest.mark.faults
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, 9])
 def test_no_namespace_or_process_is_left_after_a_signal(network: Any, number: signal.Signals) -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     with subprocess.Popen([sys.executable, "-c", HOLD], env=environment, stdout=subprocess.PIPE) as owner:

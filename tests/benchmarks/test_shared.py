@@ -81,6 +81,7 @@ def test_environment_of_ranks_on_two_nodes() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("how", "message"), [("fail", "rank 1 ended with exit code 3"), ("hang", "within 3 s")])
+@pytest.mark.linux
 def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, message: str) -> None:
     command = [sys.executable, "-c", FORK, str(tmp_path), how]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
@@ -90,6 +91,7 @@ def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, me
 
 
 @pytest.mark.long
+@pytest.mark.linux
 def test_forked_ranks_end_without_an_error(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", FORK, str(tmp_path), "end"], cwd=ROOT, check=True, timeout=60)
     assert len(list(tmp_path.iterdir())) == 2

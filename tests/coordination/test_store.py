@@ -42,10 +42,10 @@ def test_the_store_exits_after_the_last_client_disconnects() -> None:
         ]
         printed = [client.stdout.readline().split() for client in clients if client.stdout is not None]
         assert sorted(printed) == [["1", "False"], ["2", "False"]], "one store for both, and no Lightning"
-        clients[0].send_signal(signal.SIGKILL)
+        clients[0].kill()
         time.sleep(4)
         assert server.poll() is None, "one client is left"
-        clients[1].send_signal(signal.SIGKILL)
+        clients[1].kill()
         start = time.monotonic()
         assert server.wait(10) == 0
         assert time.monotonic() - start < 10
@@ -158,6 +158,7 @@ def test_a_deleted_key_has_no_value_on_a_tcp_store() -> None:
     assert value_of(server, "word") is None
 
 
+@pytest.mark.linux
 def test_the_number_of_connections_is_zero_without_any(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens in a container or network namespace in which the store is the first server."""
     (tmp_path / "tcp").write_text("  sl  local_address rem_address   st\n")

@@ -14,7 +14,7 @@ from benchmarks.shared.namespaces import INTERFACE, Network, NetworkUnavailable,
 
 PROGRAM = Path(__file__).parent.parent / "programs" / "slow_link.py"
 
-pytestmark = [pytest.mark.processes, pytest.mark.faults]
+pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 
 
 @pytest.mark.long

@@ -87,6 +87,7 @@ def test_an_error_has_one_place_in_the_package(error):
 @pytest.mark.processes
 @pytest.mark.skipif(stand_in.COMPILER is None, reason="the stand-in device needs a C++ compiler")
 @pytest.mark.parametrize("error", ERRORS)
+@pytest.mark.linux
 def test_a_planted_error_is_found(tmp_path, error):
     (path, old, new), (test, said) = ERRORS[error]
     for folder in ("lightning_gossip", "benchmarks", "examples", "tests"):

@@ -38,7 +38,7 @@ CLASSES = {
 EXCHANGES = {"elastic_gossip": 1, "downpour": 5, "diloco": 4}
 """Steps between two exchanges, by strategy."""
 
-pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.linux]
 
 
 def trained(library: str, strategy: str, out: Path) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.membership import process_groups as group_of_torch
 from lightning_gossip.membership.process_groups import DefaultGroup
 
-pytestmark = [pytest.mark.processes, pytest.mark.faults]
+pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 
 LONG = timedelta(seconds=40)
 SOON = 10  # seconds

@@ -24,7 +24,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from environments import LEAN
 
-pytestmark = [pytest.mark.processes, pytest.mark.faults]
+pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 
 PROGRAM = """
 import os, signal, sys, time

@@ -38,6 +38,7 @@ class Started(forked.Linear):
     ("start_method", "min_replicas"),
     [("forkserver", 1), ("forkserver", None), ("spawn", 1), ("spawn", None), ("fork", 1), ("fork", None)],
 )
+@pytest.mark.linux
 def test_ranks_continue_from_the_launching_process_and_return_the_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start_method: Any, min_replicas: int | None
 ) -> None:

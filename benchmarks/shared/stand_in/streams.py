@@ -32,7 +32,8 @@ counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
 Clock = dict[int, int]
 
 lock = threading.RLock()
-os.register_at_fork(after_in_child=lock._at_fork_reinit)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lock._at_fork_reinit)
 host: Clock = {}  # what the host has waited for
 after_waits: list[Callable[[], None]] = []
 findings = Path()  # a file, because all processes report

@@ -1,0 +1,92 @@
+"""Whole programs on one machine, with nothing that only Linux has.
+
+Other tests cover this on Linux. There these are `long`, and the package takes its ways for macOS.
+"""
+
+import re
+import subprocess
+import sys
+import time
+from contextlib import suppress
+
+import psutil
+import pytest
+from environments import LEAN
+from pages import FENCE, ROOT
+from schemes import BY_STEPS, BY_THE_CLOCK
+from suites import ON_LINUX
+from waiting import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900), *([pytest.mark.long] if ON_LINUX else [])]
+
+PROGRAM = ROOT / "tests" / "programs" / "every_strategy.py"
+ENVIRONMENT = LEAN | {"WITHOUT_LINUX": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONUTF8": "0"}
+
+
+def run(folder, *arguments):
+    """Return a program's exit code and output, once all processes have ended that have inherited this."""
+    command, output = [sys.executable, *map(str, arguments)], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(command, cwd=folder, env=ENVIRONMENT, errors="replace", **output) as process:
+        try:
+            printed = process.communicate(timeout=800)[0]
+        except BaseException:
+            with suppress(psutil.NoSuchProcess):
+                for each in (*psutil.Process(process.pid).children(recursive=True), process):
+                    each.kill()
+            raise
+    return process.returncode, printed
+
+
+def test_the_program_of_the_readme(tmp_path):
+    blocks = (block["body"] for block in FENCE.finditer((ROOT / "README.md").read_text("utf-8")))
+    (tmp_path / "train.py").write_text(next(block for block in blocks if "LightningModule" in block), "utf-8")
+    code, printed = run(tmp_path, "train.py")
+    assert code == 0, printed
+    weights = re.findall(r"\d\.\d+", printed.rpartition("tensor(")[2])
+    assert list(map(float, weights)) == pytest.approx([1] * 8, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("start_method", "schemes"), [("popen", [*BY_STEPS, *BY_THE_CLOCK]), ("spawn", ["diloco"])], ids=["popen", "spawn"]
+)
+def test_every_strategy_trains_saves_and_resumes(tmp_path, start_method, schemes):
+    code, printed = run(tmp_path, PROGRAM, tmp_path, start_method, "resume", *schemes)
+    assert code == 0, printed
+    assert re.findall(r"begins in epoch (\d)", printed) == ["0", "1"] * len(schemes), printed
+    assert "consensus model" not in printed, "each rank has resumed from its own replica"
+    for scheme in schemes:
+        first, resumed = map(float, re.findall(rf"^{scheme}: loss (\S+)", printed, re.MULTILINE))
+        assert resumed < first, scheme
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize(
+    ("scheme", "ending"),
+    [("elastic", "error"), ("local sgd", "Ctrl-C"), ("asynchronous", "Ctrl-C"), ("downpour", "error")],
+)
+def test_the_end_of_one_rank_ends_all_long_before_the_timeout(tmp_path, scheme, ending):
+    code, printed = run(tmp_path, PROGRAM, tmp_path, "popen", ending, scheme)
+    seconds = time.time() - float((tmp_path / "ended_at").read_text())
+    print(f"all have ended after {seconds:.1f} s")
+    assert code != 0, printed
+    assert ("ZeroDivisionError: of rank 1" if ending == "error" else "KeyboardInterrupt") in printed
+    assert "killing it" not in printed
+    assert seconds < 30, printed
+    until(lambda: not any(psutil.pid_exists(int(file.read_text())) for file in tmp_path.glob("pid_*")))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["iris.py --devices 2 --strategy elastic-gossip --epochs 3"],
+        ["fabric_loop.py --devices 2 --epochs 1", "fabric_loop.py --devices 2 --epochs 2 --resume"],
+        ["faults.py"],
+    ],
+    ids=lambda commands: commands[0].partition(".")[0],
+)
+def test_an_example(tmp_path, commands):
+    for program, *arguments in map(str.split, commands):
+        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments)
+        assert code == 0, printed
+        assert "accuracy" in printed
