@@ -213,7 +213,7 @@ def _bound_by_gloo() -> list[str]:
     shows nothing, all addresses count that gloo might take. Without a public one among them, the result is empty.
     """
     names, known = list(filter(None, os.environ.get(INTERFACE, "").split(","))), interfaces()
-    possible = [address for name in names or known for address in known[name]]
+    possible = [address for name in names or known for address in known.get(name, ())]
     if allows_public() or not any(map(is_public, possible)):
         return []
     from torch.distributed import ProcessGroupGloo

@@ -160,6 +160,7 @@ def test_the_example_accepts_the_command_line(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(torch.cuda.device_count() >= 4, reason="there are as many GPUs as it needs")
+@pytest.mark.linux
 def test_rows_that_need_gpus_end_with_an_error(tmp_path: Path) -> None:
     script = [sys.executable, "-m", "benchmarks.thesis", "--table", "cifar10-resnet18-w4"]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
