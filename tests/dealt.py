@@ -111,7 +111,8 @@ def late_batches(results: list[dict[str, Any]], epoch: int) -> int:
 
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
-    options: dict[str, Any] = {"n_push": 2, "n_pull": 2, "start_method": "fork", "timeout": TIMEOUT}
+    """`Walk` counts steps, so its batches go on demand only on request."""
+    options: dict[str, Any] = {"n_push": 2, "n_pull": 2, "dealt": True, "start_method": "fork", "timeout": TIMEOUT}
     return DownpourStrategy(**options | kwargs)
 
 

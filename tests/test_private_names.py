@@ -37,7 +37,7 @@ LIGHTNING: dict[str, str] = {
         _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_epoch_start
     """,
     "pytorch.loops.fit_loop": """
-        _can_stop_early _combined_loader _data_fetcher _last_train_dl_reload_epoch _last_val_time
+        _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
         _load_combined_loader_states _results _should_accumulate
     """,
     "pytorch.loops.optimization.automatic": "_training_step",
@@ -83,7 +83,7 @@ SINCE = {"_original_sigterm_handler": (5, 0)}
 
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
-    _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
+    _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
     _getframe _replace
     _membership _replaced
     _epoch _fork _notebook _of_ _spawn _step

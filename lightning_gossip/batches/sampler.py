@@ -7,15 +7,13 @@ import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler
 from typing_extensions import override
-
-from lightning_gossip.host.attributes import changed
 
 _MARKED = 100
 """Number of batches that are compared between two ranks."""
@@ -27,6 +25,7 @@ class BatchesOnDemand(Sampler[Any]):
 
     Args:
         batches: the original batch sampler or sampler.
+        draw: returns the batches of all ranks for a seed.
         placed: the sampler that Lightning created in it, over the whole dataset; None if the program's own sampler
             divides the dataset (:func:`divider_of`).
         share: number of batches in an equal share.
@@ -34,6 +33,7 @@ class BatchesOnDemand(Sampler[Any]):
     """
 
     batches: Iterable[Any]
+    draw: Callable[[int], list[Any]]
     placed: DistributedSampler[Any] | None
     share: int
     iterate: Callable[[BatchesOnDemand], Iterator[Any]]
@@ -43,27 +43,18 @@ class BatchesOnDemand(Sampler[Any]):
         """Sampler of the batch sampler; Lightning sets its epoch."""
         return getattr(self.batches, "sampler", self.placed or self.batches)
 
-    @property
-    def seed(self) -> int:
-        """The seed that this rank proposes for the order."""
-        return 0 if self.placed is None else self.placed.seed
-
     def __getattr__(self, name: str) -> Any:
         """Return a public attribute of the original, such as ``batch_size`` or ``set_epoch``: programs use them."""
         if name.startswith("_") or "batches" not in vars(self):
             raise AttributeError(name)
         return getattr(self.batches, name)
 
-    def all(self, epoch: int, seed: int) -> list[Any]:
-        """Return all batches of an epoch, in the same order on all ranks.
-
-        A batch sampler with its own random numbers draws them from ``seed`` and ``epoch``.
-        """
+    def all(self, epoch: int) -> list[Any]:
+        """Return all batches of an epoch, in the same order on all ranks."""
         if self.placed is None:
-            return shares_in_turn(self.batches, seed + epoch)
-        self.placed.seed = seed
+            return self.draw(epoch)
         self.placed.set_epoch(epoch)
-        return drawn(self.batches, seed + epoch)
+        return self.draw(self.placed.seed + epoch)
 
     @override
     def __iter__(self) -> Iterator[Any]:
@@ -90,11 +81,6 @@ def length_of(batches: Any) -> int | None:
         return len(batches)
     except (TypeError, NotImplementedError):
         return None
-
-
-def number_of_batches(loader: DataLoader[Any]) -> int:
-    """Return the number of batches that a loader makes from its sampler."""
-    return length_of(source_of(loader)) or sum(1 for _ in source_of(loader))
 
 
 def place_in(sampler: DistributedSampler[Any], ranks: int, rank: int) -> None:
@@ -130,19 +116,42 @@ def divider_of(batches: Any) -> Any:
     return next((each for each in found if {"rank", "num_replicas"} <= getattr(each, "__dict__", {}).keys()), None)
 
 
-def shares_in_turn(batches: Any, seed: int) -> list[Any]:
-    """Return the batches that the program's own sampler gives to all ranks, in the order of DDP's steps."""
-    divider, shares = divider_of(batches), []
-    for rank in range(divider.num_replicas):
-        with changed(divider, rank=rank):
-            shares.append(drawn(batches, seed))
+def shares_in_turn(loader: DataLoader[Any], divides: bool, source: Any, seed: int) -> list[Any]:
+    """Return a loader's batches for all ranks, in the order of DDP's steps, and leave its sampler as DDP does.
+
+    The sampler is iterated once, and as far as Lightning does it. Copies of it draw the batches of the other ranks.
+
+    Args:
+        loader: has a length.
+        divides: whether its sampler yields only the batches of its rank (:func:`divider_of`).
+        source: its batch sampler or sampler.
+        seed: for samplers that use the global random numbers.
+    """
+    sources, divider = [source], divider_of(source)
+    if divides:
+        sources = [
+            source if k == divider.rank else twin_of(source, loader.dataset) for k in range(divider.num_replicas)
+        ]
+        for rank, each in enumerate(sources):
+            divider_of(each).rank = rank
+    # only workers fetch beyond the length, and so run what a generator does after its last batch
+    shares = [drawn(_up_to(each, len(each), loader.num_workers > 0), seed) for each in sources]
     return [batch for step in zip_longest(*shares) for batch in step if batch is not None]
+
+
+def _up_to(source: Any, length: int, looks_beyond: bool) -> Iterator[Any]:
+    yield from list(islice(source, length + looks_beyond))[:length]
+
+
+def twin_of(sampler: Any, dataset: Any) -> Any:
+    """Return a copy of a sampler that shares only the dataset with it."""
+    return copy.deepcopy(sampler, {id(dataset): dataset})
 
 
 def mark_of_draws(sampler: Any, dataset: Any, draw: Callable[[Any, int], list[Any]] = drawn) -> int | None:
     """Return a checksum of what a copy of the sampler draws, which leaves its state alone; None without a copy."""
     try:
-        twin = copy.deepcopy(sampler, {id(dataset): dataset})
+        twin = twin_of(sampler, dataset)
     except (TypeError, RuntimeError, copy.Error):
         return None
     return mark_of(draw(twin, 0))

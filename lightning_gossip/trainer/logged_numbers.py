@@ -26,8 +26,6 @@ def reduced(numbers: Sequence[Any], like: Tensor, reduce_op: str) -> Tensor:
 
 def reduced_with(own: Tensor, others: Sequence[float], reduce_op: str) -> Tensor:
     """Return the reduction of ``own`` and ``others``, without waiting for the device of ``own``."""
-    if not others:
-        return own
     if reduce_op in ("min", "max"):
         return own.clamp(max=min(others)) if reduce_op == "min" else own.clamp(min=max(others))
     return (own + sum(others)) / (1 if reduce_op == "sum" else 1 + len(others))

@@ -253,7 +253,7 @@ class Unsupported(Walk):
 @pytest.mark.cases("sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None:
-    results = train(tmp_path, Unsupported(name), devices=2, max_epochs=2)
+    results = train(tmp_path, Unsupported(name), downpour(dealt=None), devices=2, max_epochs=2)
     counts = batches(results, 1)
     assert counts == {"iterable": [12, 12], "few": [1, 1], "plain": [8, 8]}.get(name, [6, 6])
 
@@ -267,7 +267,7 @@ def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name:
 
 def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
     options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
-    assert batches(train(tmp_path, Walk(24), **options), 0) == [12, 12]
+    assert batches(train(tmp_path, Walk(24), downpour(dealt=None), **options), 0) == [12, 12]
     with pytest.raises(Exception, match=r"`dealt=True` needs .*use_distributed_sampler=False.*Use one DataLoader"):
         train(tmp_path, Walk(24), downpour(dealt=True), **options)
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy
-from lightning_gossip.trainer.epochs.decisions import who_waited
+from lightning_gossip.trainer.epochs.ways import who_waited
 
 pytestmark = pytest.mark.forks
 
@@ -55,7 +55,7 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("ends", ["all", "first"])
 def test_max_steps_does_not_wait_for_the_steps_of_a_slow_rank(tmp_path: Path, ends: str) -> None:
-    strategy = downpour(dealt=None if ends == "all" else False, epoch_ends=ends)
+    strategy = downpour(dealt=ends == "all", epoch_ends=ends)
     results = train(tmp_path, Walk(800, (0.5, 0.02, 0.02)), strategy, devices=3, max_steps=40, val_check_interval=20)
     alike(results)
     assert (results[0]["global_step"], results[0]["validated"]) == (40, [(0, 20), (0, 40)])
@@ -77,12 +77,13 @@ def test_accumulation_windows(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path) -> None:
+@pytest.mark.parametrize("dealt", [True, None])
+def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path, dealt: Any) -> None:
     class Stop(Callback):
         def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
             trainer.should_stop |= trainer.global_rank == 1 and trainer.global_step == 10
 
-    results = train(tmp_path, Walk(2000), callbacks=[Stop()], max_epochs=5)
+    results = train(tmp_path, Walk(2000, (0.002,) * 4), downpour(dealt=dealt), callbacks=[Stop()], max_epochs=5)
     alike(results)
     assert results[0]["epoch"] == 1
 
@@ -146,7 +147,7 @@ def test_an_epoch_of_iterable_data_can_end_with_the_first_finished_rank(tmp_path
         def train_dataloader(self) -> Any:
             return DataLoader(Rows(100), 2)
 
-    results = train(tmp_path, Long(pauses=SLOW), downpour(epoch_ends="first"), max_epochs=2)
+    results = train(tmp_path, Long(pauses=SLOW), downpour(dealt=None, epoch_ends="first"), max_epochs=2)
     for epoch in range(2):
         counts = batches(results, epoch)
         assert max(counts) == 50
@@ -165,16 +166,20 @@ def test_the_log_names_the_waiting_ranks_and_the_slow_rank(tmp_path: Path) -> No
             with (self.folder / "lines").open("a") as file:
                 file.write(record.getMessage() + "\n")
 
+    class Longer(Walk):
+        def train_dataloader(self) -> Any:
+            return DataLoader(Numbered(40 if self.global_rank else 42), 2)
+
     handler = Lines(tmp_path)
     logging.getLogger("lightning_gossip").addHandler(handler)
     try:
-        train(tmp_path, Walk(160, SLOW), downpour(dealt=False), max_epochs=2)
+        train(tmp_path, Longer(160, SLOW), downpour(dealt=False), max_epochs=2, use_distributed_sampler=False)
     finally:
         logging.getLogger("lightning_gossip").removeHandler(handler)
     lines = [line for line in (tmp_path / "lines").read_text().splitlines() if "waited" in line]
     assert [line.split(":")[0] for line in lines] == ["epoch 0", "epoch 1"], "one line per epoch, from one rank"
     assert all("ranks 1, 2, 3 waited up to" in line and "for rank 0" in line for line in lines)
-    assert all("`dealt=True`" in line and "`epoch_ends='first'`" in line for line in lines)
+    assert all("`epoch_ends='first'`" in line for line in lines)
 
 
 def test_only_long_waits_are_reported() -> None:

@@ -18,7 +18,7 @@ from waiting import until
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.membership.elastic import place_among
-from lightning_gossip.trainer.epochs.decisions import LAST_BATCHES
+from lightning_gossip.trainer.epochs.epoch_end import LAST_BATCHES
 from lightning_gossip.trainer.epochs.remaining_batches import EpochPosition, RemainingBatches, TrainingData
 
 pytestmark = pytest.mark.forks
@@ -187,7 +187,7 @@ class JoinsLate(Callback):
 @pytest.mark.parametrize(
     "strategy",
     [
-        lambda: surviving(restarts=1, asynchronous=True),
+        lambda: surviving(restarts=1, asynchronous=True, dealt=True),
         pytest.param(lambda: surviving(restarts=1, dealt=True), marks=pytest.mark.long),
         pytest.param(
             lambda: LocalSGDStrategy(period=64, dealt=True, min_replicas=1, restarts=1, start_method="fork"),

@@ -1,6 +1,7 @@
 """The contract for ranks with their own pace: an ordinary program trains, validates, saves and logs as under DDP.
 
-Each program runs under DDP once, and under every such scheme with equal and unequal ranks.
+Each program runs under DDP once, and under every such scheme with equal and unequal ranks, with `dealt=True` and
+without. `test_every_step.py` has the programs that only equal steps get right.
 """
 
 # ruff: noqa: RUF012 - programs name their options in class attributes
@@ -8,13 +9,12 @@ Each program runs under DDP once, and under every such scheme with equal and une
 import math
 import time
 
-import lightning.pytorch as pl
 import pytest
 import torch
+from beside_ddp import Program, Stream, run, weights
 from dealt import Numbered
-from forked import Linear, Recorder, recorded, regression
+from forked import Linear, recorded
 from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
-from lightning.pytorch.loggers import Logger
 from schemes import strategy_of
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
@@ -22,64 +22,6 @@ pytestmark = pytest.mark.forks
 
 OWN_PACE = ["local sgd, auto", "diloco, auto", "downpour", "asynchronous"]
 PACES = {"equal": (0.004, 0.004), "first slow": (0.012, 0.004), "second slow": (0.004, 0.012)}
-
-
-class Steps(Logger):
-    """Keeps the step of every logged value."""
-
-    name, version = "steps", 0
-
-    def __init__(self):
-        super().__init__()
-        self.seen = []
-
-    def log_hyperparams(self, *args, **kwargs):
-        pass
-
-    def log_metrics(self, metrics, step=None):
-        self.seen += [(name, step) for name in metrics if name != "epoch"]
-
-
-def weights(module):
-    return torch.cat([parameter.detach().flatten() for parameter in module.parameters()]).tolist()
-
-
-class Program(Linear):
-    """Three epochs of 40 batches with a cosine schedule, unless a subclass says otherwise."""
-
-    rows, loader, trainer_options, strategy_options = 80, {}, {"max_epochs": 3}, {}
-
-    def __init__(self, pauses):
-        super().__init__()
-        self.pauses, self.lr = pauses, 0.02
-
-    def callbacks(self, folder):
-        return [ModelCheckpoint(folder, "{step}", save_top_k=-1)]
-
-    def train_dataloader(self):
-        return DataLoader(Numbered(self.rows), 2, shuffle=True, **self.loader)
-
-    def val_dataloader(self):
-        return DataLoader(regression(8), 4)
-
-    def configure_optimizers(self):
-        optimizer = torch.optim.SGD(self.parameters(), lr=self.lr)
-        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.estimated_stepping_batches)
-        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
-
-    def training_step(self, batch, batch_idx):
-        time.sleep(self.pauses[self.global_rank])
-        recorded(self).setdefault("rows", []).extend(batch[2].tolist())
-        recorded(self).setdefault("rates", []).append(self.trainer.optimizers[0].param_groups[0]["lr"])
-        self.log("loss", loss := super().training_step(batch[:2], batch_idx))
-        return loss
-
-    def on_validation_epoch_end(self):
-        recorded(self).setdefault("validated", []).append(self.global_step)
-        recorded(self)["validated model"] = weights(self)
-
-    def on_train_end(self):
-        recorded(self).update(steps=self.global_step, logged=self.logger.seen)
 
 
 class CosineByHand(Program):
@@ -100,17 +42,8 @@ class StepsToSpare(CosineByHand):
     trainer_options = {"max_epochs": 3, "max_steps": 65}
 
 
-class Stream(IterableDataset):
-    def __init__(self, rank, rows):
-        self.rank, self.rows = rank, rows
-
-    def __iter__(self):
-        data = Numbered(80)
-        return (data[(2 * index + self.rank) % 80] for index in range(self.rows))
-
-
 class OwnStreams(Program):
-    trainer_options = {"max_epochs": 2, "val_check_interval": 10}
+    trainer_options, strategy_options = {"max_epochs": 2, "val_check_interval": 10}, {"dealt": None}
 
     def train_dataloader(self):
         return DataLoader(Stream(self.global_rank, 40), 2)
@@ -255,19 +188,6 @@ PROGRAMS = {
 }
 
 
-def run(folder, module, strategy, ckpt_path=None):
-    """Return what each rank has recorded."""
-    folder.mkdir()
-    quiet = {"enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
-    options = {"log_every_n_steps": 10, "default_root_dir": folder} | quiet | module.trainer_options
-    callbacks = [*module.callbacks(folder), Recorder(folder)]
-    trainer = pl.Trainer(
-        accelerator="cpu", devices=2, strategy=strategy, logger=Steps(), callbacks=callbacks, **options
-    )
-    trainer.fit(module, ckpt_path=ckpt_path)
-    return [torch.load(folder / f"rank_{rank}.pt", weights_only=False) for rank in range(2)]
-
-
 def outcome(folder, program, pauses, strategy):
     module = program(pauses)
     first, second = run(folder, module, strategy)
@@ -291,22 +211,23 @@ def under_ddp():
 
 
 SHORT = {
-    "b, steps to spare": "local sgd, auto-first slow",
-    "d, fixed shares": "downpour-first slow",
-    "f": "asynchronous-first slow",
-    "endless stream": "local sgd, auto-second slow",
+    "b, steps to spare": "local sgd, auto-first slow-True",
+    "d, fixed shares": "downpour-first slow-None",
+    "f": "asynchronous-first slow-None",
+    "endless stream": "local sgd, auto-second slow-True",
 }
 
 
 @pytest.mark.cases(*(f"{program}-{rest}" for program, rest in SHORT.items()))
+@pytest.mark.parametrize("dealt", [None, True])
 @pytest.mark.parametrize("paces", PACES)
 @pytest.mark.parametrize("scheme", OWN_PACE)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, scheme, paces):
+def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, scheme, paces, dealt):
     program = PROGRAMS[name]
     if name not in under_ddp:
         under_ddp[name] = outcome(tmp_path / "ddp", program, (0, 0), "ddp_fork")
-    strategy = strategy_of(scheme, **program.strategy_options)
+    strategy = strategy_of(scheme, **{"dealt": dealt} | program.strategy_options)
     assert outcome(tmp_path / "own", program, PACES[paces], strategy) == under_ddp[name]
 
 
@@ -326,9 +247,9 @@ def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, 
     ("name", "step"), [("across epochs", 28), ("across epochs", 40), ("endless stream", 20), ("e", 25)]
 )
 def test_a_resumed_program_continues_the_steps(tmp_path, name, step, scheme):
-    whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme))
+    whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme, dealt=True))
     path = tmp_path / "whole" / f"step={step}.ckpt"
-    rest = run(tmp_path / "rest", PROGRAMS[name](PACES["second slow"]), strategy_of(scheme), path)
+    rest = run(tmp_path / "rest", PROGRAMS[name](PACES["second slow"]), strategy_of(scheme, dealt=True), path)
     assert [rank["steps"] for rank in rest] == [whole[0]["steps"]] * 2
     assert rest[0]["validated"] == [later for later in whole[0]["validated"] if later > step]
     assert sorted(rest[0]["logged"]) == sorted((name, later) for name, later in whole[0]["logged"] if later >= step)
@@ -363,7 +284,7 @@ class FindsItsRate(Program):
 @pytest.mark.cases("local sgd, auto")
 @pytest.mark.parametrize("scheme", OWN_PACE)
 def test_g_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
-    first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme))
+    first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme, dealt=True))
     assert first["found"] == second["found"] != 0.02
     assert (first["steps"], sorted(first["rows"] + second["rows"])) == (21, list(range(82)))
 

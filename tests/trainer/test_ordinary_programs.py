@@ -1,4 +1,4 @@
-"""What ordinary programs do keeps batches on demand, and gives what it gives under DDP."""
+"""What ordinary programs do works with `dealt=True`, and gives what it gives under DDP."""
 
 import logging
 import multiprocessing
@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 import torch
-from dealt import Numbered, Rows, Walk, train
+from dealt import Numbered, Rows, Walk, downpour, train
 from forked import recorded
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint, Timer
 from schemes import strategy_of
@@ -59,7 +59,7 @@ class Logs(Ahead):
 
 
 def test_a_logged_value_is_of_the_latest_steps_and_that_of_an_epoch_is_exact(tmp_path):
-    ranks = train(tmp_path, Logs(61), strategy_of("local sgd, auto"), devices=2, max_epochs=1)
+    ranks = train(tmp_path, Logs(61), strategy_of("local sgd, auto", dealt=True), devices=2, max_epochs=1)
     assert rows_of(ranks) == list(range(61))
     assert ranks[0]["steps"][5:10] == [[2.0, 4.0, 1.0, 3.0]] * 5
     assert [rank["metrics"]["row_epoch"] for rank in ranks] == [pytest.approx(30.0, abs=1e-9)] * 2
@@ -118,7 +118,7 @@ class Reduces(Walk):
 @pytest.mark.cases("collective", "fixed shares")
 @pytest.mark.parametrize(
     ("module", "devices", "options"),
-    [(Reduces, 2, {}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
+    [(Reduces, 2, {"dealt": True}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
     ids=["collective", "fixed shares", "replica_size"],
 )
 def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
@@ -144,10 +144,11 @@ class Uneven(Walk):
         return DataLoader(Subset(Numbered(self.rows), range(self.rows if self.global_rank == 0 else 6)), 2)
 
 
-@pytest.mark.cases("local sgd, auto-validated", "unequal shares-saved")
+@pytest.mark.cases("local sgd, auto-validated-True", "unequal shares-saved-False", "downpour-saved-False")
+@pytest.mark.parametrize("dealt", [True, False])
 @pytest.mark.parametrize("seen", ["saved", "validated"])
 @pytest.mark.parametrize("scheme", [*OWN_PACE, "elastic, period", "unequal shares"])
-def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen):
+def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, dealt):
     interval, callbacks, options = timedelta(seconds=0.2), [StopsAfterTwo(seen)], {"max_epochs": 1}
     if seen == "saved":
         callbacks.append(ModelCheckpoint(tmp_path, "{step}", train_time_interval=interval, save_top_k=-1))
@@ -157,7 +158,8 @@ def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen):
     if scheme == "unequal shares":
         module, scheme, options["use_distributed_sampler"] = Uneven(8000), "elastic, period", False
     module.pauses = (0.005, 0.005)
-    first, second = train(tmp_path, module, strategy_of(scheme), devices=2, callbacks=callbacks, **options)
+    strategy = strategy_of(scheme, dealt=True if dealt and scheme in OWN_PACE else None)
+    first, second = train(tmp_path, module, strategy, devices=2, callbacks=callbacks, **options)
     assert first[seen][:2] == second[seen][:2]
     assert first[seen][0] < first[seen][1]
     assert len(rows_of([first])) < 4000, "the clock has ended the training"
@@ -196,7 +198,7 @@ class Sampled(Ahead):
 def test_random_samplers_go_on_demand_and_draw_anew_in_each_epoch(tmp_path, sampler):
     module = Sampled()
     module.make_sampler = SAMPLERS[sampler]
-    ranks = train(tmp_path, module, strategy_of("local sgd, auto"), devices=2, max_epochs=2)
+    ranks = train(tmp_path, module, strategy_of("local sgd, auto", dealt=True), devices=2, max_epochs=2)
     assert rows_of(ranks, 0) == rows_of(ranks, 1) == list(range(1, 120, 2))
     first, second = ({tuple(batch) for rank in ranks for batch in rank["epochs"][epoch]} for epoch in (0, 1))
     assert first != second
@@ -268,24 +270,27 @@ def test_a_stream_that_ends_keeps_fixed_shares_from_then_on(tmp_path):
 @pytest.mark.parametrize(
     ("module", "options", "told"),
     [
-        (Streams(24), {}, "slowest rank sets the pace: Rows is iterable. .* or an endless stream and `max_steps`"),
-        (Walk(24), {"use_distributed_sampler": False}, "own data. Use one DataLoader over the whole dataset"),
+        (
+            Walk(24),
+            {"reload_dataloaders_every_n_epochs": 1},
+            r"With `dealt=True` a slow rank passes steps .* dealt.py:\d+ reads `batch_idx`. Remove",
+        ),
         (Reduces(24), {}, r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"),
     ],
-    ids=["stream", "own data", "collective"],
+    ids=["counts steps", "collective"],
 )
-def test_the_run_names_what_costs_the_gain(tmp_path, module, options, told):
+def test_the_run_warns_once_of_what_differs_from_ddp(tmp_path, module, options, told):
     handler = logging.FileHandler(tmp_path / "log")
     loggers = [logging.getLogger(name) for name in ("lightning_gossip", "lightning.pytorch.utilities.rank_zero")]
     for logger in loggers:
         logger.addHandler(handler)
     try:
-        train(tmp_path, module, devices=2, max_epochs=1, **options)
+        train(tmp_path, module, devices=2, max_epochs=2, **options)
     finally:
         for logger in loggers:
             logger.removeHandler(handler)
         handler.close()
-    assert re.search(told, (tmp_path / "log").read_text())
+    assert len(re.findall(told, (tmp_path / "log").read_text())) == 1
 
 
 class OwnWeights(Walk):
@@ -293,9 +298,14 @@ class OwnWeights(Walk):
         weights = [row % 2 == self.global_rank for row in range(24)]
         return DataLoader(Numbered(24), 2, sampler=WeightedRandomSampler(weights, 24))
 
+    def training_step(self, batch, batch_idx):
+        """A step of a known kind."""
+        recorded(self).setdefault("epochs", {0: []})[0].append(batch[2].tolist())
+        return self.layer(batch[0]).sum()
+
 
 def test_samplers_that_differ_between_ranks_keep_fixed_shares(tmp_path):
-    for number, rank in enumerate(train(tmp_path, OwnWeights(), devices=2, max_epochs=1)):
+    for number, rank in enumerate(train(tmp_path, OwnWeights(), downpour(dealt=None), devices=2, max_epochs=1)):
         assert [row % 2 for row in rows_of([rank])] == [number] * 12
 
 

@@ -101,16 +101,18 @@ def counted(tmp_path, trips, strategy, ranks=2):
 BOUNDS = {"start": 40, "steps": 0, "validation": 15, "checkpoint": 15}
 
 
-@pytest.mark.cases("fixed-2", "elastic-2")
+@pytest.mark.cases("fixed-2-None", "fixed-2-True", "elastic-2-None")
+@pytest.mark.parametrize("dealt", [None, True])
 @pytest.mark.parametrize("ranks", [2, 8])
 @MEMBERSHIPS
-def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas, ranks):
-    found = counted(tmp_path, trips, strategy_of("local sgd, auto", min_replicas=min_replicas), ranks)
+def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas, ranks, dealt):
+    found = counted(tmp_path, trips, strategy_of("local sgd, auto", min_replicas=min_replicas, dealt=dealt), ranks)
     for phase, most in BOUNDS.items():
         assert len(found[phase]) <= most * (2 if min_replicas else 1), (phase, found[phase])
-    if not min_replicas:
-        assert 0 <= START_TRIPS - len(found.pop("start")) <= 1, "the planner counts others"
-        assert sum(map(len, found.values())) == VALIDATION_TRIPS, "the planner counts others"
+    if not min_replicas:  # the planner counts the most: the start without `dealt=True`, and an epoch's end on demand
+        start, rest = len(found.pop("start")), sum(map(len, found.values()))
+        assert 0 <= START_TRIPS - start <= (2 if dealt else 1), "the planner counts others"
+        assert rest == VALIDATION_TRIPS if dealt else rest <= VALIDATION_TRIPS, "the planner counts others"
 
 
 @pytest.mark.cases("elastic, delay", "asynchronous")

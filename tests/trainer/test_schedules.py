@@ -81,7 +81,7 @@ def check_ends(results: list[dict[str, Any]], steps: int) -> None:
     ("make", "options"),
     [
         (downpour, {}),
-        pytest.param(gossip, {"asynchronous": True}, marks=pytest.mark.long),
+        pytest.param(gossip, {"asynchronous": True, "dealt": True}, marks=pytest.mark.long),
         pytest.param(downpour, {"dealt": False}, marks=pytest.mark.long),
     ],
     ids=["downpour", "asynchronous", "fixed"],
@@ -244,9 +244,10 @@ def test_schedules_continue_from_a_checkpoint(tmp_path: Path, devices: int) -> N
 
 @pytest.mark.long
 @pytest.mark.faults
-def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path) -> None:
+@pytest.mark.parametrize("dealt", [True, None])
+def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path, dealt: Any) -> None:
     """The other ranks train its share of the next epoch, without additional steps of the schedule."""
-    strategy = downpour(min_replicas=1, restarts=1, lost_after=timedelta(seconds=20))
+    strategy = downpour(dealt=dealt, min_replicas=1, restarts=1, lost_after=timedelta(seconds=20))
     fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=5)
     module = Scheduled(one_cycle, 240, (0.02, 0.02, 0.04))
     results = train(tmp_path, module, strategy, devices=3, callbacks=[fault], max_epochs=6)

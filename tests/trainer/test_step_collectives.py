@@ -72,7 +72,7 @@ class Probe(Callback):
 
 
 def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
-    return ElasticGossipStrategy(asynchronous=True, start_method="fork", **kwargs)
+    return ElasticGossipStrategy(asynchronous=True, dealt=True, start_method="fork", **kwargs)
 
 
 @pytest.mark.long

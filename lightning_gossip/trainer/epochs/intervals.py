@@ -2,6 +2,9 @@
 
 They are due at a step of the training while batches go on demand (:mod:`.steps`), or by the clock of any rank. For the
 first kind a rank waits at a barrier, at once; the second is a request (:mod:`~lightning_gossip.coordination.actions`).
+
+Among ranks in step, ``trainer.should_stop`` is such a request too. If all set it in the same batch, none gets further,
+and all stop there as under DDP. If only one does, all stop after the batch of the rank that is furthest.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from lightning_gossip.trainer.internals.timers import STOP, Timers
 BY_STEPS = "a checkpoint or a validation at a step of the training"
 BY_CLOCK = "a stop, a checkpoint or a validation by the clock"
 
+_SHOULD_STOP = "should_stop"
+
 
 class Intervals:
     """Runs these actions on one rank, in a ``fit``.
@@ -33,7 +38,6 @@ class Intervals:
         acts: the validation and the checkpoints by steps, by name.
 
     Attributes:
-        has_timers: whether :meth:`check_clock` is needed.
         is_validated: whether this rank has trained no batch since the last validation.
     """
 
@@ -48,15 +52,15 @@ class Intervals:
         self._trainer, self._membership, self._actions = trainer, membership, membership.actions
         self._schedules, self._steps, self._acts = schedules, steps, acts
         self._timers = Timers(trainer)
-        self.has_timers = bool(self._timers) and trainer.world_size > 1
-        self.is_validated = False
+        self._has_timers = bool(self._timers) and trainer.world_size > 1
+        self.is_validated = self._stops = False
 
     def install(self) -> None:
         """Take part in these actions from now on."""
         self._actions.register(BY_STEPS, self._act_by_steps)
         self._actions.register(BY_CLOCK, self._act_by_clock)
         hooks.before_validations(self._trainer, lambda: setattr(self, "is_validated", True))
-        if self.has_timers:
+        if self._has_timers:
             self._timers.install()
 
     def _run(self, names: list[str]) -> None:
@@ -84,14 +88,14 @@ class Intervals:
         due = [(vote, pending) for vote, pending in votes if pending]
         if steps is not None and due:  # else the rank that called is lost
             (done, step, _), pending = min(due)
-            is_news = all(acted < done for (_, _, acted), _ in votes)  # a joining rank may have missed it
+            is_first = all(acted < done for (_, _, acted), _ in votes)  # a joining rank may have missed it
             with steps.at(done, step, acts=True):
-                self._run(pending if is_news else [])
+                self._run(pending if is_first else [])
 
     def last_vote(self, steps: TrainingSteps, validates: bool) -> tuple[int, ...]:
         """Return what :meth:`end` needs of this rank; ``validates``: whether it wants a validation."""
         is_last = self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
-        return steps.reached, steps.vote[1], is_last, validates, self.is_validated, steps.has_run_dry
+        return steps.reached, steps.vote[1], is_last, validates, self.is_validated, steps.stream_has_ended
 
     def end(self, steps: TrainingSteps, votes: list[tuple[int, ...]]) -> None:
         """Count up to the last batch of all ranks, and run what is due."""
@@ -105,25 +109,43 @@ class Intervals:
 
     # -- by the clock -------------------------------------------------------------------------------------------------
 
+    def put_off_stop(self) -> None:
+        """Take ``trainer.should_stop`` back, until all ranks have agreed on a batch for it."""
+        if counts.is_stopping(self._trainer):
+            self._stops, self._trainer.should_stop = True, False
+
+    @property
+    def is_called(self) -> bool:
+        """Whether a rank has requested something here, as far as this one knows."""
+        return self._actions.called == BY_CLOCK
+
     def check_clock(self, with_all: bool) -> None:
-        """Request what is due by this rank's clock, or ask all ranks now if ``with_all``; called after every batch."""
-        if with_all:
+        """Request what is due on this rank, or ask all ranks' clocks now if ``with_all``; called after every batch."""
+        if self._stops:
+            self._actions.request(BY_CLOCK)
+            coordinator = self._membership.coordinator  # its thread must promise this batch, and not the next
+            coordinator.poll(lambda: self._actions.called, coordinator.deadline())
+        elif self._has_timers and with_all:
             self._actions.run(BY_CLOCK)
-        elif self._timers.due():
+        elif self._has_timers and self._timers.due():
             self._actions.request(BY_CLOCK)
 
     def _act_by_clock(self) -> None:
         trainer, steps = self._trainer, self._steps()
-        here = astuple(counts.counts_of(trainer)) if steps is None else steps.vote
-        own = self._timers.due(), here, counts.is_last_batch(trainer), self.is_validated, self._actions.called
+        batches, step, logged = astuple(counts.counts_of(trainer))
+        # the loggers' step as it was within the batch
+        here = (batches, step, logged - (not counts.is_accumulating(trainer))) if steps is None else steps.vote
+        wanted, self._stops = self._timers.due() + [_SHOULD_STOP] * self._stops, False
+        own = wanted, here, counts.is_last_batch(trainer), self.is_validated, self._actions.called
         dues, places, lasts, validated, called = zip(*self._membership.collect(own, BY_CLOCK), strict=True)
         if BY_CLOCK in called:
             self._actions.finish(BY_CLOCK)
         if due := set().union(*dues):
             batches, step, logged = map(max, zip(*places, strict=True))
-            there = counts.Counts(batches, step, logged - 1)
+            there = counts.Counts(batches, step, logged)
             with steps.at(batches, step) if steps else counts.counting_as(trainer, there, all(lasts)):
                 self._run([])
                 self._timers.stop_and_save(due)
-                stops = STOP in due and counts.validates_at_end(trainer) and not all(validated)
+                trainer.should_stop |= _SHOULD_STOP in due
+                stops = bool(due & {STOP, _SHOULD_STOP}) and counts.validates_at_end(trainer) and not all(validated)
                 self._run([VALIDATION] * (stops or VALIDATION in due))

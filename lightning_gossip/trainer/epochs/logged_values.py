@@ -1,4 +1,8 @@
-"""Values that a module logs in its training with ``sync_dist=True``, if ranks make different numbers of steps."""
+"""Values that a module logs in its training with ``sync_dist=True``, if no rank waits for another in a step.
+
+A step's value is reduced with the latest values of the other ranks, so it differs between ranks. Before anything
+decides by it, the ranks *settle* it: they reduce their own last values, and correct the tensors that Lightning keeps.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.coordination.latest_values import LatestValues
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.patches import around
-from lightning_gossip.trainer.logged_numbers import is_number, reduced_with
+from lightning_gossip.trainer.logged_numbers import is_number, reduced, reduced_with
+
+SETTLE = "the values that steps have logged with `sync_dist=True`"
 
 
 class LoggedValues:
@@ -21,14 +27,21 @@ class LoggedValues:
 
     Args:
         trainer: the Trainer, in ``fit``.
-        latest: if given, the value of a step is reduced with the latest values of the other ranks, without a wait.
+        membership: of this rank.
+        runs_ahead: whether the scheme lets a fast rank run ahead of the others; if not, every value is exact at once.
+
+    Attributes:
+        monitored: names of the values that are settled in every step; None for all.
     """
 
-    def __init__(self, trainer: pl.Trainer, latest: LatestValues | None) -> None:
-        self._trainer, self._latest = trainer, latest
+    def __init__(self, trainer: pl.Trainer, membership: Membership, runs_ahead: bool) -> None:
+        self._trainer, self._membership, self._runs_ahead = trainer, membership, runs_ahead
+        self.monitored: set[str] | None = set()
+        self._unsettled: dict[str, tuple[Tensor, Tensor, str]] = {}  # own value, Lightning's tensor, and the reduction
         self._results = trainer.fit_loop.epoch_loop._results
         self._name = ""  # of the value that is being logged; Lightning does not pass it to the strategy
-        if latest is not None:
+        if runs_ahead:
+            membership.actions.register(SETTLE, self._settle)
             around(self._results, "log", torch.compiler.disable(self._log))
 
     def _log(self, log: Callable[..., None], hook: str, name: str, *arguments: Any, **options: Any) -> None:
@@ -38,10 +51,31 @@ class LoggedValues:
     def reduce(self, tensor: Tensor, reduce_op: Any, over_ranks: Callable[[Tensor], Tensor]) -> Tensor:
         """Return the reduction of ``tensor``; ``over_ranks`` computes it together with all ranks."""
         is_of_step = self._name and loaders.is_in_batch(self._trainer)
-        if self._latest is not None and is_of_step and is_number(tensor, reduce_op):
-            return reduced_with(tensor, self._latest.swap(self._name, tensor), reduce_op)
+        if is_of_step and is_number(tensor, reduce_op):
+            others = self._membership.coordinator.latest_values.swap(self._name, tensor)
+            result = reduced_with(tensor, others, reduce_op) if others else tensor.clone()
+            self._unsettled[self._name] = tensor, result, str(reduce_op)
+            if self.monitored is None or self._name.partition(".")[2].removesuffix("_step") in self.monitored:
+                self.settle()
+            return result
         for metric in self._results.values():
             if tensor is getattr(metric, "cumulated_batch_size", None):
                 # an epoch's mean is divided by the mean of these counts, which Lightning would round down
                 return over_ranks(tensor.double()).to(metric.value.dtype)
         return over_ranks(tensor)
+
+    def settle(self) -> None:
+        """Settle this rank's values, if it has any. The others do the same, or wait at the end of the epoch."""
+        if self._unsettled:
+            self._membership.actions.run(SETTLE)
+
+    def settle_together(self) -> None:
+        """Settle the values at a point to which all ranks come. One that has joined may alone have none."""
+        if self._unsettled or (self._runs_ahead and self._membership.elastic):
+            self._settle()
+
+    def _settle(self) -> None:
+        unsettled, self._unsettled = self._unsettled, {}
+        everybody = self._membership.collect({name: own.item() for name, (own, _, _) in unsettled.items()}, SETTLE)
+        for name, (own, result, reduce_op) in unsettled.items():
+            result.copy_(reduced([values[name] for values in everybody if name in values], own, reduce_op))

@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.epochs.on_demand import EpochsOnDemand
@@ -55,28 +56,25 @@ class TrainingSteps:
         ranks: returns the number of batches in a step. It stays if ranks are lost, so that schedules keep their length.
 
     Attributes:
-        is_through: whether this rank's current batch is its last one before ``max_steps``, within the epoch.
+        reaches_max_steps: whether this rank's current batch is its last one before ``max_steps``, within the epoch.
         is_finite: whether the stream of any rank has ended in this epoch.
     """
 
     def __init__(self, trainer: pl.Trainer, dealing: EpochsOnDemand, together: bool, ranks: Callable[[], int]) -> None:
         self._trainer, self._dealing, self._together, self._ranks = trainer, dealing, together, ranks
         self._position = _Position()
-        self._is_loaded = self.is_through = self.is_finite = False
+        self._is_loaded = self.reaches_max_steps = self.is_finite = False
         self._reached = 0  # the position of this rank's batches, which an action may keep it from
         self._steps = self._logged = 0  # `global_step` as set last, and the step up to which loggers have values
         self._updates = self._batches = 0  # of this rank; under manual optimization a batch has any number of updates
+        counts.keep_in_loop_state(trainer, _KEY, lambda: asdict(self._position), self._load)
 
-    def install(self, begin_batch: Callable[[], None]) -> None:
-        """Take over the counters; ``begin_batch`` is called before a batch's hooks, once they are set."""
-
-        def begin() -> None:
-            if self._dealing.active:
-                self._begin_batch()
-                begin_batch()
-
-        counts.keep_in_loop_state(self._trainer, _KEY, lambda: asdict(self._position), self._load)
-        counts.follow_batches(self._trainer, begin, lambda: self.is_through, self._log_step)
+    def install(self, then: Callable[[], None]) -> None:
+        """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
+        self._dealing.measure()
+        counts.follow_batches(
+            self._trainer, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
+        )
 
     def _load(self, state: dict[str, Any]) -> None:
         self._position, self._is_loaded = _Position(**state), True
@@ -95,7 +93,7 @@ class TrainingSteps:
             # a checkpoint has the step of the rank that asked for it
             position.done = position.acted = self._reached = max(position.done, self._at(own.steps - position.steps))
             self._steps, self._logged = own.steps, position.logged + self._windows(position.done)
-            self._is_loaded = self.is_through = False
+            self._is_loaded = self.reaches_max_steps = False
         return position
 
     # -- units --------------------------------------------------------------------------------------------------------
@@ -141,7 +139,9 @@ class TrainingSteps:
         """Return the epoch's steps that are done, or will be ``with_batch``; one for a batch, with any optimizers."""
         if not with_batch:
             return self._windows(self._here.done)
-        return self._windows(self._last if self._of_batch(1) is None or self.is_through else self._of_batch() or 0)
+        return self._windows(
+            self._last if self._of_batch(1) is None or self.reaches_max_steps else self._of_batch() or 0
+        )
 
     @property
     def stops_early(self) -> bool:
@@ -150,20 +150,21 @@ class TrainingSteps:
 
     # -- a batch ------------------------------------------------------------------------------------------------------
 
-    def _begin_batch(self) -> None:
+    def _begin_batch(self, then: Callable[[], None]) -> None:
         self._dealing.begin_batch()
         position, after = self._here, min(self._of_batch() or 1, self._last)
         while position.done < after - 1 and not (self.pending or self._due_at(position.done + 1)):
             position.done += 1
-        self.is_through = (self._of_batch(1) or 0) > self._last
+        self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
         self._show(position.logged + self._windows(position.done + 1))
+        then()
 
     def end_batch(self) -> None:
         """Count the current batch, after its optimization."""
         self._updates, self._batches = self._updates + self._trainer.global_step - self._steps, self._batches + 1
-        self.is_through = (self._of_batch(1) or 0) > self._last
-        is_final = self.is_through or counts.is_last_batch(self._trainer)
-        self._reached = min(self._of_batch() or 0, self._last - (not is_final))
+        self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
+        ends = self.reaches_max_steps or counts.is_last_batch(self._trainer)
+        self._reached = min(self._of_batch() or 0, self._last - (not ends))
         self.advance()
 
     def advance(self, reached: int = 0) -> None:
@@ -180,15 +181,13 @@ class TrainingSteps:
         logged = step - step % every - 1 if step - step % every > self._logged else max(step - 1, self._logged)
         counts.set_counts(self._trainer, replace(counts.counts_of(self._trainer), steps=self._steps, logged=logged))
 
-    def _log_step(self) -> bool:
-        """Give loggers the latest values for each step that is due and has none; return whether this class does so."""
-        if self._dealing.active:
-            position, every = self._here, vars(self._trainer)["log_every_n_steps"]
-            step = position.logged + self._windows(position.done)
-            for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
-                counts.log_step(self._trainer, due - 1)
-            self._logged = max(self._logged, step)
-        return self._dealing.active
+    def _log_step(self) -> None:
+        """Give loggers the latest values for each step that is due and has none."""
+        position, every = self._here, vars(self._trainer)["log_every_n_steps"]
+        step = position.logged + self._windows(position.done)
+        for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
+            counts.log_step(self._trainer, due - 1)
+        self._logged = max(self._logged, step)
 
     # -- checkpoints and validations ----------------------------------------------------------------------------------
 
@@ -250,10 +249,12 @@ class TrainingSteps:
     @property
     def reached(self) -> int:
         """The position at which the epoch ends if no rank gets further than this one."""
-        return self._last if self.is_through or self._of_batch(1) is None else max(self._here.done, self._reached)
+        return (
+            self._last if self.reaches_max_steps or self._of_batch(1) is None else max(self._here.done, self._reached)
+        )
 
     @property
-    def has_run_dry(self) -> bool:
+    def stream_has_ended(self) -> bool:
         """Whether this rank's stream has ended, though it has tickets left."""
         return counts.is_last_batch(self._trainer) and self._dealing.begun(1) is not None and self._dealing.streams
 
@@ -266,6 +267,6 @@ class TrainingSteps:
     def end_epoch(self) -> None:
         """End the epoch, after all actions."""
         self.show_end()
-        self.is_through = False
+        self.reaches_max_steps = False
         if self.is_finite:
             self._dealing.end_stream()

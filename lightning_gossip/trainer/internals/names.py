@@ -59,6 +59,7 @@ _GlobalStateSnapshot = pl.strategies.launchers.multiprocessing._GlobalStateSnaps
 call = pl.trainer.call
 _get_sigkill_signal = pl.trainer.connectors.signal_connector._get_sigkill_signal  # type: ignore[attr-defined]
 RunningStage = pl.trainer.states.RunningStage
+CombinedLoader = pl.utilities.CombinedLoader
 MisconfigurationException = pl.utilities.exceptions.MisconfigurationException
 SIGTERMException = pl.utilities.exceptions.SIGTERMException
 is_overridden = pl.utilities.model_helpers.is_overridden

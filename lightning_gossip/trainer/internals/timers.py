@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.counters import VALIDATION, save_at_step
 from lightning_gossip.trainer.internals.loaders import is_in_batch
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, Timer, pl, rank_zero_info
-from lightning_gossip.trainer.internals.patches import around, patch
+from lightning_gossip.trainer.internals.patches import around, within
 
 STOP = "stop"
 
@@ -52,7 +53,7 @@ class Timers:
         for timer in self._limits:
             around(timer, "_check_time_remaining", check_limit)
         for callback in self._saves:
-            patch(callback, "on_train_batch_end", lambda *args, **kwargs: None)
+            within(callback, "on_train_batch_end", partial(changed, callback, _train_time_interval=None))
         if self._validates_after is not None:
             around(self._trainer.fit_loop.epoch_loop, "_should_check_val_fx", check_validation)
 

@@ -1,0 +1,100 @@
+"""Whether the batches of a loader go on demand, and why not. All ranks decide alike, each time that data is loaded.
+
+With ``dealt=None`` they do only for a program of a known kind (:mod:`.program`). ``dealt=True`` asks for it whatever
+the program does. An epoch that was saved with batches on demand ends in that way, because only its queue knows which
+rows are left.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from lightning_gossip.batches.sampler import divider_of, length_of, mark_of_draws, shares_in_turn, source_of
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.trainer.epochs.program import doubt_in_loader, doubt_in_steps
+from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals.names import pl
+
+NO_LENGTH = "its sampler has no length"
+
+Placed = DistributedSampler[Any] | None
+
+
+@dataclass(frozen=True)
+class Choice:
+    """What the ranks have found in their programs; each reason is a clause, and empty if there is none.
+
+    Attributes:
+        obstacle: why no rank can load any batch.
+        doubt: why the program may depend on taking every step.
+        resumes: whether the epoch was saved with batches on demand.
+    """
+
+    obstacle: str = ""
+    doubt: str = ""
+    resumes: bool = False
+
+
+def choose(
+    trainer: pl.Trainer, membership: Membership, loader: Any, count: int, placed: Placed, required: bool, resumes: bool
+) -> Choice:
+    """Return the findings of all ranks; a collective. Give ``placed`` the seed of the first rank.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+        membership: of this rank.
+        loader: the first training loader, as Lightning has made it.
+        count: number of training loaders.
+        placed: the sampler that Lightning has put into the loader, set to the whole dataset.
+        required: whether batches go on demand in spite of a doubt.
+        resumes: see :class:`Choice`.
+    """
+    obstacle, doubt = _obstacle(trainer, loader, count, placed, len(membership.members)), doubt_in_steps(trainer)
+    mark = None
+    if not obstacle:
+        sampler = loader.sampler if placed is None else loaders.wrapped_by(placed)
+        doubt = doubt or doubt_in_loader(loader, sampler)
+        if required or resumes or not doubt:  # else the program's sampler is not even copied
+            mark = _mark(loader, sampler, placed, membership)
+    own = obstacle, doubt, resumes, mark, 0 if placed is None else placed.seed
+    obstacles, doubts, resumed, marks, seeds = zip(*membership.gather(own, "the way through an epoch"), strict=True)
+    obstacle, doubt = (next(filter(None, found), "") for found in (obstacles, doubts))
+    if not obstacle and (required or any(resumed) or not doubt):
+        if len(set(marks)) > 1 or None in marks:
+            obstacle = "the samplers of the ranks draw in different orders"
+        elif placed is not None:
+            placed.seed = seeds[0]
+    return Choice(obstacle, doubt, any(resumed))
+
+
+def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, ranks: int) -> str:
+    if count > 1:
+        return f"there are {count} loaders at once"
+    if not isinstance(loader, DataLoader):
+        return f"a {type(loader).__name__} is no torch DataLoader"
+    if isinstance(loader.dataset, IterableDataset):
+        return f"{type(loader.dataset).__name__} is iterable"
+    if loaders.is_stateful(loader):
+        return f"a {type(loader).__name__} saves its own position"
+    if (batches := length_of(loader)) is None:
+        return NO_LENGTH
+    if placed is None and divider_of(source_of(loader)) is None and not loaders.may_replace_samplers(trainer):
+        return "`Trainer(use_distributed_sampler=False)` gives each rank its own data"
+    return f"there are {batches} batches for {ranks} ranks" if placed is not None and batches < ranks else ""
+
+
+def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Membership) -> int | None:
+    """Return a checksum of the order in which the program's own sampler draws for all ranks; None if it has none."""
+    if placed is not None:
+        return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
+    source, place = source_of(loader), membership.place
+    if (divider := divider_of(source)) is None or (divider.rank, divider.num_replicas) != (
+        place.rank,
+        place.world_size,
+    ):
+        return None
+    return mark_of_draws(source, loader.dataset, partial(shares_in_turn, loader, True))
