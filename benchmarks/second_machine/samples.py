@@ -5,13 +5,15 @@
     python -m benchmarks.second_machine.samples --table                # print existing results
 
 The Trainer has its defaults: a sanity check, and a validation and a checkpoint after each epoch. A step changes all
-weights, and sleeps for the rest of its time.
+weights, and sleeps for the rest of its time, which is proportional to its batch size. ``batches`` counts in batches of
+the first machine's size.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -26,7 +28,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from benchmarks import RESULTS
-from benchmarks.second_machine.machines import Link, Paced, bytes_sent, on_machines, timed_fit
+from benchmarks.second_machine.machines import Link, bytes_sent, on_machines, timed_fit
 from benchmarks.second_machine.ratios import faster
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
@@ -41,10 +43,12 @@ class Case:
     """One training.
 
     Attributes:
-        machines: the step time of each, relative to the first one's.
+        machines: the time of each for a sample, relative to the first one's.
         link: of each machine.
         falls: whether the rate falls to a quarter half-way.
-        program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas".
+        program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas", "counts" for a
+            step that reads the counters, and "dealt" for ``dealt=True``.
+        sizes: the batch size of each machine; empty for 1 on all.
         layers: of a million weights each.
         epochs, batches: number of epochs, and of batches in each.
         step: seconds of a step on the first machine.
@@ -54,6 +58,7 @@ class Case:
     link: Link = Link(100)  # noqa: RUF009 - frozen
     falls: bool = False
     program: tuple[str, ...] = ()
+    sizes: tuple[int, ...] = ()
     layers: int = 20
     epochs: int = 3
     batches: int = 600
@@ -65,9 +70,12 @@ SHORT, FAR = Case((1, 3), Link(30), layers=4, epochs=1, batches=700, step=0.08),
 CASES = {
     "short:alone": replace(SHORT, machines=(1,)),
     "short:plain": SHORT,
-    **{f"short:{name}": replace(SHORT, program=(name,)) for name in ("sync_dist", "max_time", "sampler", "stream")},
+    "short:sizes": replace(SHORT, program=("counts", "sync_dist"), sizes=(3, 1)),
+    **{f"short:{name}": replace(SHORT, program=(name,)) for name in ("sync_dist", "max_time", "sampler")},
+    "short:stream": replace(SHORT, program=("stream", "dealt")),
     "alone": Case((1,)),
     "far:plain": FAR,
+    "far:counts": replace(FAR, program=("counts", "logger", "sync_dist")),
     "far:logger": replace(FAR, program=("logger", "sync_dist")),
     "far:min_replicas": replace(FAR, program=("min_replicas",)),
     "far:loss": Case(link=Link(100, 40, 0.001)),
@@ -82,13 +90,18 @@ WIDTH = 1024
 
 
 class Noise(torch.optim.Optimizer):
-    """Adds random numbers to all weights."""
+    """Adds random numbers to all weights, and sleeps until the step has lasted its ``seconds``.
+
+    The sleep is here because a hook of the module would make every rank take every step.
+    """
 
     def step(self, closure: Any) -> None:
+        end = time.monotonic() + self.defaults["seconds"]
         closure()
         noise = torch.randn(WIDTH) * 1e-4
         for parameter in self.param_groups[0]["params"]:
             parameter.detach().add_(noise)
+        time.sleep(max(0.0, end - time.monotonic()))
 
 
 class Endless(IterableDataset[float]):
@@ -98,13 +111,14 @@ class Endless(IterableDataset[float]):
         return itertools.repeat(0.0)
 
 
-class Layers(Paced):
+class Layers(pl.LightningModule):
     """Linear layers of a million weights each. Counts the seconds and the sent bytes of each phase."""
 
-    def __init__(self, layers: int, sync_dist: bool) -> None:
+    def __init__(self, layers: int, sync_dist: bool, seconds: float) -> None:
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(layers))
-        self.sync_dist, self.batches, self.rounds = sync_dist, 0, 0
+        self.sync_dist, self.seconds, self.rounds = sync_dist, seconds, 0
+        self.trained: list[int] = []  # a counter in `training_step` would make every rank take every step
         self.spent, self.sent = dict.fromkeys(PHASES, 0.0), dict.fromkeys(PHASES, 0)
         self.current: tuple[str, float, int] | None = None
 
@@ -117,7 +131,7 @@ class Layers(Paced):
         self.current = phase, time.monotonic(), bytes_sent()
 
     def training_step(self, batch: Tensor, index: int) -> Tensor:
-        self.batches += 1
+        self.trained.append(len(batch))
         self.log("loss", loss := self.layers[0].bias.sum(), sync_dist=self.sync_dist)
         return loss
 
@@ -125,7 +139,7 @@ class Layers(Paced):
         self.log("val", self.layers[0].bias.sum(), sync_dist=True, batch_size=1)
 
     def configure_optimizers(self) -> Noise:
-        return Noise(self.parameters(), {"lr": 1.0})
+        return Noise(self.parameters(), {"lr": 1.0, "seconds": self.seconds})
 
     def on_train_epoch_start(self) -> None:
         self.begin("steps")
@@ -140,14 +154,24 @@ class Layers(Paced):
         self.rounds = len(getattr(getattr(self.trainer.strategy, "exchange", None), "record", ()))
 
 
+class Counting(Layers):
+    """Logs more in every tenth step, so that every rank takes every step."""
+
+    def training_step(self, batch: Tensor, index: int) -> Tensor:
+        if self.global_step % 10 == 0:
+            self.log("index", float(index), sync_dist=self.sync_dist)
+        return super().training_step(batch, index)
+
+
 def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     """Train one rank."""
     torch.manual_seed(0)
-    module = Layers(case.layers, "sync_dist" in case.program)
-    module.seconds = seconds
+    largest, size = (case.sizes[0], case.sizes[int(os.environ["RANK"])]) if case.sizes else (1, 1)
+    kind = Counting if "counts" in case.program else Layers
+    module = kind(case.layers, "sync_dist" in case.program, seconds * size / largest)
     torch.seed()
     sampler = WeightedRandomSampler([1.0] * case.batches, case.batches) if "sampler" in case.program else None
-    loader: DataLoader[Any] = DataLoader(torch.zeros(case.batches), sampler=sampler)
+    loader: DataLoader[Any] = DataLoader(torch.zeros(case.batches * largest), size, sampler=sampler)
     options = options | {"max_epochs": case.epochs, "logger": "logger" in case.program}
     if "max_time" in case.program:
         options["max_time"] = {"hours": 10}
@@ -159,7 +183,7 @@ def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     seconds = timed_fit(trainer, module, loader, DataLoader(torch.zeros(4)))
     module.begin("start")
     outside = (sum(module.sent.values()) - module.sent["steps"]) / sum(p.nbytes for p in module.parameters())
-    counts = {"batches": module.batches, "rounds": module.rounds, "models_outside_rounds": outside}
+    counts = {"batches": sum(module.trained) / largest, "rounds": module.rounds, "models_outside_rounds": outside}
     return {"seconds": seconds} | counts | module.spent
 
 
@@ -179,7 +203,9 @@ def measure(names: list[str], args: argparse.Namespace) -> None:
             case = replace(CASES[name], batches=args.batches or CASES[name].batches)
             steps = [case.step * factor for factor in case.machines]
             half = case.epochs / 2 * case.batches / sum(1 / step for step in steps) if case.falls else None
-            row = key | on_machines(partial(fit, case), steps, case.link, half, "min_replicas" in case.program)
+            elastic, strategy = "min_replicas" in case.program, {"dealt": "dealt" in case.program or None}
+            row = key | on_machines(partial(fit, case), steps, case.link, half, elastic, strategy)
+            row["batches"] = round(row["batches"])
             append(args.out, [row])
             print(row, flush=True)
 
