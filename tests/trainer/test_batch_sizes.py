@@ -313,3 +313,9 @@ def test_ranks_with_their_own_data_are_told_to_divide_that_too():
         .advice({0: 1, 1: 3}, "why", False)
         .endswith("Give data and batch sizes in the proportion 6 on rank 0, 2 on rank 1.")
     )
+
+
+def test_the_advice_never_names_the_present_sizes():
+    sizes = sizes_with(1, sampler=DistributedSampler(range(99), 2, 0))
+    assert sizes.advice({0: 1, 1: 1.5}, "why", may_deal=True).endswith("why. Set `dealt=True`.")
+    assert sizes.advice({0: 1, 1: 1.5}, "why", may_deal=False) == ""

@@ -155,10 +155,12 @@ class BatchSizes:
             return ""
         suited = {rank: max(1, round(sizes[rank] * step / seconds[rank])) for rank in sorted(sizes)}
         each = ", ".join(f"{size} on rank {rank}" for rank, size in suited.items())
-        how = "Set `batch_size` to" if any(self._loaders) else "Give data and batch sizes in the proportion"
-        return (
+        how = "set `batch_size` to" if any(self._loaders) else "give data and batch sizes in the proportion"
+        remedies = [f"{how} {each}"] * (suited != sizes) + ["set `dealt=True`"] * (may_deal and not self.differ)
+        remedy = "; or ".join(remedies)
+        return remedy and (
             f"Waiting for rank {slowest} costs {1 - step / seconds[slowest]:.0%} of the time, because every rank takes"
-            f" every step: {reason}. {how} {each}{'; or set `dealt=True`' * (may_deal and not self.differ)}."
+            f" every step: {reason}. {remedy[0].upper()}{remedy[1:]}."
         )
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
