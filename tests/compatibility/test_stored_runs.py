@@ -36,7 +36,7 @@ VAL_LOSS = -8.0741043
 @pytest.mark.cases(
     "0.1.0/gossip", "0.2.0/asynchronous", "0.3.0+83a04ab/diloco_int4", "0.3.0+6b72598/downpour", "0.3.0+dfcd5c7/dealt"
 )
-@pytest.mark.parametrize("run", RUNS, ids=str)
+@pytest.mark.parametrize("run", RUNS, ids=Path.as_posix)
 def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) -> None:
     """Each rank starts with its own replica, ends bit for bit like the stored run, and writes the same entries.
 
@@ -70,7 +70,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 
 @pytest.mark.forks
 @pytest.mark.cases("0.3.0+6b72598/gossip")
-@pytest.mark.parametrize("run", REPEATABLE, ids=str)
+@pytest.mark.parametrize("run", REPEATABLE, ids=Path.as_posix)
 def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
     earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if run.name == "diloco" else {}
     check_end(run, fit(tmp_path, run.name, **earlier_defaults))
@@ -85,7 +85,7 @@ def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) 
 
 @pytest.mark.forks
 @pytest.mark.cases("0.2.0/elastic_gossip")
-@pytest.mark.parametrize("run", [run for run in REPEATABLE if EXAMPLES[run.name].by_step], ids=str)
+@pytest.mark.parametrize("run", [run for run in REPEATABLE if EXAMPLES[run.name].by_step], ids=Path.as_posix)
 def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) -> None:
     before = shutil.copytree(STORED / run, tmp_path / "before")
     ranks = fit(tmp_path, run.name, before / "middle.ckpt", evaluate="replica")
