@@ -107,7 +107,10 @@ def measure(args: argparse.Namespace) -> None:
             key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
             key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
-                result = on_machines(partial(fit, task, batches, lr, seed), steps, link_of(setup, mbit))
+                # the hook that paces the steps would keep a slower machine from taking fewer batches
+                strategy = {"wire_dtype": "int4", "dealt": True}
+                train = partial(fit, task, batches, lr, seed)
+                result = on_machines(train, steps, link_of(setup, mbit), strategy=strategy)
                 row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result
                 append(args.out, [row], 6)
                 print(row, flush=True)
