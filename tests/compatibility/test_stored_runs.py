@@ -58,6 +58,8 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     written, written_replicas = load(tmp_path / "1.ckpt")
     for each in (saved, *replicas):
         each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
+        if run.name != "dealt":  # the program has a hook in each step, so it now has a queue only if it asks for one
+            each[KEY].pop("dealing", None)
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"
