@@ -131,8 +131,10 @@ def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> No
     """Write to ``targets`` the sources with their names and shapes; between the host and a device, in pieces."""
     devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
     # in torch 2.9 and 2.10, CUDA writes mixed targets wrongly: https://github.com/pytorch/pytorch/issues/173383
-    for dtype in dict.fromkeys(target.dtype for target in targets.values()):
-        alike = {name: target for name, target in targets.items() if target.dtype == dtype}
+    by_dtype: dict[torch.dtype, dict[str, Tensor]] = {}
+    for name, target in targets.items():
+        by_dtype.setdefault(target.dtype, {})[name] = target
+    for alike in by_dtype.values():
         if len(devices) == 1:
             torch._foreach_copy_(list(alike.values()), [sources[name] for name in alike])
             continue
