@@ -32,7 +32,7 @@ LEAST_ROUNDS = 4
 """With fewer rounds in the whole training, or with transfers of more than ``HARDLY`` steps, no worth is estimated."""
 
 # What a second machine adds to the first one's steps, for the same loss. From fine-tuning a GPT of 0.1 M parameters for
-# 600 steps, with two seeds; docs/plan.md has the table.
+# 600 steps, with two seeds, each side at its best learning rate.
 _PERIODS, _BY_PERIOD = (15, 50), (0.67, 0.5)  # of an equal machine
 _SPEEDS, _BY_SPEED = (0.1, 1 / 3, 1.0), (0.0, 0.27, 1.0)  # factor for a slower one
 _BY_OVERLAP = 0.67  # share of it that steps during a transfer lose
