@@ -35,10 +35,7 @@ plain_members --rank 2:
 
 @pytest.mark.parametrize("name", OPTIONS)
 def test_examples_accept_the_recorded_options(name: str) -> None:
-    now = arguments_of(parser_of(program(name)))
-    now = {flag: kind.replace("period = ", "int = ") for flag, kind in now.items()}  # an integer, or "auto"
-    assert now["--accelerator"] == "str = auto"  # the CPU as before, unless there is a GPU for each rank
-    assert (now | {"--accelerator": "str = cpu"}).items() >= OPTIONS[name].items()
+    assert arguments_of(parser_of(program(name))).items() >= OPTIONS[name].items()
 
 
 @pytest.mark.parametrize("line", COMMANDS.strip().splitlines())
