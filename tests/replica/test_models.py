@@ -30,8 +30,8 @@ def gloo(monkeypatch: pytest.MonkeyPatch) -> Any:
         options.rootRank, options.rootTensor = group_src, 0
         groups.own.broadcast([tensor], options).wait()
 
-    def all_gather(tensors: list[Tensor], tensor: Tensor, group: None) -> None:
-        groups.own.allgather([tensors], [tensor]).wait()
+    def all_gather(tensors: list[Tensor], tensor: Tensor, group: None, async_op: bool) -> Any:
+        return groups.own.allgather([tensors], [tensor])
 
     monkeypatch.setattr(dist, "broadcast", broadcast)
     monkeypatch.setattr(dist, "all_gather", all_gather)
