@@ -3,7 +3,7 @@
 It may import ``exchange`` and the layers below. Read ``protocol`` first: the rules for both sides.
 
 * Both sides: ``messages`` (the payloads) and ``optimizers``.
-* ``server``: a shard. ``worker``: the client, which reaches the shards through ``shard_links``.
+* ``server``: a shard. ``worker``: the parts of a worker, which reaches the shards through ``shard_links``.
 * ``scheme`` and ``exchange``: Downpour behind the interface that all training loops use.
 
 Shards start with ``python -m``, because ``spawn`` would run a script again that has no ``__main__`` guard.

@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 import torch
+from downpour_client import Client
 from shards import Shards
 from torch import nn
 from torch.distributed import HashStore
 from waiting import until
 
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
-from lightning_gossip.parameter_server.worker.client import DownpourClient
 
 SIZE = 6
 
@@ -60,7 +60,7 @@ class Worker:
             incarnation,
             clock=lambda: self.current_step(),
         )
-        self.client: DownpourClient = run.server.client(self, **{"n_push": 1, "n_pull": 2, **run.options})  # type: ignore[arg-type]
+        self.client: Client = run.server.client(self, **{"n_push": 1, "n_pull": 2, **run.options})  # type: ignore[arg-type]
         self.current_step = lambda: self.client.step
         self.theta = nn.Parameter(torch.zeros(SIZE, dtype=torch.float64))
         self.final: np.ndarray | None = None
