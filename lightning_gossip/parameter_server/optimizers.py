@@ -40,21 +40,6 @@ _UNFIT_KEYWORDS = ("params", "capturable", "differentiable")
 
 
 @dataclass(frozen=True)
-class StateTensor:
-    """One tensor of an optimizer's state for a parameter.
-
-    Attributes:
-        name: key in the optimizer's state.
-        dtype: data type of the tensor.
-        is_scalar: True if the tensor is 0-dimensional, False if it has the parameter's shape.
-    """
-
-    name: str
-    dtype: torch.dtype
-    is_scalar: bool
-
-
-@dataclass(frozen=True)
 class ServerOptimizer:
     """Description of an element-wise optimizer, from which :meth:`build` creates it.
 
@@ -80,7 +65,7 @@ class ServerOptimizer:
         if unfit := sorted(set(self.keywords) & set(_UNFIT_KEYWORDS)):
             raise ValueError(f"`server_optimizer` must be {allowed}. It cannot be given `{unfit[0]}`.")
         try:
-            self.state_tensors(torch.float32)
+            self.state_tensors(torch.float32, 1)
         except (TypeError, ValueError, RuntimeError, AssertionError) as error:
             keywords = dict(self.keywords)
             raise ValueError(
@@ -134,8 +119,8 @@ class ServerOptimizer:
         """Create the optimizer for ``parameters``."""
         return ELEMENT_WISE[self.path](list(parameters), **_with_tuples(self.keywords))
 
-    def state_tensors(self, dtype: torch.dtype) -> list[StateTensor]:
-        """Return the state tensors that the optimizer has for a parameter of ``dtype`` after a step.
+    def state_tensors(self, dtype: torch.dtype, numel: int) -> dict[str, tuple[torch.dtype, tuple[int, ...]]]:
+        """Return dtype and shape, by name, of the optimizer's state for a 1-D parameter after a step.
 
         They are found by making a step with a small parameter.
 
@@ -146,11 +131,11 @@ class ServerOptimizer:
         parameter.grad = torch.zeros_like(parameter)
         optimizer = self.build([parameter])
         optimizer.step()
-        found = []
+        found = {}
         for name, value in sorted(optimizer.state[parameter].items()):
             if not isinstance(value, Tensor) or value.shape not in ((), parameter.shape):
                 raise ValueError(f"its state '{name}' is not element-wise")
-            found.append(StateTensor(name, value.dtype, value.dim() == 0))
+            found[name] = value.dtype, (numel,) * value.dim()
         return found
 
 

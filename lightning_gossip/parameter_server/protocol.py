@@ -192,13 +192,9 @@ class Setup:
 
     def allocate_state(self) -> list[dict[str, Tensor]]:
         """Return uninitialised buffers for the optimizer's state: tensors by name, per segment."""
-        buffers: list[dict[str, Tensor]] = []
-        for dtype, numel in zip(self.dtypes, self.numels, strict=True):
-            kept = self.optimizer.state_tensors(DTYPES[dtype]) if self.optimizer is not None else []
-            buffers.append(
-                {k.name: torch.empty(() if k.is_scalar else (numel,), dtype=k.dtype, device="cpu") for k in kept}
-            )
-        return buffers
+        pairs = zip(self.dtypes, self.numels, strict=True)
+        states = [self.optimizer.state_tensors(DTYPES[dtype], n) if self.optimizer else {} for dtype, n in pairs]
+        return [{k: torch.empty(shape, dtype=dtype, device="cpu") for k, (dtype, shape) in s.items()} for s in states]
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON form, which :meth:`from_json` reads."""
