@@ -48,7 +48,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -111,7 +111,7 @@ class Message(IntEnum):
     """Apply an update (parameters), then return the shard's parameters."""
 
     PING = 26
-    """Show that the worker is alive; the answer has the shard's :class:`Position`."""
+    """Show that the worker is alive; the answer has the shard's version."""
 
     SAVE = 27
     """Request the shard's state; the answer is JSON, then TENSORS."""
@@ -127,17 +127,18 @@ class ProtocolError(LinkError):
     """A received message is invalid. It has changed nothing, and its link is closed."""
 
 
-@dataclass(frozen=True)
-class Position:
-    """Version of a shard at the time of an answer.
+class Answer(NamedTuple):
+    """A shard's answer to a request.
 
     Attributes:
         version: number of updates so far, including a push that is being answered.
         others: number of these updates that other workers made.
+        value: its payload, if it has one.
     """
 
     version: int
     others: int
+    value: Any = None
 
 
 @dataclass(frozen=True)

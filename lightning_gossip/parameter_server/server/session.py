@@ -9,8 +9,8 @@ from typing import Any
 
 from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, send
 from lightning_gossip.parameter_server.protocol import (
+    Answer,
     Message,
-    Position,
     ProtocolError,
     Setup,
     fields,
@@ -66,7 +66,7 @@ class Session:
         finally:
             self._registry.leave(self.worker, goodbye)
 
-    def _act(self, shard: Shard, header: Header, value: Any) -> tuple[Position, Any]:
+    def _act(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
         """Carry out a request with its payload; return the shard's position and the payload of the answer."""
         worker, number = self.worker, header.number
         match header.kind:

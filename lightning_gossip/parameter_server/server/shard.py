@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_gossip.parameter_server.protocol import Position, ProtocolError, Setup, require
+from lightning_gossip.parameter_server.protocol import Answer, ProtocolError, Setup, require
 
 _DROPPED = "was dropped: the run continues without it"
 
@@ -87,7 +87,7 @@ class Shard:
             self._register(worker)
             self.dropped.add(worker)
 
-    def initialise(self, training: int, parameters: Sequence[Tensor], ready: bool, worker: int = 0) -> Position:
+    def initialise(self, training: int, parameters: Sequence[Tensor], ready: bool, worker: int = 0) -> Answer:
         """Start a training from ``parameters`` (a 1-D tensor per segment), without copying them.
 
         Args:
@@ -101,7 +101,7 @@ class Shard:
         """
         return self.load(training, ShardState(0, {}, list(parameters), None), ready, worker)
 
-    def load(self, training: int, state: ShardState, ready: bool, worker: int = 0) -> Position:
+    def load(self, training: int, state: ShardState, ready: bool, worker: int = 0) -> Answer:
         """Start a training from ``state``, without copying it; see :meth:`initialise`."""
         with self.lock:
             self._check_leader(worker)
@@ -117,7 +117,7 @@ class Shard:
             self.training, self.ready = training, ready
             return self._position(0)
 
-    def begin_all(self, training: int, worker: int = 0) -> Position:
+    def begin_all(self, training: int, worker: int = 0) -> Answer:
         """End the warm-up: workers other than the leader may begin."""
         with self.lock:
             self._check(training)
@@ -125,7 +125,7 @@ class Shard:
             self.ready = True
             return self._position(0)
 
-    def push(self, worker: int, training: int, delta: Sequence[Tensor]) -> Position:
+    def push(self, worker: int, training: int, delta: Sequence[Tensor]) -> Answer:
         """Apply an update.
 
         Args:
@@ -143,7 +143,7 @@ class Shard:
             self._update(worker, training, delta)
             return self._position(worker)
 
-    def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Position:
+    def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Answer:
         """Copy the parameters to ``out`` and return their version.
 
         Raises:
@@ -154,14 +154,14 @@ class Shard:
             self._read(out)
             return self._position(worker)
 
-    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor]) -> Position:
+    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor]) -> Answer:
         """Apply an update, and copy the resulting parameters to ``delta``; see :meth:`push`."""
         with self.lock:
             self._update(worker, training, delta)
             self._read(delta)
             return self._position(worker)
 
-    def position(self, worker: int) -> Position:
+    def position(self, worker: int) -> Answer:
         """Return the shard's version and the number of updates by workers other than ``worker``."""
         with self.lock:
             return self._position(worker)
@@ -197,8 +197,8 @@ class Shard:
         name, lead = self.setup.name_of, self.lead
         require(worker == lead, f"{name(worker)} sent a request that only {name(lead)} may send")
 
-    def _position(self, worker: int) -> Position:
-        return Position(self.version, self.version - self.pushes[worker])
+    def _position(self, worker: int) -> Answer:
+        return Answer(self.version, self.version - self.pushes[worker])
 
     def _update(self, worker: int, training: int, delta: Sequence[Tensor]) -> None:
         self._check(training)
