@@ -44,8 +44,7 @@ after a push                          that push. The next process of its rank pu
 from __future__ import annotations
 
 import hashlib
-import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -54,11 +53,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
-from lightning_gossip.transport.header import Header, LinkError
-from lightning_gossip.transport.link import Link
-
-MAX_JSON = 1 << 16
-"""Maximum size of a JSON payload in bytes."""
+from lightning_gossip.transport.header import LinkError
 
 _ENTRIES = 32
 """Number of bits for the number of an entry in the log of members."""
@@ -248,6 +243,11 @@ class Status:
     ready: bool
     lead: str
 
+    @classmethod
+    def from_json(cls, value: Any) -> Status:
+        """Check and read a received status; raises as :func:`fields`."""
+        return cls(**fields(value, {"training": int, "ready": bool, "lead": str}))
+
 
 def arrival_key(number: int) -> str:
     """Return the key at which the peer of link request ``number`` leaves the name of its end."""
@@ -270,33 +270,3 @@ def fields(value: Any, types: Mapping[str, type]) -> dict[str, Any]:
     for name, expected in types.items():
         require(expected is object or type(value[name]) is expected, f"'{name}' is not of type {expected.__name__}")
     return dict(value)
-
-
-def as_bytes(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return uint8 views of the contiguous ``tensors`` that are not empty, in order to send them."""
-    return [tensor.reshape(-1).view(torch.uint8) for tensor in tensors if tensor.numel()]
-
-
-def encode(value: Any) -> Tensor:
-    """Return ``value`` as a JSON payload."""
-    return torch.frombuffer(bytearray(json.dumps(value, allow_nan=False).encode()), dtype=torch.uint8)
-
-
-def receive_json(link: Link, header: Header) -> Any:
-    """Receive the JSON payload that ``header`` announced.
-
-    Raises:
-        ProtocolError: if it is too long or not JSON.
-    """
-    require(0 < header.nbytes <= MAX_JSON, f"invalid size of a JSON payload: {header.nbytes} bytes")
-    require(header.layout == 0, f"expected JSON, got {header}")
-    payload = torch.zeros(header.nbytes, dtype=torch.uint8, device="cpu")
-    link.receive(payload)
-    try:
-        return json.loads(payload.numpy().tobytes(), parse_constant=_no_constant)
-    except (ValueError, RecursionError) as error:
-        raise ProtocolError(f"invalid JSON: {error}") from None
-
-
-def _no_constant(name: str) -> None:
-    raise ValueError(f"{name} is not a JSON number")

@@ -7,16 +7,8 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
-from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, send
-from lightning_gossip.parameter_server.protocol import (
-    Answer,
-    Message,
-    ProtocolError,
-    Setup,
-    fields,
-    receive_json,
-    require,
-)
+from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, receive_json, send
+from lightning_gossip.parameter_server.protocol import Answer, Message, ProtocolError, Setup, fields, require
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
 from lightning_gossip.transport.header import Header
