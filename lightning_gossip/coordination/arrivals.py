@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Sequence
-from itertools import takewhile
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count, takewhile
 from typing import Any, NamedTuple
 
 from torch.distributed import Store
@@ -105,13 +105,10 @@ def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]
 
 def as_text(value: Any) -> str | None:
     """Return a small value of Python's plain types as text for :func:`from_text`; None for any other value."""
-    parts = [(value, 0)]
-    for part, depth in parts:
-        if type(part) in _CONTAINERS.values() and depth < _DEEPEST and len(parts) + len(part) <= _LONGEST_VALUE:
-            parts += [(item, depth + 1) for item in _items(part)]
-        elif not _is_literal(part):
-            return None
-    text = json.dumps(_tagged(value))
+    try:
+        text = json.dumps(_tagged(value, count(1), _DEEPEST))
+    except TypeError:
+        return None
     return text if len(text) <= _LONGEST_VALUE else None
 
 
@@ -121,15 +118,16 @@ def from_text(text: str) -> Any:
     return json.loads(text, object_hook=lambda tagged: _CONTAINERS[tagged["type"]](tagged["of"]))
 
 
-def _items(container: Any) -> list[Any]:
-    return list(map(list, container.items()) if type(container) is dict else container)
+def _tagged(value: Any, parts: Iterator[int], levels: int) -> Any:
+    """Return a value in JSON's types, in which an object names the type of a container.
 
-
-def _tagged(value: Any) -> Any:
-    """Return a value in JSON's types, in which an object names the type of a container."""
+    ``parts`` counts the values so far, each of which takes a character at least; ``levels`` may follow below this one.
+    """
+    if next(parts) > _LONGEST_VALUE or not (levels if type(value) in _CONTAINERS.values() else _is_literal(value)):
+        raise TypeError("the value is not small and plain")
     if type(value) not in _CONTAINERS.values():
         return value
-    items = list(map(_tagged, _items(value)))
+    items = [_tagged(item, parts, levels - 1) for item in (map(list, value.items()) if type(value) is dict else value)]
     return items if type(value) is list else {"type": type(value).__name__, "of": items}
 
 
