@@ -172,6 +172,11 @@ class Members:
         self._after = [(0, self._now)]
         """Pairs of a step and the members from that step on."""
 
+    @property
+    def length(self) -> int:
+        """Number of entries that were read."""
+        return len(self.changes)
+
     # -- members ------------------------------------------------------------------------------------------------
 
     def replica_of(self, rank: int) -> range:
