@@ -23,6 +23,10 @@ def joining_end(store: HashStore, incarnation: int) -> Link:
     return Link(store, link_device(), f"joining2.{incarnation}", "donor0", LIMIT)
 
 
+def fetch(link: Link) -> Any:
+    return link.submit(lambda: state_transfer._receive(link))
+
+
 def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
     store = HashStore()
     for incarnation in range(3):
@@ -30,7 +34,7 @@ def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
         donors = state_transfer.donor_link(store, 0, 2, incarnation, LIMIT)
         sent = state_transfer.serve(donors, 7, lambda state=state: state)  # type: ignore[misc]
         joining = joining_end(store, incarnation)
-        assert torch.equal(state_transfer._fetch(joining).result(20)["theta"], state["theta"])
+        assert torch.equal(fetch(joining).result(20)["theta"], state["theta"])
         sent.result(20)
         joining.close()
         until(lambda donors=donors: donors.has_ended)  # type: ignore[misc]
@@ -49,7 +53,7 @@ def test_the_donor_holds_one_piece_of_the_file_at_a_time(monkeypatch: pytest.Mon
     finally:
         tracemalloc.stop()
     joining = joining_end(store, 0)
-    assert torch.equal(state_transfer._fetch(joining).result(20)["theta"], state["theta"])
+    assert torch.equal(fetch(joining).result(20)["theta"], state["theta"])
     joining.close()
 
 
@@ -65,7 +69,7 @@ def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(state_transfer, "_checksum", wrong_checksum)
     with pytest.raises(LinkError, match="did not arrive whole"):
-        state_transfer._fetch(joining).result(20)
+        fetch(joining).result(20)
     with pytest.raises(RuntimeError):
         sent.result(20)
     until(lambda: donors.has_ended and joining.has_ended)
