@@ -42,7 +42,7 @@ def test_the_program_of_the_readme(tmp_path):
     (tmp_path / "train.py").write_text(next(block for block in blocks if "LightningModule" in block), "utf-8")
     code, printed = run(tmp_path, "train.py")
     assert code == 0, printed
-    weights = re.findall(r"\d\.\d+", printed.rpartition("tensor(")[2])
+    weights = re.findall(r"\d\.\d*", printed.rpartition("tensor(")[2])
     assert list(map(float, weights)) == pytest.approx([1] * 8, abs=0.01)
 
 
