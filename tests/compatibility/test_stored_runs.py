@@ -55,11 +55,12 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
         equal(run, ranks[0]["consensus"], ranks[1]["consensus"])
         return  # the entries and tags depend on where the last round was
     check_end(run, ranks)
+    if run.name != "dealt" and any("dealing" in each[KEY] for each in (saved, *replicas)):
+        # the program has a hook in each step, so it now has a queue only if it asks for one
+        check_end(run, fit(tmp_path := tmp_path / "on demand", run.name, before / "middle.ckpt", dealt=True))
     written, written_replicas = load(tmp_path / "1.ckpt")
     for each in (saved, *replicas):
         each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
-        if run.name != "dealt":  # the program has a hook in each step, so it now has a queue only if it asks for one
-            each[KEY].pop("dealing", None)
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"
