@@ -19,6 +19,9 @@ from lightning_gossip.membership.fixed import Membership
 FASTER = 0.9
 """A rank is faster than another if it needs less than this part of its time."""
 
+BATCHES = 51
+"""A rank's speed is the median of so many batches. With few, equal ranks would pause for each other's slow spells."""
+
 
 def lead_of(done: float, seconds: float, age: float, others: list[tuple[float, float]]) -> float:
     """Return the seconds by which a rank is ahead of slower ones; 0 if it is not.
@@ -43,7 +46,7 @@ class Pace:
 
     def __init__(self, membership: Membership) -> None:
         self._membership, self._latest = membership, membership.coordinator.latest_values
-        self._durations: deque[float] = deque(maxlen=5)
+        self._durations: deque[float] = deque(maxlen=BATCHES)
         self._began: float | None = None  # of the last batch
         self.paused = 0.0
 
