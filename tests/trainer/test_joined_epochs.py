@@ -18,8 +18,8 @@ from waiting import until
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.membership.elastic import place_among
-from lightning_gossip.trainer.epochs.epoch_end import LAST_BATCHES
 from lightning_gossip.trainer.epochs.remaining_batches import EpochPosition, RemainingBatches, TrainingData
+from lightning_gossip.trainer.epochs.ways import LAST_BATCHES
 
 pytestmark = pytest.mark.forks
 

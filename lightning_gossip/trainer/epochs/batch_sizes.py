@@ -20,7 +20,7 @@ from lightning_gossip.batches.share import Share, SharedBatches
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.epochs.pace import FASTER
-from lightning_gossip.trainer.internals import loaders, patches
+from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
 
 KEY = "rows"
@@ -89,7 +89,6 @@ class BatchSizes:
         self._loaders: list[SharedRows | None] = []  # None for one whose rows cannot be divided
         self._sizes: dict[int, int] = {}  # of the last loader; 0 if unknown
         self._before = 0  # batches that count as trained before the rest of a resumed epoch
-        patches.before(trainer.fit_loop, "advance", self._count_in_new_steps)
 
     def begin_loading(self) -> None:
         """Forget the earlier loaders. Called on all ranks before Lightning loads the training data."""
@@ -187,7 +186,7 @@ class BatchSizes:
         rest = {"epoch": epoch, "seed": rows.seed, "first": first, "left": left, "differ": self.differ}
         return {} if has_ended else {KEY: rest}
 
-    def _count_in_new_steps(self) -> None:
+    def begin_epoch(self) -> None:
         """Set the batch counter of a resumed epoch, which has another length if its steps have more or fewer rows."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         self._before, length = 0, self._trainer.num_training_batches

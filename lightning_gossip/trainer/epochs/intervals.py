@@ -9,8 +9,9 @@ and all stop there as under DDP. If only one does, all stop after the batch of t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import astuple
+from functools import partial
 
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.lr_schedules import Schedules
@@ -35,9 +36,9 @@ class Intervals:
         membership: of this rank.
         schedules: of the learning rates.
         steps: returns the training's steps while batches go on demand, and else None.
-        acts: the validation and the checkpoints by steps, by name.
 
     Attributes:
+        acts: the validation and the checkpoints by steps, by name.
         is_validated: whether this rank has trained no batch since the last validation.
     """
 
@@ -47,16 +48,15 @@ class Intervals:
         membership: Membership,
         schedules: Schedules,
         steps: Callable[[], TrainingSteps | None],
-        acts: Mapping[str, Callable[[], None]],
     ) -> None:
         self._trainer, self._membership, self._actions = trainer, membership, membership.actions
-        self._schedules, self._steps, self._acts = schedules, steps, acts
+        self._schedules, self._steps = schedules, steps
+        saves = counts.step_checkpoints(trainer).items()
+        self.acts = {what: partial(counts.save_at_step, trainer, callback) for what, callback in saves}
+        self.acts[VALIDATION] = partial(counts.run_validation, trainer)
         self._timers = Timers(trainer)
         self._has_timers = bool(self._timers) and trainer.world_size > 1
         self.is_validated = self._stops = False
-
-    def install(self) -> None:
-        """Take part in these actions from now on."""
         self._actions.register(BY_STEPS, self._act_by_steps)
         self._actions.register(BY_CLOCK, self._act_by_clock)
         hooks.before_validations(self._trainer, lambda: setattr(self, "is_validated", True))
@@ -70,7 +70,7 @@ class Intervals:
         for what in names:
             if what == VALIDATION:
                 self._schedules.before_validation(counts.counts_of(self._trainer).batches)
-            self._acts[what]()
+            self.acts[what]()
         self._schedules.check_plateaus()
 
     # -- by the steps of the training ---------------------------------------------------------------------------------

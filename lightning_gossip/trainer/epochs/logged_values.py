@@ -32,11 +32,13 @@ class LoggedValues:
 
     Attributes:
         monitored: names of the values that are settled in every step; None for all.
+        equal_steps: whether all ranks take every step, and so come to the same points by themselves.
     """
 
     def __init__(self, trainer: pl.Trainer, membership: Membership, runs_ahead: bool) -> None:
-        self._trainer, self._membership, self._runs_ahead = trainer, membership, runs_ahead
+        self._trainer, self._membership, self.runs_ahead = trainer, membership, runs_ahead
         self.monitored: set[str] | None = set()
+        self.equal_steps = False
         self._unsettled: dict[str, tuple[Tensor, Tensor, str]] = {}  # own value, Lightning's tensor, and the reduction
         self._results = trainer.fit_loop.epoch_loop._results
         self._name = ""  # of the value that is being logged; Lightning does not pass it to the strategy
@@ -70,8 +72,8 @@ class LoggedValues:
             self._membership.actions.run(SETTLE)
 
     def settle_together(self) -> None:
-        """Settle the values at a point to which all ranks come. One that has joined may alone have none."""
-        if self._unsettled or (self._runs_ahead and self._membership.elastic):
+        """With equal steps, settle the values at a point to which all come. One that has joined may alone have none."""
+        if self.equal_steps and (self._unsettled or (self.runs_ahead and self._membership.elastic)):
             self._settle()
 
     def _settle(self) -> None:

@@ -1,9 +1,9 @@
-"""The three ways through an epoch. Each object installs its own patches, which :mod:`.decisions` removes again.
+"""The ways through an epoch. Each object installs its own patches, which :mod:`.decisions` removes again.
 
 ======================  ==========================================  ====================================================
 way                     when                                        what it changes in Lightning
 ======================  ==========================================  ====================================================
-:class:`EqualSteps`     all ranks have the same number of batches   nothing in its counters, schedulers or intervals
+equal steps: no object  all ranks have the same number of batches   nothing in its counters, schedulers or intervals
 :class:`UnequalShares`  the numbers differ or are unknown, or the   ranks agree on validations, on checkpoints and on
                         first rank ends the epoch                   the epoch's end; schedulers follow all ranks
 :class:`OnDemand`       see :mod:`.choice`                          as above, and counters follow the training's step
@@ -17,33 +17,84 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import astuple, replace
 from functools import partial
+from typing import Any
 
-from lightning_gossip.trainer.epochs.epoch_end import LAST_BATCHES, EpochEnd, Parts
+from lightning_gossip.trainer.epochs.checkpoint_requests import BY_ALL
+from lightning_gossip.trainer.epochs.parts import Parts
+from lightning_gossip.trainer.epochs.step_collectives import StepCollectives
 from lightning_gossip.trainer.epochs.steps import TrainingSteps
 from lightning_gossip.trainer.internals import counters as counts
-from lightning_gossip.trainer.internals import hooks, loaders
+from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.counters import VALIDATION
-from lightning_gossip.trainer.internals.patches import after, before
 
 log = logging.getLogger(__name__)
 
 LAST_STEP = "the last step"
+LAST_BATCHES = "the last batches of an epoch"
 
 LONG = 0.1
 """Fraction of an epoch that ranks may wait for others without a warning."""
 
 
-class EqualSteps:
-    """Lightning's own way: every rank takes every step, and comes to each validation and checkpoint by itself."""
+class _Way:
+    """Ranks get to an epoch's end at different steps. One that is there waits, and takes part in the others' actions.
 
-    def __init__(self, parts: Parts) -> None:
-        trainer, settle = parts.trainer, parts.logged_values.settle_together
-        hooks.before_validations(trainer, settle)
-        hooks.before_monitoring(trainer, settle)
-        after(trainer.fit_loop.epoch_loop, "run", settle)
+    Args:
+        parts: of this rank's ``fit``.
+        together: whether the counters of ranks agree while they have batches.
+        remedy: advice for ranks that run out of batches while others need them in a collective.
+    """
+
+    def __init__(self, parts: Parts, together: bool, remedy: str) -> None:
+        self._parts, self._trainer, self._schedules = parts, parts.trainer, parts.schedules
+        self._membership, self._actions = parts.run.membership, parts.run.membership.actions
+        self._together, self._remedy = together, remedy
+        self._all_are_last = False  # whether all ranks are at their last batch of the epoch
+        found = partial(parts.found_collective, "of torch.distributed")
+        self._collectives = StepCollectives(parts.trainer, self._membership, found, remedy)
+        parts.requests.install(together)
+        counts.decide_checkpoints(parts.trainer, self._decide, parts.requests.saving_on_all_ranks)
+
+    def _decide(self, what: str, own: Callable[[], bool]) -> bool:
+        """Return whether all ranks do ``what`` now; ``own`` returns whether it is due by this rank's counters."""
+        return False
+
+    def _answer_calls(self) -> None:
+        """Take part in the actions at which other ranks wait, unless this rank accumulates gradients."""
+        while not counts.is_accumulating(self._trainer):
+            if (called := self._actions.pending_barriers.awaited_barrier) is None or not self._actions.run(called):
+                break
+
+    def _meet_at_last_batch(self, vote: Callable[[], Any] = tuple) -> list[Any] | None:
+        """Wait until all ranks are at their last batch; return their votes, if these are small."""
+        with self._collectives.none_left():
+            votes = self._wait_for_all(LAST_BATCHES, vote)
+        self._all_are_last = True
+        return votes
+
+    def _await_end(self) -> None:
+        """Wait until all ranks have ended their last batch."""
+        self._parts.logged_values.settle()
+        self._wait_for_all("the end of an epoch")
+        self._all_are_last = False
+
+    def _wait_for_all(self, reason: str, own: Callable[[], Any] = tuple) -> list[Any] | None:
+        if self._membership.joining:  # its donor had batches left that the other ranks have trained meanwhile
+            self._parts.run.begin_first_step()
+        return self._membership.wait_for_all(reason, self._follow, own)
+
+    def _follow(self, what: str) -> None:
+        rank = self._membership.place.rank
+        if what == BY_ALL:
+            raise RuntimeError(f"Rank {rank} is at the end of its epoch, but another rank waits in {BY_ALL}.")
+        if not self._actions.run(what):
+            raise RuntimeError(
+                f"Rank {rank} has no batches left in this epoch, but the other ranks called '{what}', which needs all"
+                f" ranks. {self._remedy}"
+            )
 
 
-class UnequalShares:
+class UnequalShares(_Way):
     """Fixed shares whose lengths differ or are unknown.
 
     A rank without further batches waits at the end of the epoch, and takes part in each validation and checkpoint of
@@ -54,40 +105,27 @@ class UnequalShares:
     Args:
         parts: of this rank's ``fit``.
         together: whether the counters of ranks agree while they have batches.
-        ends_first: whether the epoch ends for all ranks when the first one has finished.
-        how_to_gain: returns how to let faster ranks train more.
+        may_deal: whether the loader would go on demand with ``dealt=True``.
     """
 
-    def __init__(self, parts: Parts, together: bool, ends_first: bool, how_to_gain: Callable[[], str]) -> None:
-        self._parts, self._trainer, self._schedules = parts, parts.trainer, parts.schedules
-        self._membership, self._actions = parts.run.membership, parts.run.membership.actions
-        self._together, self._ends_first, self._how_to_gain = together, ends_first, how_to_gain
+    def __init__(self, parts: Parts, together: bool, may_deal: bool) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
-        self._end = EpochEnd(parts, remedy)
+        super().__init__(parts, together, remedy)
+        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " * may_deal
+        self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
         self._has_ended = False  # by `max_steps`, on all ranks
         self._began, self._waited = time.monotonic(), 0.0  # start of the epoch; seconds of waiting for other ranks
-        for what in parts.acts:
+        for what in parts.intervals.acts:
             self._actions.register(what, partial(self._act, what))
         self._actions.register(LAST_STEP, self._end_by_steps)
-        loop = self._trainer.fit_loop.epoch_loop
-        counts.decide_batch_ends(self._trainer, self._decide, parts.requests.saving_on_all_ranks)
-        if ends_first:
-            before(loop, "advance", self._follow_the_first)
-        after(loop, "on_advance_end", self._after_batch)
-        after(loop, "run", self._end_epoch)
-
-    def _follow_the_first(self) -> None:
-        if self._actions.pending_barriers.is_awaited(LAST_BATCHES):
-            loaders.end_with_next_batch(self._trainer)
 
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
-        """Return whether all ranks do ``what`` now; ``own`` returns whether it is due by this rank's counters."""
         if counts.is_last_batch(self._trainer):
             self._await_last_batches()
         here, done = counts.counts_of(self._trainer), self._done.get(what)
-        if self._end.all_are_last:
+        if self._all_are_last:
             # a rank whose epoch ended early may have started this action at the same count
             again = done is not None and (done.batches, done.steps) == (here.batches, here.steps)
             return self._ask(what, here if own() and not again else None) is not None
@@ -98,13 +136,14 @@ class UnequalShares:
             self._wanted.setdefault(what, here)
         return False
 
-    def _after_batch(self) -> None:
-        """With an own pace, start the actions that are due on this rank, and take part in those of other ranks."""
-        if not (self._together or self._end.all_are_last):
+    def end_batch(self, end: Callable[[], None]) -> None:
+        """Call Lightning's ``end``. With an own pace, start the actions that are due, and join those of others."""
+        counts.end_batch(self._trainer, self._decide, end)
+        if not (self._together or self._all_are_last):
             for what in tuple(self._wanted):
                 if what in self._wanted:
                     self._actions.run(what)
-            self._end.answer_calls()
+            self._answer_calls()
             most = max([self._trainer.global_step, *(done.steps for done in self._done.values())])
             if 0 <= self._trainer.max_steps <= most and not self._has_ended:
                 self._actions.run(LAST_STEP)
@@ -134,7 +173,7 @@ class UnequalShares:
         """Enter the barrier for ``what``, and act with the counters of the first rank on which it is due."""
         if (there := self._ask(what, self._wanted.get(what))) is not None:
             with counts.counting_as(self._trainer, *there):
-                self._parts.acts[what]()
+                self._parts.intervals.acts[what]()
             if what == VALIDATION:
                 self._schedules.check_plateaus()
 
@@ -144,24 +183,25 @@ class UnequalShares:
         self._has_ended = True
 
     def _await_last_batches(self) -> None:
-        if not self._end.all_are_last:
+        if not self._all_are_last:
             finished = time.monotonic() - (self._parts.pace.end_share() if self._parts.pace else 0.0)
-            self._end.await_last_batches()
+            self._meet_at_last_batch()
             self._waited = time.monotonic() - finished
             self._count_most(logged=False)
 
-    def _end_epoch(self) -> None:
+    def end_epoch(self) -> None:
+        """Wait for all ranks, and continue with the largest counters."""
         self._schedules.idle = not counts.counts_of(self._trainer).batches
         if self._schedules.idle:
             loaders.end_without_batch(self._trainer)
         self._await_last_batches()
         lasted = time.monotonic() - self._began
-        self._end.await_end()
+        self._await_end()
         self._done.clear()
         self._wanted.clear()
         line = who_waited(self._count_most(logged=True), lasted)
-        if line and self._trainer.is_global_zero and not self._ends_first:
-            log.warning("epoch %d: %s %s", self._trainer.current_epoch, line, self._how_to_gain())
+        if line and self._trainer.is_global_zero and not self._parts.ends_first:
+            log.warning("epoch %d: %s %s", self._trainer.current_epoch, line, self._how_to_gain)
         self._began = time.monotonic()
 
     def _count_most(self, logged: bool, reason: str = "the counts of all ranks") -> dict[int, float]:
@@ -174,7 +214,7 @@ class UnequalShares:
         return {rank: waited for _, rank, waited in everybody}
 
 
-class OnDemand:
+class OnDemand(_Way):
     """Batches on demand: the counters follow the training (:mod:`.steps`), and not this rank's batches.
 
     The first rank at which an action is due enters the barrier. The others see this
@@ -187,36 +227,35 @@ class OnDemand:
     """
 
     def __init__(self, parts: Parts, steps: TrainingSteps, together: bool) -> None:
-        self._parts, self._trainer, self._steps, self._together = parts, parts.trainer, steps, together
-        self._end = EpochEnd(parts, "Set `dealt=False` to give all ranks the same number of batches.")
+        super().__init__(parts, together, "Set `dealt=False` to give all ranks the same number of batches.")
+        self._steps = steps
         steps.install(parts.schedules.catch_up)
-        counts.decide_batch_ends(self._trainer, lambda what, own: False, parts.requests.saving_on_all_ranks)
-        after(self._trainer.fit_loop.epoch_loop, "on_advance_end", self._after_batch)
-        after(self._trainer.fit_loop.epoch_loop, "run", self._end_epoch)
 
-    def _after_batch(self) -> None:
-        trainer = self._trainer
+    def end_batch(self, end: Callable[[], None]) -> None:
+        """Call Lightning's ``end``; then run the actions that are due at the training's step, or at its end."""
+        counts.end_batch(trainer := self._trainer, self._decide, end)
         if counts.is_last_batch(trainer) or self._steps.reaches_max_steps or counts.is_stopping(trainer):
             self._await_last_batches(validates=counts.validates_at_end(trainer))
         elif self._together or self._parts.has_collectives or not counts.is_accumulating(trainer):
             self._parts.intervals.run_due(self._steps)
-        if not (self._together or self._end.all_are_last):
-            self._end.answer_calls()
-        self._parts.schedules.check_plateaus()
+        if not (self._together or self._all_are_last):
+            self._answer_calls()
+        self._schedules.check_plateaus()
 
     def _await_last_batches(self, validates: bool = False) -> None:
         """Wait for the last batches of all ranks; ``validates``: whether this one wants a validation after them."""
-        if not self._end.all_are_last:
-            intervals, gather = self._parts.intervals, self._parts.run.membership.gather
-            votes = self._end.await_last_batches(vote := partial(intervals.last_vote, self._steps, validates))
+        if not self._all_are_last:
+            intervals, gather = self._parts.intervals, self._membership.gather
+            votes = self._meet_at_last_batch(vote := partial(intervals.last_vote, self._steps, validates))
             with self._parts.requests.saving_on_all_ranks():
                 intervals.end(self._steps, votes or gather(vote(), "the last steps"))
 
-    def _end_epoch(self) -> None:
-        self._parts.schedules.idle = not counts.counts_of(self._trainer).batches
+    def end_epoch(self) -> None:
+        """Wait for all ranks, and set the counters as DDP has them."""
+        self._schedules.idle = not counts.counts_of(self._trainer).batches
         loaders.end_without_batch(self._trainer)
         self._await_last_batches()
-        self._end.await_end()
+        self._await_end()
         self._steps.end_epoch()
 
 

@@ -1,0 +1,71 @@
+"""The parts that all ways through an epoch use."""
+
+from __future__ import annotations
+
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.trainer.epochs.checkpoint_requests import CheckpointRequests
+from lightning_gossip.trainer.epochs.intervals import Intervals
+from lightning_gossip.trainer.epochs.logged_values import LoggedValues
+from lightning_gossip.trainer.epochs.lr_schedules import Schedules
+from lightning_gossip.trainer.epochs.on_demand import EpochsOnDemand
+from lightning_gossip.trainer.epochs.pace import Pace
+from lightning_gossip.trainer.epochs.progress import Progress
+from lightning_gossip.trainer.epochs.steps import TrainingSteps
+from lightning_gossip.trainer.internals import counters as counts
+from lightning_gossip.trainer.internals.names import pl
+
+
+class Parts:
+    """What lasts for a whole ``fit`` on one rank, whichever way its epochs go; creating it installs the parts.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+        run: of this rank.
+        logged_values: of this rank.
+        ends_first: whether an epoch with fixed shares ends for all ranks when the first one has finished.
+        dealing: distributes batches on demand; None if they never go so.
+
+    Attributes:
+        runs_ahead: whether a fast rank could run ahead of others.
+        has_collectives: whether batches contain a collective.
+    """
+
+    def __init__(
+        self,
+        trainer: pl.Trainer,
+        run: Run,
+        logged_values: LoggedValues,
+        ends_first: bool,
+        dealing: EpochsOnDemand | None,
+    ) -> None:
+        self.trainer, self.run, self.logged_values, self._dealing = trainer, run, logged_values, dealing
+        self.runs_ahead = logged_values.runs_ahead and trainer.world_size > 1
+        self.ends_first = ends_first and trainer.world_size > 1
+        self.has_collectives = False
+        self.progress = Progress(trainer, ends_first)
+        self._steps = dealing and TrainingSteps(trainer, dealing, run.scheme.synchronous, lambda: self.schedules.ranks)
+        self.schedules: Schedules = Schedules(trainer, self.progress, self.steps)
+        self.intervals = Intervals(trainer, run.membership, self.schedules, self.steps)
+        self.requests = CheckpointRequests(trainer, run.membership)
+        self.pace = Pace(run.membership) if self.runs_ahead and not ends_first else None
+        counts.keep_in_loop_state(trainer, "", dict, self._forget_collectives)
+
+    def steps(self) -> TrainingSteps | None:
+        """Return the steps of the training while batches go on demand, and else None."""
+        return self._steps if self._dealing is not None and self._dealing.active else None
+
+    def found_collective(self, name: str) -> None:
+        """Note that batches contain a collective: ranks must then train the same number."""
+        self.has_collectives = True
+        if self._dealing is not None and self._dealing.active and not self._dealing.evens_out:
+            self._dealing.even_out(name)
+
+    def _forget_collectives(self, state: object) -> None:
+        """Begin anew after the learning-rate finder, which has a collective in every step and then loads a state."""
+        self.has_collectives = False
+        if self._dealing is not None:
+            self._dealing.evens_out = False
+
+    def until_consensus(self) -> float:
+        """Return how many batches, of this rank or of all, remain until a consensus model; ``inf`` if unknown."""
+        return counts.until_validation(self.trainer) if (steps := self.steps()) is None else steps.until_consensus()
