@@ -291,8 +291,7 @@ def sizes_with(size, **loader):
     """Return the batch sizes of two ranks that have loaded the same data."""
     membership = SimpleNamespace(place=SimpleNamespace(rank=0, world_size=2), members=(0, 1))
     membership.gather = lambda own, reason: [own, own | {"rank": 1}]
-    run = SimpleNamespace(membership=membership, scheme=SimpleNamespace(by_the_clock=True))
-    sizes = BatchSizes(pl.Trainer(accelerator="cpu", logger=False), run, None, dict)
+    sizes = BatchSizes(pl.Trainer(accelerator="cpu", logger=False), membership, True, lambda key: {})
     sizes.divide(DataLoader(range(99), size, **loader))
     return sizes
 

@@ -17,8 +17,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from lightning_gossip.batches.sampler import drawn
 from lightning_gossip.batches.share import Share, SharedBatches
-from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.pace import FASTER
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
@@ -72,19 +72,18 @@ class BatchSizes:
 
     Args:
         trainer: the Trainer, in ``fit``.
-        run: of this rank.
-        dealt: the strategy's argument. With True, the loaders stay as they are.
-        entry: returns this package's entry in the checkpoint that training continues from, if there is one.
+        membership: of this rank.
+        applies: if not, the loaders stay as they are.
+        resumed: returns what a checkpoint has under a key, if the current epoch continues from it; else empty.
 
     Attributes:
         differ: whether the ranks divide rows. It stays set while a rank is lost, which may return with its size.
     """
 
     def __init__(
-        self, trainer: pl.Trainer, run: Run, dealt: bool | None, entry: Callable[[], dict[str, Any] | None]
+        self, trainer: pl.Trainer, membership: Membership, applies: bool, resumed: Callable[[str], dict[str, Any]]
     ) -> None:
-        self._trainer, self._membership, self._entry = trainer, run.membership, entry
-        self._applies = not dealt and (run.scheme.by_the_clock or not run.scheme.synchronous)
+        self._trainer, self._membership, self._applies, self._resumed = trainer, membership, applies, resumed
         self.differ = False
         self._loaders: list[SharedRows | None] = []  # None for one whose rows cannot be divided
         self._sizes: dict[int, int] = {}  # of the last loader; 0 if unknown
@@ -103,8 +102,7 @@ class BatchSizes:
             return loader
         rank, sampler = self._membership.place.rank, self._sampler_of(loader)
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
-        rest = (self._entry() or {}).get(KEY, {}) if self._trainer.fit_loop.restarting else {}
-        rest = rest if rest.get("epoch") == loaders.epoch_of(self._trainer) else {}
+        rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
         order = {"rows": 0} if sampler is None else {"rows": len(sampler.dataset), "seed": sampler.seed} | rest
         own = order | {"rank": rank, "size": size if isinstance(size, int) else 0}
         own["differ"] = self.differ or rest.get("differ", False)

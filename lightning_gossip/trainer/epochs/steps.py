@@ -71,7 +71,7 @@ class TrainingSteps:
 
     def install(self, then: Callable[[], None]) -> None:
         """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
-        self._dealing.measure()
+        self._dealing.install()
         counts.follow_batches(
             self._trainer, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
         )
