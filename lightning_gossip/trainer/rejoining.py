@@ -1,0 +1,45 @@
+"""A process that joins a running ``fit``: its donor offers a checkpoint, from which Lightning resumes there."""
+
+from __future__ import annotations
+
+import pickle
+from functools import partial
+from typing import Any
+
+from lightning_gossip.host.attributes import changed
+from lightning_gossip.membership.elastic import ElasticMembership
+from lightning_gossip.trainer.checkpoints.saving import Checkpoints
+from lightning_gossip.trainer.internals import ranks
+from lightning_gossip.trainer.internals.names import MisconfigurationException
+from lightning_gossip.trainer.run_strategy import RunStrategy
+
+
+def offer_state(strategy: RunStrategy, checkpoints: Checkpoints) -> None:
+    """Let processes join between two steps of this rank, from now on."""
+    run, is_ready = strategy.running, partial(ranks.is_between_steps, strategy.module.trainer)
+    run.membership.offer_state(partial(state_of, strategy, checkpoints), is_ready, run.exchange.joins_together)
+
+
+def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
+    """Return the complete checkpoint of a donor, and its position in the epoch."""
+    with changed(strategy.running, serves=True):
+        state = {"checkpoint": checkpoints.dump(), "training": strategy.running.state_to_join()}
+    return (
+        state | {"saved": dict(checkpoints.saved)} | ({} if strategy.batches is None else strategy.batches.position())
+    )
+
+
+def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: ElasticMembership) -> dict[str, Any]:
+    """Continue from a donor's :func:`state_of`; return the checkpoint in it for Lightning."""
+    strategy.running.check_joining(strategy.module, membership.record.identity)
+    try:
+        state = membership.fetch_state()
+    except (pickle.UnpicklingError, AttributeError) as error:
+        raise MisconfigurationException(
+            "A checkpoint of this training contains objects that a joining rank cannot load. Save only tensors,"
+            f" numbers, strings and containers of them, as for `torch.load(weights_only=True)`: {error}"
+        ) from error
+    if strategy.batches is not None:
+        strategy.batches.continue_at(state)
+    checkpoints.saved, checkpoints.entry = dict(state["saved"]), {"state": state["training"]}
+    return state["checkpoint"]
