@@ -34,7 +34,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.callbacks.weight_averaging": "_average_model",
     "pytorch.core.module": "_device_mesh _trainer",
     "pytorch.loops.evaluation_loop": """
-        _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_epoch_start
+        _data_fetcher _max_batches _on_evaluation_end
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
@@ -56,12 +56,12 @@ LIGHTNING: dict[str, str] = {
     """,
     "pytorch.strategies.launchers.subprocess_script": "_SubprocessScriptLauncher _call_children_scripts",
     "pytorch.strategies.parallel": "_layer_sync",
-    "pytorch.strategies.strategy": "_checkpoint_io _lightning_module _model",
+    "pytorch.strategies.strategy": "_checkpoint_io _model",
     "pytorch.trainer.call": "_call_lightning_module_hook _call_strategy_hook",
     "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint",
     "pytorch.trainer.connectors.data_connector": "_resolve_sampler",
     "pytorch.trainer.connectors.logger_connector.logger_connector": "_first_loop_iter _progress_bar_metrics",
-    "pytorch.trainer.connectors.signal_connector": "_get_sigkill_signal _sigterm_notifier_fn _slurm_sigusr_handler_fn",
+    "pytorch.trainer.connectors.signal_connector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
     "pytorch.trainer.setup": "_val_check_time_interval",
     "pytorch.trainer.trainer": """
         _accelerator_connector _checkpoint_connector _data_connector _logger_connector _signal_connector _teardown

@@ -57,7 +57,6 @@ _check_bad_cuda_fork = pl.strategies.launchers.multiprocessing._check_bad_cuda_f
 _check_missing_main_guard = pl.strategies.launchers.multiprocessing._check_missing_main_guard
 _GlobalStateSnapshot = pl.strategies.launchers.multiprocessing._GlobalStateSnapshot
 call = pl.trainer.call
-_get_sigkill_signal = pl.trainer.connectors.signal_connector._get_sigkill_signal  # type: ignore[attr-defined]
 RunningStage = pl.trainer.states.RunningStage
 CombinedLoader = pl.utilities.CombinedLoader
 MisconfigurationException = pl.utilities.exceptions.MisconfigurationException
