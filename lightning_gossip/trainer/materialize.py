@@ -13,6 +13,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -85,7 +86,7 @@ def initialize(module: nn.Module, empty: set[str], device: torch.device) -> None
         if name == original:
             by_layer.setdefault(_owner(module, name), []).append(name)
         else:
-            _put(module, name, _get(module, original))
+            _put(module, name, attrgetter(original)(module))
     unset = [name for layer, names in by_layer.items() for name in _reset(module, layer, names, device)]
     if unset:
         warnings.warn(
@@ -108,19 +109,10 @@ def _unwrapped(name: str) -> str:
     return name.replace("_checkpoint_wrapped_module.", "").replace("_orig_mod.", "")
 
 
-def _slot(module: nn.Module, name: str) -> tuple[dict[str, Any], str]:
+def _put(module: nn.Module, name: str, tensor: Tensor) -> None:
     path, _, key = name.rpartition(".")
     layer = module.get_submodule(path)
-    return (layer._parameters if key in layer._parameters else layer._buffers), key
-
-
-def _get(module: nn.Module, name: str) -> Tensor:
-    tensors, key = _slot(module, name)
-    return tensors[key]
-
-
-def _put(module: nn.Module, name: str, tensor: Tensor) -> None:
-    tensors, key = _slot(module, name)
+    tensors: dict[str, Any] = layer._parameters if key in layer._parameters else layer._buffers
     tensors[key] = tensor
 
 
@@ -143,9 +135,9 @@ def _reset(module: nn.Module, path: str, names: list[str], device: torch.device)
     with _stand_ins(module, path, names, device):
         if reset := _reset_of(module.get_submodule(path)):
             reset()
-        drawn = {name: _get(module, name).detach() for name in names}
+        drawn = {name: attrgetter(name)(module).detach() for name in names}
     for name, values in drawn.items():
-        if is_distributed(tensor := _get(module, name)):
+        if is_distributed(tensor := attrgetter(name)(module)):
             from torch.distributed.tensor import distribute_tensor  # slow to import
 
             values = distribute_tensor(values, tensor.device_mesh, tensor.placements).to_local()
