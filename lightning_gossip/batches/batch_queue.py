@@ -65,7 +65,6 @@ class BatchQueue:
         members: ranks that have the first tickets.
         first: batches below this number were claimed before a checkpoint, from which this run resumes.
         left: those of them that were not trained, ascending.
-        seed: of the order.
         mark: fingerprint of the batches, which must be equal on all ranks.
         fixed: number of fixed tickets of each member.
     """
@@ -74,7 +73,6 @@ class BatchQueue:
     members: tuple[int, ...]
     first: int = 0
     left: tuple[int, ...] = ()
-    seed: int = 0
     mark: int = 0
     fixed: int = 1
 
@@ -177,10 +175,6 @@ class ClaimedBatches:
     def ended(self) -> bool:
         """Whether the batch that was issued last is the last one."""
         return self.exhausted and not self._held
-
-    def ask(self) -> None:
-        """Note that a request to the counter is in progress."""
-        self.asking = True
 
     def answer(self, count: int, added: int = 1) -> None:
         """Claim the batches for the counter's answer to a request for ``added`` tickets."""

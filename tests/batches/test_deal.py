@@ -41,7 +41,7 @@ class Worker:
 
     def ask(self) -> None:
         while self.claimed.wants:
-            self.claimed.ask()
+            self.claimed.asking = True
             self.claimed.answer(self.counter.add())
 
     def begin(self) -> int | None:
@@ -124,7 +124,7 @@ def test_no_step_waits_for_a_counter_that_is_several_steps_away(trip: int) -> No
         assert claimed.issue() == step
         assert claimed.knows_next
         if tickets := claimed.wants:
-            claimed.ask()
+            claimed.asking = True
             answers[step + trip] = (count := count + tickets), tickets
     assert claimed.ended
 
@@ -254,14 +254,14 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
         epochs = []
         queue_client.shuffle()
         for epoch in range(3):
-            queue = queue_client.open(epoch, BatchQueue(100, (0, 1, 2, 3), seed=rank.rank))
+            queue = queue_client.open(epoch, BatchQueue(100, (0, 1, 2, 3), mark=rank.rank))
             numbers, after_the_end = [], 0
             while (number := queue_client.next()) is not None:
                 numbers.append(number)
                 after_the_end += epoch in ended
                 time.sleep(pauses[rank.rank])
             ended.add(epoch)
-            epochs.append((numbers, after_the_end, queue.seed))
+            epochs.append((numbers, after_the_end, queue.mark))
             rank.coordinator.barrier(f"the end of epoch {epoch}")
         queue_client.close()
         return epochs
@@ -272,7 +272,7 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
         assert sorted(itertools.chain(*numbers)) == list(range(100))
         assert len(numbers[0]) < min(map(len, numbers[1:])), "the slow rank gets fewer"
         assert max(result[epoch][1] for result in results) <= 1 + AHEAD, "the batch in hand, and those claimed ahead"
-        assert len({result[epoch][2] for result in results}) == 1, "all use the seed of the rank that opened the queue"
+        assert len({result[epoch][2] for result in results}) == 1, "all use the mark of the rank that opened the queue"
 
 
 def test_a_rank_that_waits_for_the_store_sees_the_stop_message() -> None:

@@ -18,7 +18,7 @@ from waiting import until
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.membership.elastic import place_among
-from lightning_gossip.trainer.epochs.remaining_batches import EpochPosition, RemainingBatches, TrainingData
+from lightning_gossip.trainer.epochs.remaining_batches import RemainingBatches, TrainingData
 from lightning_gossip.trainer.epochs.ways import LAST_BATCHES
 
 pytestmark = pytest.mark.forks
@@ -39,14 +39,14 @@ def test_a_loader_is_restored_after_the_joined_epoch() -> None:
     loader = DataLoader(TensorDataset(torch.arange(6)), 2)
     own = loader.batch_sampler
     data = TrainingData()
-    taken: Any = data.position_loader(loader, EpochPosition(1, (4,)))
+    taken: Any = data.position_loader(loader, 1, [4])
     assert taken is loader
     assert len(loader) == 4
     assert [x.tolist() for (x,) in loader] == [[2, 3], [4, 5], [0, 1]]
-    assert data.lengths() == (4,)
+    assert data.lengths == [4]
     data.begin_loading()
     assert loader.batch_sampler is own
-    assert data.lengths() == ()
+    assert data.lengths == []
 
 
 class Stream(IterableDataset[int]):
@@ -69,7 +69,7 @@ class Stream(IterableDataset[int]):
     ids=["samples", "stream", "no DataLoader"],
 )
 def test_every_kind_of_loader_gets_the_donors_length(loader: Any) -> None:
-    taken = TrainingData().position_loader(loader, EpochPosition(2, (8,)))
+    taken = TrainingData().position_loader(loader, 2, [8])
     assert len(taken) == 8
     assert [int(x) for x in taken] == [2, 3, 4, 5, 0, 1]
 
@@ -77,11 +77,11 @@ def test_every_kind_of_loader_gets_the_donors_length(loader: Any) -> None:
 def test_loaders_without_a_length_are_not_changed() -> None:
     loader: Any = iter(range(3))
     data = TrainingData()
-    assert data.position_loader(loader, EpochPosition(1, (4,))) is loader
+    assert data.position_loader(loader, 1, [4]) is loader
     other = DataLoader(TensorDataset(torch.arange(6)))
-    assert data.position_loader(other, EpochPosition(1, (4, None))) is other
+    assert data.position_loader(other, 1, [4, None]) is other
     assert len(other) == 6
-    assert data.lengths() == (None, 6)
+    assert data.lengths == [None, 6]
 
 
 def test_a_rank_without_a_share_takes_the_place_of_another() -> None:

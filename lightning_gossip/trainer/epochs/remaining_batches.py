@@ -7,27 +7,13 @@ batches of it as its donor has left.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip.batches.sampler import length_of, put_source, source_of
-
-
-@dataclass(frozen=True)
-class EpochPosition:
-    """Position of a rank in an epoch.
-
-    Attributes:
-        taken: number of batches that the rank has begun.
-        lengths: number of batches of each of its loaders; None if unknown.
-    """
-
-    taken: int
-    lengths: tuple[int | None, ...]
 
 
 class RemainingBatches:
@@ -59,27 +45,29 @@ class RemainingBatches:
 
 
 class TrainingData:
-    """Training loaders of a rank, with their lengths."""
+    """Training loaders of a rank.
+
+    Attributes:
+        lengths: number of batches of each loader; None if unknown.
+    """
 
     def __init__(self) -> None:
-        self._lengths: list[int | None] = []
+        self.lengths: list[int | None] = []
         self._changed: list[tuple[DataLoader[Any], Any]] = []
 
     def begin_loading(self) -> None:
         """Forget the earlier loaders and restore them. Called before Lightning loads data."""
-        self._lengths.clear()
+        self.lengths.clear()
         for loader, own in self._changed:
             put_source(loader, own)
         self._changed.clear()
 
-    def position_loader(self, loader: Any, donors: EpochPosition | None) -> Any:
-        """Record the next loader and return it; with a donor, the loader starts at the donor's position."""
-        length = length_of(loader)
-        index = len(self._lengths)
-        wanted = donors.lengths[index] if donors is not None and index < len(donors.lengths) else None
-        if donors is not None and length is not None and wanted is not None:
-            loader, length = self._from(loader, donors.taken, wanted), wanted
-        self._lengths.append(length)
+    def position_loader(self, loader: Any, taken: int, lengths: Sequence[int | None]) -> Any:
+        """Record the next loader and return it, after the batches that a donor has ``taken`` of its ``lengths``."""
+        length, index = length_of(loader), len(self.lengths)
+        if length is not None and index < len(lengths) and (wanted := lengths[index]) is not None:
+            loader, length = self._from(loader, taken, wanted), wanted
+        self.lengths.append(length)
         return loader
 
     def _from(self, loader: Any, taken: int, length: int) -> Any:
@@ -89,10 +77,6 @@ class TrainingData:
         self._changed.append((loader, own))
         put_source(loader, RemainingBatches(own, taken, length))
         return loader
-
-    def lengths(self) -> tuple[int | None, ...]:
-        """Return the number of batches of each loader."""
-        return tuple(self._lengths)
 
 
 def _around(batches: Iterable[Any]) -> Iterator[Any]:
