@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import hooks
 from lightning_gossip.trainer.internals.names import pl
@@ -17,11 +15,10 @@ class Requeue:
     Args:
         trainer: the Trainer.
         membership: membership of this rank.
-        is_first: returns whether this rank has the duties of rank 0.
     """
 
-    def __init__(self, trainer: pl.Trainer, membership: Membership, is_first: Callable[[], bool]) -> None:
-        self._trainer, self._membership, self._is_first = trainer, membership, is_first
+    def __init__(self, trainer: pl.Trainer, membership: Membership) -> None:
+        self._trainer, self._membership = trainer, membership
         self._has_saved = self._is_requeued = False
         membership.actions.register(REQUEUE, self._save)
         hooks.handle_requeue_signal(trainer, self._receive_signal)
@@ -43,6 +40,6 @@ class Requeue:
         self._requeue()
 
     def _requeue(self) -> None:
-        if self._is_first() and not self._is_requeued:
+        if self._trainer.is_global_zero and not self._is_requeued:
             hooks.requeue_slurm_job()
         self._is_requeued = True
