@@ -7,7 +7,6 @@ rows are left.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -24,24 +23,9 @@ NO_LENGTH = "its sampler has no length"
 Placed = DistributedSampler[Any] | None
 
 
-@dataclass(frozen=True)
-class Choice:
-    """What the ranks have found in their programs; each reason is a clause, and empty if there is none.
-
-    Attributes:
-        obstacle: why no rank can load any batch.
-        doubt: why the program may depend on taking every step.
-        resumes: whether the epoch was saved with batches on demand.
-    """
-
-    obstacle: str = ""
-    doubt: str = ""
-    resumes: bool = False
-
-
 def choose(
     trainer: pl.Trainer, membership: Membership, loader: Any, count: int, placed: Placed, required: bool, resumes: bool
-) -> Choice:
+) -> tuple[str, str, bool]:
     """Return the findings of all ranks; a collective. Give ``placed`` the seed of the first rank.
 
     Args:
@@ -51,7 +35,11 @@ def choose(
         count: number of training loaders.
         placed: the sampler that Lightning has put into the loader, set to the whole dataset.
         required: whether batches go on demand in spite of a doubt.
-        resumes: see :class:`Choice`.
+        resumes: whether this rank's epoch was saved with batches on demand.
+
+    Returns:
+        The obstacle: why no rank can load any batch. The doubt: why the program may depend on taking every step. Each
+        is a clause, and empty if there is none. And whether any rank ``resumes``.
     """
     obstacle, doubt = _obstacle(trainer, loader, count, placed, len(membership.members)), doubt_in_steps(trainer)
     mark = None
@@ -68,7 +56,7 @@ def choose(
             obstacle = "the samplers of the ranks draw in different orders"
         elif placed is not None:
             placed.seed = seeds[0]
-    return Choice(obstacle, doubt, any(resumed))
+    return obstacle, doubt, any(resumed)
 
 
 def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, ranks: int) -> str:
@@ -92,9 +80,7 @@ def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Mem
     if placed is not None:
         return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
     source, place = source_of(loader), membership.place
-    if (divider := divider_of(source)) is None or (divider.rank, divider.num_replicas) != (
-        place.rank,
-        place.world_size,
-    ):
+    divider = divider_of(source)
+    if divider is None or (divider.rank, divider.num_replicas) != (place.rank, place.world_size):
         return None
     return mark_of_draws(source, loader.dataset, partial(shares_in_turn, loader, True))

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.internals.counters import VALIDATION, save_at_step
+from lightning_gossip.trainer.internals.counters import VALIDATION, callbacks_of, save_at_step
 from lightning_gossip.trainer.internals.loaders import is_in_batch
-from lightning_gossip.trainer.internals.names import ModelCheckpoint, Timer, pl, rank_zero_info
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl, rank_zero_info
 from lightning_gossip.trainer.internals.patches import around, within
 
 STOP = "stop"
@@ -29,11 +29,10 @@ class Timers:
     """
 
     def __init__(self, trainer: pl.Trainer) -> None:
-        callbacks: list[Any] = vars(trainer)["callbacks"]
         self._trainer = trainer
-        self._limits = [c for c in callbacks if isinstance(c, Timer) and c._duration is not None]
-        self._limits = [timer for timer in self._limits if timer._interval == "step"]
-        self._saves = [c for c in callbacks if isinstance(c, ModelCheckpoint) and c._train_time_interval is not None]
+        timers, saves = callbacks_of(trainer, pl.callbacks.Timer), callbacks_of(trainer, ModelCheckpoint)
+        self._limits = [timer for timer in timers if timer._duration is not None and timer._interval == "step"]
+        self._saves = [callback for callback in saves if callback._train_time_interval is not None]
         self._validates_after: float | None = getattr(trainer, "_val_check_time_interval", None)
 
     def __bool__(self) -> bool:
