@@ -356,6 +356,50 @@ def test_d_the_request_of_one_rank_falls_on_the_same_step_of_all(tmp_path, progr
     assert first["validated"] == second["validated"] == [first["steps"]]
 
 
+class StopsAtTheStart(Constant):
+    rows, trainer_options, hook, ranks = 4000, {"max_epochs": 2}, "", ()
+
+    def on_train_start(self):
+        self.trainer.should_stop |= self.hook == "training" and self.global_rank in self.ranks
+
+    def on_train_epoch_start(self):
+        note(self, self.current_epoch)
+        self.trainer.should_stop |= self.hook == "epoch" and self.global_rank in self.ranks
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch, batch_idx)  # it reads its step, so every rank takes every one
+
+
+def stopping(hook, *ranks, pauses=FIRST_SLOW):
+    module = StopsAtTheStart(pauses)
+    module.hook, module.ranks = hook, ranks
+    return module
+
+
+AT_THE_START = pytest.mark.parametrize("hook", ["training", "epoch"])
+WITH_WARM_UP = [*SCHEMES.items(), ("downpour", {"warmup_steps": 20})]
+WAYS_TO_START = pytest.mark.parametrize(("scheme", "options"), WITH_WARM_UP, ids=[*SCHEMES, "warm-up"])
+
+
+@pytest.mark.cases("0-epoch-warm-up", "1-training-local sgd, auto")
+@WAYS_TO_START
+@AT_THE_START
+@pytest.mark.parametrize("rank", [0, 1])
+def test_one_rank_stops_all_before_its_first_batch(tmp_path, rank, hook, scheme, options):
+    first, second = run(tmp_path / "own", stopping(hook, rank), strategy_of(scheme, **options))
+    assert first["steps"] == second["steps"] < 1000
+    assert first.get("validated") == second.get("validated") == ([first["steps"]] if first["steps"] else None)
+
+
+@pytest.mark.cases("epoch-asynchronous")
+@WAYS_TO_START
+@AT_THE_START
+def test_all_ranks_stop_before_the_first_batch_as_under_ddp(tmp_path, hook, scheme, options):
+    own = outcome(tmp_path / "own", stopping(hook, 0, 1), strategy_of(scheme, **options))
+    assert own == outcome(tmp_path / "ddp", stopping(hook, 0, 1), "ddp_fork")
+    assert own["steps of rank 0"] == 0
+
+
 # -- random programs --------------------------------------------------------------------------------------------------
 
 

@@ -110,9 +110,13 @@ class Intervals:
     # -- by the clock -------------------------------------------------------------------------------------------------
 
     def put_off_stop(self) -> None:
-        """Take ``trainer.should_stop`` back, until all ranks have agreed on a batch for it."""
+        """Take ``trainer.should_stop`` back, and request it, until all ranks have agreed on a batch for it."""
         if counts.is_stopping(self._trainer):
             self._stops, self._trainer.should_stop = True, False
+        if self._stops:
+            self._actions.request(BY_CLOCK)
+            coordinator = self._membership.coordinator  # its thread must promise this batch, and not the next
+            coordinator.poll(lambda: self._actions.called, coordinator.deadline())
 
     @property
     def is_called(self) -> bool:
@@ -121,11 +125,7 @@ class Intervals:
 
     def check_clock(self, with_all: bool) -> None:
         """Request what is due on this rank, or ask all ranks' clocks now if ``with_all``; called after every batch."""
-        if self._stops:
-            self._actions.request(BY_CLOCK)
-            coordinator = self._membership.coordinator  # its thread must promise this batch, and not the next
-            coordinator.poll(lambda: self._actions.called, coordinator.deadline())
-        elif self._has_timers and with_all:
+        if self._has_timers and with_all:
             self._actions.run(BY_CLOCK)
         elif self._has_timers and self._timers.due():
             self._actions.request(BY_CLOCK)
