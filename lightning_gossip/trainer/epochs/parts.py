@@ -68,4 +68,7 @@ class Parts:
 
     def until_consensus(self) -> float:
         """Return how many batches, of this rank or of all, remain until a consensus model; ``inf`` if unknown."""
-        return counts.until_validation(self.trainer) if (steps := self.steps()) is None else steps.until_consensus()
+        if (steps := self.steps()) is not None:
+            return steps.until_consensus()
+        validation = counts.until_validation(self.trainer)
+        return min(validation, counts.until_end(self.trainer)) if self.progress.even else validation
