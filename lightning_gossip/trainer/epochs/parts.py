@@ -43,7 +43,8 @@ class Parts:
         self.ends_first = ends_first and trainer.world_size > 1
         self.has_collectives = False
         self.progress = Progress(trainer, ends_first)
-        self._steps = dealing and TrainingSteps(trainer, dealing, run.scheme.synchronous, lambda: self.schedules.ranks)
+        together, ranks = run.scheme.synchronous, lambda: self.schedules.ranks
+        self._steps = None if dealing is None else TrainingSteps(trainer, dealing, together, ranks)
         self.schedules: Schedules = Schedules(trainer, self.progress, self.steps)
         self.intervals = Intervals(trainer, run.membership, self.schedules, self.steps)
         self.requests = CheckpointRequests(trainer, run.membership)
