@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -10,7 +10,9 @@ from torch import Tensor
 
 from lightning_gossip.replica.snapshots.anchor import Anchor
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, opened
+from lightning_gossip.replica.snapshots.pieces import HOST, piece_size
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
+from lightning_gossip.rules import mixing
 from lightning_gossip.transport.interface import Posted
 
 
@@ -54,3 +56,42 @@ class InFlight:
         """Return the values in these snapshots of the exchange."""
         values = (opened(self.layout, snapshot, self.anchor.tensors, self.device) for snapshot in snapshots)
         return [FlatBuffer(self.layout.opened, storage) for storage in values]
+
+    def mix(
+        self, received: Sequence[Tensor], weight: float, scratch: Callable[[torch.dtype, torch.device], Tensor]
+    ) -> bool:
+        """Subtract weight · Σ_k (own − received_k) from the parameters.
+
+        Args:
+            received: snapshots, as ``own``.
+            weight: weight of the sum.
+            scratch: returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.mix`.
+
+        Returns:
+            Whether all differences were finite. If not, the parameters are unchanged except for rounding.
+        """
+
+        def mix(index: int, weight: float) -> bool:
+            segment = self.layout.segments[index]
+            targets = [self.parameters[name] for name in segment.names]
+            mine, *others = map(segment.of, (self.own, *received))
+            if not segment.blocks:
+                return mixing.mix(targets, mine, others, weight, scratch(segment.dtype, targets[0].device))
+            if not all(mixing.is_finite(segment.marks(snapshot)) for snapshot in (mine, *others)):
+                return False
+            self.layout.blocked(index, targets[0].device).mix(targets, mine, others, weight)
+            return True
+
+        for index in range(len(self.layout.segments)):
+            if not mix(index, weight):
+                for mixed in range(index):
+                    mix(mixed, -weight)
+                return False
+        return True
+
+
+def new_scratch(dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return a buffer of a fixed size for the differences in :meth:`InFlight.mix`."""
+    # a GPU is waited for once for each buffer full, and mixing holds few others
+    size = mixing.CHUNK if device == HOST else 3 * piece_size(device)
+    return torch.empty(size, dtype=dtype, device=device)
