@@ -87,7 +87,7 @@ class AllReduced:
             buffer.pack(self._named(change))
         blocks.mean([buffer.storage for buffer in sent], mean.storage, self._wire, torch.float32)
         result = torch.empty_like(changes[0])
-        mean.copy_to(self._named(result))
+        mean.opened().copy_to(self._named(result))
         return result
 
     def _named(self, values: Tensor) -> dict[str, Tensor]:

@@ -9,7 +9,7 @@ from block_rounding import to_blocks
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.blocks import BITS
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite, opened
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 
 SHAPES = {"one": (1,), "partial": (3, 50), "whole": (4, 128), "many groups": (300, 129), "empty": (0,), "scalar": ()}
 WIRE = {8: torch.int8, 4: torch.int4}
@@ -25,7 +25,7 @@ def sent(values: dict[str, Tensor], bits: int) -> tuple[FlatLayout, Tensor, dict
     layout = FlatLayout(values, WIRE[bits])
     buffer = FlatBuffer.empty(layout, torch.device("cpu"))
     buffer.pack(values)
-    return layout, buffer.storage, FlatBuffer(layout.opened, opened(layout, buffer.storage)).views
+    return layout, buffer.storage, buffer.opened().views
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -62,7 +62,7 @@ def test_a_value_that_is_not_finite_makes_its_block_not_finite(bits: int, value:
     assert torch.isfinite(read["whole"][[0, 1, 3]]).all()
     # a buffer that has read such a block writes correct blocks afterwards
     buffer = FlatBuffer(layout, payload)
-    buffer.copy_to(read)
+    buffer.opened().copy_to(read)
     buffer.pack(tensors())
     assert torch.equal(buffer.storage, sent(tensors(), bits)[1])
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.anchor import Anchor
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, opened
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.pieces import HOST, piece_size
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing
@@ -54,8 +54,7 @@ class InFlight:
 
     def open(self, snapshots: Iterable[Tensor]) -> list[FlatBuffer]:
         """Return the values in these snapshots of the exchange."""
-        values = (opened(self.layout, snapshot, self.anchor.tensors, self.device) for snapshot in snapshots)
-        return [FlatBuffer(self.layout.opened, storage) for storage in values]
+        return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
     def mix(
         self, received: Sequence[Tensor], weight: float, scratch: Callable[[torch.dtype, torch.device], Tensor]
