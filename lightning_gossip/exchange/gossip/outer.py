@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -27,16 +26,15 @@ class OuterGossip:
     Args:
         step: outer step that is made in each round.
         trained: knows which parameters optimizers own. Others are mixed without an outer step.
+
+    Attributes:
+        state: global parameters and momentum.
     """
 
     def __init__(self, step: OuterStep, trained: Trained) -> None:
-        self._state = OuterState(step, widens=False)
+        self.state = OuterState(step, widens=False)
         self._trained = trained
         self._exact: FlatBuffer | None = None
-
-    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Begin a step: see :meth:`OuterState.track_new`."""
-        self._state.track_new(exchanged)
 
     @torch.no_grad()
     def propose(
@@ -57,14 +55,14 @@ class OuterGossip:
         Returns:
             The unrounded result y; ``snapshot`` itself if nothing is rounded.
         """
-        exact, outer = self._exact_of(snapshot), self._state.step.at(step)
+        exact, outer = self._exact_of(snapshot), self.state.step.at(step)
         others = self._trained.without_optimizer(parameters)
         device, proposals = next((p.device for p in parameters.values()), HOST), exact.views
         with overlapped():
             for batch in batches(proposals, piece_size(device)):
                 with Pieces(device) as pieces:
                     own = pieces.read_all(parameters, batch), pieces.changed_all(proposals, batch, reads=False)
-                    state = self._state.changed(pieces, batch)
+                    state = self.state.changed(pieces, batch)
                     for (name, _), theta, y, start, velocity in zip(batch, *own, *state, strict=True):
                         if name in others:
                             y.copy_(theta)
@@ -99,13 +97,13 @@ class OuterGossip:
         snapshots = [buffer.views for buffer in (own, *received)]
         proposed = None if proposal is None else proposal.views
         others = self._trained.without_optimizer(parameters)
-        replaced = self._state.new_among(parameters)  # since the snapshot
+        replaced = self.state.new_among(parameters)  # since the snapshot
 
         def move(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
             """Apply the outer step to a piece, and then the mixing if that is finite; None leaves either out."""
             with Pieces(parameters[name].device) as pieces:
                 theta = pieces.changed(parameters[name], where)
-                [start], [velocity] = self._state.changed(pieces, [(name, where)])
+                [start], [velocity] = self.state.changed(pieces, [(name, where)])
                 if proposals is not None:
                     theta.add_(start)
                     start.copy_(pieces.read(proposals[name], where))
@@ -114,7 +112,7 @@ class OuterGossip:
                 mine, *theirs = (pieces.read(views[name], where) for views in snapshots)
                 mixing = sum_of_differences(mine, theirs, torch.empty_like(start)).mul_(weight)
                 if finite := is_finite(mixing):
-                    self._state.step.absorb(mixing, theta, start, None if name in others else velocity)
+                    self.state.step.absorb(mixing, theta, start, None if name in others else velocity)
                 return finite
 
         places = [
@@ -137,21 +135,13 @@ class OuterGossip:
     def reset_to(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
         """Copy a partner's snapshot to a replica that is not finite, and start a new round from it without momentum."""
         snapshot.copy_to(parameters)
-        snapshot.copy_to({name: self._state.global_parameters[name] for name in snapshot.views})
-        for name in self._state.velocities.keys() & snapshot.views.keys():
-            self._state.velocities[name].zero_()
+        snapshot.copy_to({name: self.state.global_parameters[name] for name in snapshot.views})
+        for name in self.state.velocities.keys() & snapshot.views.keys():
+            self.state.velocities[name].zero_()
 
     def reset(self) -> None:
         """Reset global parameters and momentum; the next step starts from the current parameters."""
-        self._state = OuterState(self._state.step, widens=False)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the outer state as tensors; see the class for its contents after :meth:`propose`."""
-        return self._state.state_dict()
-
-    def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Continue from a state that :meth:`state_dict` returned; errors as in :meth:`OuterState.load_state_dict`."""
-        self._state.load_state_dict(state, parameters)
+        self.state = OuterState(self.state.step, widens=False)
 
     def _exact_of(self, snapshot: FlatBuffer) -> FlatBuffer:
         if not snapshot.layout.narrows:
