@@ -73,7 +73,7 @@ class PartsMeter(Meter):
         if not isinstance(exchange, PairwiseExchange):
             return  # asynchronous, partly on threads: a step does not have these parts
         self._exchange = exchange
-        exchange._transport.send_buffer = self._timed(exchange._transport.send_buffer, "buffer")  # type: ignore[method-assign]
+        exchange.transport.send_buffer = self._timed(exchange.transport.send_buffer, "buffer")  # type: ignore[method-assign]
         loop = trainer.fit_loop.epoch_loop
         loop._broadcast_sigterm_tensor = self._timed(loop._broadcast_sigterm_tensor, "check")  # type: ignore[method-assign]
         run = loop.automatic_optimization.run

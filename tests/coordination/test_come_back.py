@@ -122,7 +122,7 @@ def test_an_asynchronous_rank_sends_requests_to_a_rejoined_peer(
         coordinator = coordinator_of(store, rank, 2)
         parameter = nn.Parameter(torch.tensor(initial(rank)))
         exchange = AsynchronousExchange(
-            rank, 2, Schedule("uniform"), ElasticMixing(0.5), coordinator, store, lambda: {"theta": parameter}
+            rank, 2, Schedule("uniform"), ElasticMixing(0.5), lambda: {"theta": parameter}, coordinator, store
         )
         mine: Any = exchange._partners
         try:

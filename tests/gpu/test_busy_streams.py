@@ -68,7 +68,7 @@ def _rank(
         exchange = Rounds(rank, 2, 1, OuterStep(), AllReduce(links, coordinator), lambda: parameters)
     else:
         transport = LinkTransport(links, coordinator, how == _SHARED_MEMORY, device)
-        exchange = PairwiseExchange(rank, 2, Schedule("matching"), ElasticMixing(0.5), transport, lambda: parameters)
+        exchange = PairwiseExchange(rank, 2, Schedule("matching"), ElasticMixing(0.5), lambda: parameters, transport)
     streams: Any = torch.get_device_module(device)
     streams.synchronize()  # the parameters were made on another stream
     ran_ahead = False

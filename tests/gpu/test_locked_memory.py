@@ -76,7 +76,7 @@ def test_shared_memory_locks_nothing_more_without_a_partner_on_the_host(monkeypa
         model = {"trained": torch.ones(1024, device=device(), requires_grad=True)}
         model["frozen"] = torch.ones(2**16, device=device())
         transport = LinkTransport(me.links, me.coordinator, shares, device())
-        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), transport, lambda: model)
+        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), lambda: model, transport)
         for _ in range(3):
             exchange.begin_step()
             exchange.end_step()
@@ -102,7 +102,7 @@ def test_the_locked_part_grows_when_parameters_are_unfrozen():
     def body(me):
         model = {name: torch.full((1024,), float(me.rank), device=device()) for name in ("first", "later")}
         transport = LinkTransport(me.links, me.coordinator, gpu=device())
-        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), transport, lambda: model)
+        exchange = PairwiseExchange(me.rank, 2, Schedule("ring"), ElasticMixing(0.5), lambda: model, transport)
         for tensor in model.values():
             tensor.requires_grad_()
             for _ in range(2):

@@ -37,8 +37,8 @@ def main(rank: int, host: str, port: int) -> None:
         2,
         Schedule("matching"),
         ElasticMixing(0.5),
-        LinkTransport(links, coordinator, shared_memory=False),
         lambda: {"parameter": parameter},
+        LinkTransport(links, coordinator, shared_memory=False),
         members=coordinator.members_at,
     )
     coordinator.begin(60)

@@ -59,7 +59,7 @@ def gossip(me, model, wire_dtype, outer=None):
     transport = LinkTransport(me.links, me.coordinator, shared_memory=wire_dtype is None)
     schedule = Schedule("uniform", period=2)
     arguments = {"delay": 1, "wire_dtype": wire_dtype, "outer": outer}
-    exchange = PairwiseExchange(me.rank, 3, schedule, ElasticMixing(0.3), transport, lambda: model, **arguments)
+    exchange = PairwiseExchange(me.rank, 3, schedule, ElasticMixing(0.3), lambda: model, transport, **arguments)
     exchange.measure = True
     return exchange
 

@@ -107,7 +107,7 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
         schedule = Schedule(Script({2: (0, 1), 4: (0, 1)}), period=2)
         transport = LinkTransport(me.links, me.coordinator, shared_memory=same_host, gpu=HOST if same_host else None)
         rule = ElasticMixing(0.5)
-        exchange = PairwiseExchange(me.rank, 2, schedule, rule, transport, lambda: {"weight": weight}, delay=delay)
+        exchange = PairwiseExchange(me.rank, 2, schedule, rule, lambda: {"weight": weight}, transport, delay=delay)
         for _ in range(4 + delay):
             exchange.begin_step()
             with torch.no_grad():

@@ -320,6 +320,6 @@ def test_arguments(make: Any) -> None:
 
 def test_a_synchronous_exchange_in_flight_cannot_be_restored() -> None:
     strategy = ElasticGossipStrategy(asynchronous=True)
-    exchange = AsynchronousExchange(0, 1, strategy.schedule, strategy.rule, None, None, dict)  # type: ignore[arg-type]
+    exchange = AsynchronousExchange(0, 1, strategy.schedule, strategy.rule, dict, None, None)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match=r"`asynchronous=True` cannot apply"):
         exchange.load_state_dict({"step": 3, "stats": {}, "in_flight": {"step": 3}})
