@@ -26,7 +26,7 @@ class InFlight:
         layout: layout of the snapshots.
         own: this rank's snapshot, 1-D, uint8. Snapshots are on the parameters' device or on the host.
         posted: running transfers; None if ``received`` belongs to this rank, as a copy or from a checkpoint.
-        received: partners' snapshots in ascending rank, with the same shape as ``own``; None until they have arrived.
+        received: partners' snapshots in ascending rank, with the same shape as ``own``; none until they have arrived.
         partner: smallest rank of the partners, -1 for none; known after arrival.
         proposal: result of this rank's own outer step; None without outer steps. With outer steps, an exchange exists
             and is applied in every round, even without a partner.
@@ -39,8 +39,8 @@ class InFlight:
     parameters: Mapping[str, Tensor]
     layout: FlatLayout
     own: Tensor
-    posted: Posted | None
-    received: list[Tensor] | None = None
+    posted: Posted | None = None
+    received: list[Tensor] = field(default_factory=list)
     partner: int = -1
     proposal: FlatBuffer | None = None
     received_from: tuple[int, ...] = ()
