@@ -62,7 +62,7 @@ ERRORS = {
         ("tests/gpu/test_waits.py::test_waits_do_not_grow_with_the_tensors[diloco]", "race: "),
     ),
     "an asynchronous link sends before the copy is complete": (
-        ("exchange/asynchronous/peers.py", "own.staged.ready()", "pass"),
+        ("exchange/asynchronous/payloads.py", "own.staged.ready()", "pass"),
         (ASYNCHRONOUS("elastic"), "race: "),
     ),
     "an answer is packed beside the update": (

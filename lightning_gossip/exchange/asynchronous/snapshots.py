@@ -15,7 +15,6 @@ be several at a time         until the copy is complete
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -31,8 +30,6 @@ from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.locked_memory import host_bytes
-
-log = logging.getLogger(__name__)
 
 OWN = "own"
 """Key of the snapshot for this rank's request, or for the one exchange that it has accepted."""
@@ -155,25 +152,3 @@ class Agreed:
 
     own: Snapshot
     received: tuple[Received, ...]
-
-
-class Mismatches:
-    """Detects partners whose trainable parameters differ from those of ``rank``, and logs a warning once for each."""
-
-    def __init__(self, rank: int) -> None:
-        self._rank = rank
-        self._partners: set[int] = set()
-
-    def fits(self, partner: int, own: Snapshot, header: Header) -> bool:
-        """Whether the partner's snapshot contains the same tensors; both partners get the same result."""
-        nbytes = own.buffer.layout.nbytes
-        if (header.nbytes, header.layout) == (nbytes, own.fingerprint):
-            return True
-        if partner not in self._partners:
-            self._partners.add(partner)
-            log.warning(
-                "Rank %d (step %d) and rank %d (step %d) have different trainable parameters or dtypes (%d and %d"
-                " bytes). They skip exchanges with each other until these match.",
-                *(self._rank, own.step, partner, header.step, nbytes, header.nbytes),
-            )
-        return False
