@@ -105,7 +105,7 @@ def another(
 
 def neighbours(schedule: Schedule, rank: int, world_size: int) -> list[int]:
     """Return the ranks to which ``rank`` may send requests; empty for a custom ``peers`` object."""
-    if not isinstance(schedule.peers, Peers):
+    if not isinstance(schedule.peers, Peers) or world_size == 1:
         return []
     return np.flatnonzero(_weights(schedule.peers, schedule.seed, rank, world_size)).tolist()
 

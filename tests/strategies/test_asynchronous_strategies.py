@@ -15,11 +15,11 @@ import pytest
 import torch
 from forked import Linear, Recorder, fit, recorded, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
+from ranks import Rank, run_ranks
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy
-from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.trainer.epochs import pace
 
 pytestmark = pytest.mark.forks
@@ -320,6 +320,10 @@ def test_arguments(make: Any) -> None:
 
 def test_a_synchronous_exchange_in_flight_cannot_be_restored() -> None:
     strategy = ElasticGossipStrategy(asynchronous=True)
-    exchange = AsynchronousExchange(0, 1, strategy.schedule, strategy.rule, dict, None, None)  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match=r"`asynchronous=True` cannot apply"):
+
+    def body(rank: Rank) -> None:
+        exchange = rank.asynchronous(strategy.schedule, strategy.rule, {})
         exchange.load_state_dict({"step": 3, "stats": {}, "in_flight": {"step": 3}})
+
+    with pytest.raises(ValueError, match=r"`asynchronous=True` cannot apply"):
+        run_ranks(1, body)
