@@ -6,7 +6,7 @@ cancel it alone. So partners first meet over a link, and only those that have be
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any, cast
 
@@ -74,9 +74,9 @@ class NcclTransport(Transport):
         posted.release()
         return present
 
-    def rewind(self) -> None:
+    def rewind(self, position: Mapping[str, Any] | None = None) -> None:
         """See :meth:`Transport.rewind`."""
-        self._headers.rewind()
+        self._headers.rewind(position)
 
     def reset(self, generation: int) -> None:
         """See :meth:`Transport.reset`."""
