@@ -156,6 +156,8 @@ class LocalBuffer:
         self._acquired: list[dict[int, int]] = [{} for _ in range(SLOTS)]
         self._loans = [Loan() for _ in range(SLOTS)]
         self.payload = self._mapped.payload
+        self.slots = self._mapped.slots
+        """The slots, 1-D, uint8; they keep the memory alive."""
 
     @classmethod
     def where_possible(cls, nbytes: int, readers: int, gpu: torch.device | None = None) -> LocalBuffer | None:
@@ -165,11 +167,6 @@ class LocalBuffer:
         except OSError as error:
             log.info("cannot create shared memory (%s): snapshots are sent over links, also on this host", error)
             return None
-
-    @property
-    def slots(self) -> tuple[Tensor, ...]:
-        """The slots, 1-D, uint8; they keep the memory alive."""
-        return self._mapped.slots
 
     def announce(self, slot: int, header: Header) -> None:
         """Publish the snapshot in ``slot`` with its ``header``."""
@@ -224,17 +221,12 @@ class RemoteBuffer:
         try:
             if not os.readlink(address.path).startswith(f"/memfd:{_NAME}"):
                 return None
-            descriptor = os.open(address.path, os.O_RDWR | os.O_CLOEXEC)
+            with open(address.path, "r+b", buffering=0) as file:
+                if os.fstat(file.fileno()).st_size != _total_bytes(address.slot_bytes, readers):
+                    return None
+                mapped = _Mapped(file.fileno(), address.slot_bytes, readers, gpu)
         except OSError:
             return None
-        try:
-            if os.fstat(descriptor).st_size != _total_bytes(address.slot_bytes, readers):
-                return None
-            mapped = _Mapped(descriptor, address.slot_bytes, readers, gpu)
-        except OSError:
-            return None
-        finally:
-            os.close(descriptor)
         return cls(address, mapped) if int(mapped.words[_TOKEN]) == address.token else None
 
     @property
