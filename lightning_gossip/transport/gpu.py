@@ -1,4 +1,4 @@
-"""Calls of a GPU's runtime: the selected device, page-locked memory, and times.
+"""Calls of a GPU's runtime: the selected device, and times.
 
 Every device but the CPU is treated as ``torch.cuda`` describes it, through ``torch.get_device_module``.
 """
@@ -6,13 +6,11 @@ Every device but the CPU is treated as ``torch.cuda`` describes it, through ``to
 from __future__ import annotations
 
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any
 
 import torch
-from torch import Tensor
 
 
 def selected(device: torch.device) -> AbstractContextManager[Any]:
@@ -22,27 +20,6 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
     page-lock memory. Without this selection each rank would take some hundred megabytes of the first GPU.
     """
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
-
-
-def page_lock(memory: Tensor, device: torch.device) -> int:
-    """Page-lock ``memory`` for asynchronous copies from and to ``device``; return the runtime's error code.
-
-    The runtime keeps an error for the thread whose call failed, and torch raises it after the next kernel of that
-    thread. torch cannot reset it, so a thread makes this call alone.
-    """
-
-    def register() -> int:
-        with selected(device):
-            return int(torch.get_device_module(device).cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, 0))
-
-    with ThreadPoolExecutor(1, thread_name_prefix="page-lock") as thread:
-        return thread.submit(register).result()
-
-
-def unlock(memory: Tensor, device: torch.device) -> None:
-    """Undo :func:`page_lock`."""
-    with selected(device):
-        torch.get_device_module(device).cudart().cudaHostUnregister(memory.data_ptr())
 
 
 class Stopwatch:

@@ -36,7 +36,8 @@ class NcclTransport(Transport):
     def __init__(self, links: Links, coordinator: Coordinator, device: torch.device) -> None:
         self._headers = LinkTransport(links, coordinator, shared_memory=False)
         self._coordinator = coordinator
-        self._buffers = BufferPool(device)  # 0: payload to send; others: received
+        # 0: payload to send; others: received
+        self._buffers = BufferPool(lambda nbytes: torch.empty(nbytes, dtype=torch.uint8, device=device))
         # NCCL's watchdog would end the process without naming the partner, so it comes later than our timeout
         self._group = cast(dist.ProcessGroup, dist.new_group(backend="nccl", timeout=2 * coordinator.timeout))
         dist.barrier(group=self._group)  # NCCL requires a collective of all ranks as the first call on a group
