@@ -6,7 +6,7 @@ cancel it alone. So partners first meet over a link, and only those that have be
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, cast
 
@@ -34,6 +34,7 @@ class NcclTransport(Transport):
     """
 
     def __init__(self, links: Links, coordinator: Coordinator, device: torch.device) -> None:
+        self.links = links
         self._headers = LinkTransport(links, coordinator, shared_memory=False)
         self._coordinator = coordinator
         # 0: payload to send; others: received
@@ -74,10 +75,6 @@ class NcclTransport(Transport):
         present = sorted(posted.wait().received)
         posted.release()
         return present
-
-    def rewind(self, position: Mapping[str, Any] | None = None) -> None:
-        """See :meth:`Transport.rewind`."""
-        self._headers.rewind(position)
 
     def reset(self, generation: int) -> None:
         """See :meth:`Transport.reset`."""
