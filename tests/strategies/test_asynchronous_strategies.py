@@ -43,7 +43,7 @@ class Uneven(Linear):
     def record_access(self, where: str) -> None:
         exchange = self.trainer.strategy.exchange
         if exchange.step:  # the rank exchanges from its first step on
-            self.readable.append((where, bool(exchange._still._open)))
+            self.readable.append((where, bool(exchange._partners.still._open)))
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         self.record_access("training_step")
