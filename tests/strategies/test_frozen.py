@@ -38,7 +38,7 @@ class Adapted(Linear):
     def on_validation_epoch_start(self) -> None:
         consensus: Any = self.trainer.strategy.evaluation.consensus  # type: ignore[attr-defined]
         if consensus is not None and consensus.kept:
-            recorded(self)["copied"] = set(consensus._consensus.now()._shared.present())
+            recorded(self)["copied"] = set(consensus._consensus.shared.copy().shared.present())
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         own = dict(self.named_parameters())

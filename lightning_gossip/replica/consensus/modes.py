@@ -6,7 +6,7 @@ Weights are read and replaced while such layers are in training mode, so that th
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from torch import nn
 
@@ -44,11 +44,9 @@ class Modes:
                 merged |= changed
         self.merged = {name for name, p in self._module.named_parameters() if p in merged}
 
-    @contextmanager
-    def training(self) -> Iterator[None]:
-        """Put the layers into training mode within this context."""
-        with _in_training(list(_switching([self._module], self._swapping))):
-            yield
+    def training(self) -> AbstractContextManager[None]:
+        """Return a context in which the layers are in training mode."""
+        return _in_training(list(_switching([self._module], self._swapping)))
 
 
 def _switching(layers: Iterable[nn.Module], left_out: Collection[nn.Module]) -> Iterator[nn.Module]:
