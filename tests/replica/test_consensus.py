@@ -11,7 +11,7 @@ import torch
 
 from lightning_gossip.coordination.collectives import over
 from lightning_gossip.replica.consensus import mean
-from lightning_gossip.replica.consensus.mean import average_, squares_to
+from lightning_gossip.replica.consensus.mean import squares_to
 from lightning_gossip.replica.snapshots import pieces
 
 
@@ -50,7 +50,7 @@ def test_the_mean_equals_its_formula_bit_for_bit(
         backend = torch.distributed.ProcessGroupGloo(store, number, ranks, options)
         group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)
         with over(group):
-            average_(values[number])
+            mean.average({"x": values[number]}, None, {"x": values[number]})
 
     with ThreadPoolExecutor(ranks) as pool:
         list(pool.map(rank, range(ranks)))
