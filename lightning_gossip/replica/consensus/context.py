@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from torch import Tensor, nn
 from lightning_gossip.replica.consensus.model import Consensus
 
 
+@dataclass(eq=False)
 class ConsensusContext:
     """Begins and ends on all ranks at the same time.
 
@@ -38,25 +40,17 @@ class ConsensusContext:
         swaps: whether any callback, on any rank, has a hook at the start of a validation epoch.
     """
 
-    def __init__(
-        self,
-        consensus: Consensus,
-        mean: Consensus,
-        build: Callable[[Consensus, str], object],
-        gather: Callable[[Any], list[Any]],
-        swaps: bool,
-    ) -> None:
-        self._consensus = consensus
-        self._mean = mean
-        self._build = build
-        self._gather = gather
-        self._swaps = swaps
-        self._validated: Consensus | None = None  # the validated model, during the end hooks
+    consensus: Consensus
+    mean: Consensus
+    build: Callable[[Consensus, str], object]
+    gather: Callable[[Any], list[Any]]
+    swaps: bool
+    _validated: Consensus | None = None  # the validated model, during the end hooks
 
     @property
     def open(self) -> bool:
         """Whether the module currently holds the consensus model."""
-        return self._consensus.holds and self._validated is None
+        return self.consensus.holds and self._validated is None
 
     @property
     def kept(self) -> bool:
@@ -65,31 +59,31 @@ class ConsensusContext:
 
     def changed_storages(self) -> frozenset[int]:
         """Return the addresses of the storages that the context changes; see :meth:`Consensus.changed_storages`."""
-        return self._consensus.changed_storages() | self._mean.changed_storages()
+        return self.consensus.changed_storages() | self.mean.changed_storages()
 
     def copies(self) -> list[tuple[Tensor, Tensor]]:
         """Return the copies of parameters that the context holds; see :meth:`Consensus.copies`."""
-        return self._consensus.copies() + self._mean.copies()
+        return self.consensus.copies() + self.mean.copies()
 
     @property
     def swapped(self) -> bool:
         """Whether the validated model is the mean of weights that callbacks loaded, not the mean of the replicas."""
-        return self._mean.kept
+        return self.mean.kept
 
     def before_start_hooks(self) -> None:
         """Prepare for the start hooks; called before the first one."""
-        self._consensus.note()
+        self.consensus.note()
 
     def after_start_hooks(self) -> None:
         """Begin the context; a collective."""
-        self._build(self._consensus, "validation")
-        self._consensus.enter()
+        self.build(self.consensus, "validation")
+        self.consensus.enter()
 
     def after_epoch_start_hooks(self) -> None:
         """Build the mean of the weights that callbacks loaded at the start of the epoch, if they did; a collective."""
-        if self._swaps and any(self._gather(self._consensus.changed())):
-            self._build(self._mean, "what was swapped in for validation")
-            self._mean.enter()
+        if self.swaps and any(self.gather(self.consensus.changed())):
+            self.build(self.mean, "what was swapped in for validation")
+            self.mean.enter()
 
     def before_epoch_end_hooks(self, has_trained: bool) -> None:
         """Restore the weights that a callback loaded at the start of the epoch.
@@ -98,36 +92,36 @@ class ConsensusContext:
             has_trained: whether a step was made. Before it, forward passes may initialize weights from data.
         """
         if has_trained:
-            (self._mean if self._mean.holds else self._consensus).undo_forward_passes()
-        self._mean.leave()
+            (self.mean if self.mean.holds else self.consensus).undo_forward_passes()
+        self.mean.leave()
 
     def before_end_hooks(self) -> None:
         """End the context. If a callback's weights are still in the module, end it once they are removed."""
-        self._validated = self._mean if self._mean.kept else self._consensus
-        self._consensus.leave(final=False)
+        self._validated = self.mean if self.mean.kept else self.consensus
+        self.consensus.leave(final=False)
 
     def after_end_hooks(self) -> None:
         """End the context in any case, also after an error; does nothing outside of a validation."""
-        self._mean.leave()
-        self._consensus.leave()
+        self.mean.leave()
+        self.consensus.leave()
         self._validated = None
-        self._mean.forget()
-        self._consensus.forget()
+        self.mean.forget()
+        self.consensus.forget()
 
     def before_exception_hooks(self) -> None:
         """End the context as far as possible after a failed validation, before callbacks restore their weights."""
-        self._mean.leave()
-        self._consensus.leave(final=False)
+        self.mean.leave()
+        self.consensus.leave(final=False)
 
     @contextmanager
     def replica(self) -> Iterator[None]:
         """Restore the replica in the module within a ``with`` block."""
         with ExitStack() as stack:
             if self.open:
-                stack.enter_context(self._mean.aside())
-                stack.enter_context(self._consensus.aside())
+                stack.enter_context(self.mean.aside())
+                stack.enter_context(self.consensus.aside())
             else:
-                self._consensus.leave(final=False)
+                self.consensus.leave(final=False)
             yield
 
     @contextmanager
@@ -136,17 +130,17 @@ class ConsensusContext:
         if self.open:
             yield
         elif self._validated is not None:
-            self._consensus.leave(final=False)
+            self.consensus.leave(final=False)
             with self._validated.again():
                 yield
         else:
-            self._build(self._consensus, "a checkpoint")
-            self._consensus.enter()
+            self.build(self.consensus, "a checkpoint")
+            self.consensus.enter()
             try:
                 yield
             finally:
-                self._consensus.leave()
-                self._consensus.forget()
+                self.consensus.leave()
+                self.consensus.forget()
 
 
 @contextmanager
