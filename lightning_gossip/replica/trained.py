@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import whole
-from lightning_gossip.replica.updates import before_updates
+from lightning_gossip.replica.updates import UpdateHook
 
 
 class Trained:
@@ -40,7 +40,7 @@ class Trained:
         self._optimizers = optimizers
         self._parameters: Mapping[str, Tensor] = {}
         self._others: dict[str, Tensor] = {}
-        self._unhook: Callable[[], None] | None = None
+        self._hook = UpdateHook(self._before_update)
 
     def among(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters to exchange: the trained ones, and those that require a gradient now.
@@ -52,14 +52,14 @@ class Trained:
             self.names.update(name for name, p in parameters.items() if p.requires_grad)
         self._parameters = dict(parameters)  # a copy: optimizers of other threads read it, too
         self._others = {name: parameters[name] for name in parameters.keys() - self.names}
-        if self._unhook is None and not self._knows_all():
-            self._unhook = before_updates(self._before_update)
+        if not self._hook.is_on and not self._knows_all():
+            self._hook.switch(on=True)
         return {name: p for name, p in parameters.items() if p.requires_grad or name in self.names}
 
     @property
     def is_watching(self) -> bool:
         """Whether updates are compared with the parameters of the last :meth:`among`, which must be current then."""
-        return self._unhook is not None
+        return self._hook.is_on
 
     def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
         """Return the names of the parameters that the program sets itself, such as those of a copy of a network.
@@ -81,9 +81,7 @@ class Trained:
 
     def close(self) -> None:
         """Stop watching the updates of optimizers, until the next :meth:`among`."""
-        unhook, self._unhook = self._unhook, None
-        if unhook is not None:
-            unhook()
+        self._hook.switch(on=False)
 
     def _before_update(self, optimizer: Optimizer) -> None:
         self._note(optimizer)

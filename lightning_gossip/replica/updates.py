@@ -15,25 +15,27 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 Method = Callable[[Optimizer], None]
 
 _lock = threading.Lock()
-_called: tuple[WeakMethod[Method], ...] | None = None  # None until the hook is registered in torch
+_called: tuple[UpdateHook, ...] | None = None  # None until the hook is registered in torch
 
 
-def before_updates(method: Method) -> Callable[[], None]:
-    """Call a bound method before each update by any optimizer of this process, as long as its object exists.
+class UpdateHook:
+    """Calls a bound method before each update by any optimizer of this process, while it is on and the object exists.
 
     Lightning runs the forward and backward pass as the optimizer's closure. The method is called after the closure,
     immediately before the update.
-
-    Returns:
-        A function that removes the callback.
     """
-    global _called
-    reference = WeakMethod(method)
-    with _lock:
-        if _called is None:  # only once and never removed, because another thread may be iterating over torch's hooks
-            register_optimizer_step_pre_hook(_before)
-        _called = (*(other for other in _called or () if other() is not None), reference)
-    return lambda: _remove(reference)
+
+    def __init__(self, method: Method) -> None:
+        self.method, self.is_on = WeakMethod(method), False
+
+    def switch(self, on: bool) -> None:
+        """Switch the calls on or off; the hook that was switched on last is called last."""
+        global _called
+        with _lock:
+            if _called is None:  # once and for good, because another thread may be iterating over torch's hooks
+                register_optimizer_step_pre_hook(_before)
+            others = tuple(other for other in _called or () if other is not self and other.method() is not None)
+            self.is_on, _called = on, (*others, self) if on else others
 
 
 def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:
@@ -45,12 +47,6 @@ def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Cal
         return result
 
     return closing
-
-
-def _remove(reference: WeakMethod[Method]) -> None:
-    global _called
-    with _lock:
-        _called = tuple(other for other in _called or () if other is not reference)
 
 
 def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any] | None:
@@ -67,8 +63,8 @@ def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any])
 
 
 def _tell(optimizer: Optimizer) -> None:
-    for reference in _called or ():
-        if (method := reference()) is not None:
+    for hook in _called or ():
+        if (method := hook.method()) is not None:
             method(optimizer)
 
 

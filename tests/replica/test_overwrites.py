@@ -29,7 +29,7 @@ def exchanges(moves_from, undoes):
                 p.grad = torch.randn(16)
             optimizer.step()
     finally:
-        check.close()
+        check._hook.switch(on=False)
     return sorted(looked_at)
 
 

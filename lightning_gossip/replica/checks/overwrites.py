@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import sample, sample_stride
-from lightning_gossip.replica.updates import before_updates
+from lightning_gossip.replica.updates import UpdateHook
 
 _PARAMETERS = 8
 """Number of parameters from which elements are compared."""
@@ -61,31 +61,25 @@ class ReturnCheck:
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._last: dict[str, Tensor] = {}
-        self._unhook: Callable[[], None] | None = None
+        self._hook = UpdateHook(self._before_update)
 
     def before_exchange(self) -> None:
         """Note elements of the parameters, as the last update left them."""
-        if self._unhook is None:
+        if not self._hook.is_on:
             self._exchanges += 1
             if self._exchanges >= self._next_check:
                 self._before, self._thread = self._samples(), threading.get_ident()
-                self._unhook = before_updates(self._before_update)
+                self._hook.switch(on=True)
 
     def after_exchange(self) -> None:
         """Note the same elements again."""
-        if self._unhook is not None:
+        if self._hook.is_on:
             self._after = self._samples()
-
-    def close(self) -> None:
-        """Forget the last exchange."""
-        unhook, self._unhook = self._unhook, None
-        if unhook is not None:
-            unhook()
 
     def _before_update(self, optimizer: Optimizer) -> None:
         if self._thread != threading.get_ident():
             return
-        self.close()
+        self._hook.switch(on=False)
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
             self.is_over = True
             return
