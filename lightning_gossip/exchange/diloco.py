@@ -64,9 +64,9 @@ class _ResumableRounds(Rounds):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         earlier = self._earlier.period, self._earlier.wire_dtype, self._earlier.outer
-        if state.get("earlier_defaults", True) and earlier != (self.period, self._wire_dtype, self._state.step):
+        if state.get("earlier_defaults", True) and earlier != (self.period, self.wire_dtype, self._state.step):
             self.pause()
-            self.period, self._wire_dtype, self._state.step = int(earlier[0]), *earlier[1:]
+            self.period, self.wire_dtype, self._state.step = int(earlier[0]), *earlier[1:]
             self._has_earlier_defaults = True
             log.warning("This training began with DiLoCo's earlier defaults. It keeps %s.", self._earlier.as_json())
         super().load_state_dict(state)
