@@ -23,6 +23,12 @@ from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 HOST = torch.device("cpu")
 
 
+@pytest.fixture(autouse=True)
+def events_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch.cpu has streams and events that do nothing, but its events take no arguments."""
+    monkeypatch.setattr(torch.cpu, "Event", lambda blocking, event=torch.cpu.Event: event())
+
+
 def staged(summed: int) -> tuple[Staging, StagedSnapshot, pairwise.FlatBuffer, Tensor]:
     staging, snapshot = Staging(HOST), pairwise.FlatBuffer.packed({"weight": torch.full((16,), 1e8)})
     buffer = torch.zeros_like(snapshot.storage)

@@ -38,8 +38,8 @@ class Staging:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._streams: Any = torch.get_device_module(device)  # torch.cpu has streams and events that do nothing
-        self._stream = self._streams.Stream() if device.type == "cpu" else self._streams.Stream(device)
+        self._streams: Any = torch.get_device_module(device)
+        self._stream = self._streams.Stream(device)
         self._last: StagedSnapshot | None = None
 
     def before_packing(self) -> None:
@@ -61,7 +61,8 @@ class Staging:
             buffer: 1-D, uint8, page-locked.
             summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """
-        packed, copied = self._event(), self._event()
+        # blocking: a waiting thread sleeps instead of occupying a core
+        packed, copied = self._streams.Event(blocking=True), self._streams.Event(blocking=True)
         packed.record(self._streams.current_stream(self.device))
         packed.wait(self._stream)
         with self._streams.stream(self._stream):
@@ -81,10 +82,6 @@ class Staging:
                     own[where] = sum_of_differences(own[where], theirs, torch.empty_like(own[where]))
                     to_host(own[where].isfinite().all(), lambda found: finite.append(bool(found)))
         return all(finite)
-
-    def _event(self) -> Any:
-        # blocking: a waiting thread sleeps instead of occupying a core
-        return self._streams.Event() if self.device.type == "cpu" else self._streams.Event(blocking=True)
 
 
 class StagedSnapshot(Staged):
