@@ -50,9 +50,8 @@ def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
     """
     if _lie_apart(tensors.values()):
         return dict(tensors)
-    places = {name: _place(tensor) for name, tensor in tensors.items()}
     left_out = set()
-    for group in _neighbours(places):
+    for group in _neighbours(tensors):
         kept: dict[str, _Place] = {}
         for name in sorted(group, key=lambda name: (tensors[name].requires_grad, tensors[name].nbytes), reverse=True):
             common = {other: _common(place, group[name]) for other, place in kept.items()}
@@ -72,10 +71,9 @@ def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
 def outside(tensors: Mapping[str, T], others: Mapping[str, Tensor]) -> dict[str, T]:
     """Return the ``tensors`` that have no memory in common with ``others``; the names of both differ."""
     both: dict[str, Tensor] = {**tensors, **others}
-    places = {name: _place(tensor) for name, tensor in both.items()}
     left_out = {
         name
-        for group in _neighbours(places)
+        for group in _neighbours(both)
         for name in group.keys() & tensors.keys()
         if any(_common(group[other], group[name]) != "none" for other in group.keys() & others.keys())
     }
@@ -102,11 +100,11 @@ def _place(tensor: Tensor) -> _Place | None:
     return _Place(tensor.data_ptr(), shape, tuple(stride * size for stride in tensor.stride()), size)
 
 
-def _neighbours(places: Mapping[str, _Place | None]) -> Iterator[dict[str, _Place]]:
-    """Yield the groups of places that begin before another one ends."""
-    names = list(places)
-    for group in _groups(tuple(places.values())):
-        yield {names[index]: place for index in group if (place := places[names[index]]) is not None}
+def _neighbours(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, _Place]]:
+    """Yield the groups of the tensors' places that begin before another one ends."""
+    names, places = list(tensors), tuple(map(_place, tensors.values()))
+    for group in _groups(places):
+        yield {names[index]: place for index in group if (place := places[index]) is not None}
 
 
 @lru_cache(maxsize=64)
