@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -12,6 +13,7 @@ from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.updates import UpdateHook
 
 
+@dataclass(eq=False)
 class Trained:
     """Remembers which parameters have been trained in this run, and which of them optimizers own.
 
@@ -29,15 +31,12 @@ class Trained:
         owned: names of those that optimizers own, as far as they are known.
     """
 
-    def __init__(
-        self,
-        on_first_update: Callable[[Mapping[str, Tensor]], None] = lambda new: None,
-        optimizers: Callable[[], Iterable[Optimizer]] = tuple,
-    ) -> None:
+    on_first_update: Callable[[Mapping[str, Tensor]], None] = lambda new: None
+    optimizers: Callable[[], Iterable[Optimizer]] = tuple
+
+    def __post_init__(self) -> None:
         self.names: set[str] = set()
         self.owned: set[str] = set()
-        self._on_first_update = on_first_update
-        self._optimizers = optimizers
         self._parameters: Mapping[str, Tensor] = {}
         self._others: dict[str, Tensor] = {}
         self._hook = UpdateHook(self._before_update)
@@ -67,7 +66,7 @@ class Trained:
         Args:
             exchanged: names of parameters.
         """
-        for optimizer in self._optimizers():
+        for optimizer in self.optimizers():
             self._note(optimizer)
         return frozenset(exchanged) - self.owned if self.owned else frozenset()
 
@@ -89,7 +88,7 @@ class Trained:
         if new:
             self._others = {name: p for name, p in self._others.items() if name not in new}
             self.names.update(new)
-            self._on_first_update(new)
+            self.on_first_update(new)
         if self._knows_all():
             self.close()
 
