@@ -100,11 +100,8 @@ class _PostedOnStream(Posted):
             self._group.abort()  # else every later wait for the whole GPU would hang
             raise
         for work in self._works:
-            work.wait()
+            work.wait()  # the stream orders the following operations, so nothing has to be released
         return done
 
     def _is_complete(self) -> bool | None:
         return all(work.is_completed() for work in self._works) or None
-
-    def release(self) -> None:
-        """Do nothing: the stream orders the following operations."""
