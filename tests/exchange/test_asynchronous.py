@@ -329,3 +329,23 @@ def test_asynchronous_outer_steps_and_mixing_equal_their_replay() -> None:
             for _, move in (move for move in moves[rank] if move[0] == t):
                 replica.absorb(move)
         np.testing.assert_allclose(theta, replica.theta, rtol=0, atol=1e-11)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("peers", ["matching", "weighted"])
+def test_a_rank_that_trains_alone_does_not_listen(monkeypatch: pytest.MonkeyPatch, peers: str) -> None:
+    monkeypatch.setattr(peers_module, "Listener", lambda *_: pytest.fail("a listener opens a port"))
+
+    def body(rank: Rank) -> tuple[list[float], AsynchronousStats]:
+        parameter = nn.Parameter(torch.ones(2))
+        exchange = rank.asynchronous(Schedule(peers), ElasticMixing(0.5), {"theta": parameter})
+        for _ in range(2):
+            exchange.begin_step()
+            exchange.end_step()
+        exchange.finish()
+        exchange.close()
+        return parameter.tolist(), exchange.stats
+
+    [(values, stats)] = run_ranks(1, body)
+    assert values == [1, 1]
+    assert stats.rounds == stats.exchanges == stats.bytes_sent == 0
