@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import psutil
 import pytest
-from environments import LEAN
+from environments import ENVIRONMENT, LEAN
 from pages import FENCE, ROOT
 from schemes import BY_STEPS, BY_THE_CLOCK
 from suites import ON_LINUX
@@ -20,13 +20,13 @@ from waiting import until
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900), *([pytest.mark.long] if ON_LINUX else [])]
 
 PROGRAM = ROOT / "tests" / "programs" / "every_strategy.py"
-ENVIRONMENT = LEAN | {"WITHOUT_LINUX": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONUTF8": "0"}
+VARIABLES = {"WITHOUT_LINUX": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONUTF8": "0"}
 
 
-def run(folder, *arguments):
+def run(folder, *arguments, environment=LEAN):
     """Return a program's exit code and output, once all processes have ended that have inherited this."""
     command, output = [sys.executable, *map(str, arguments)], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(command, cwd=folder, env=ENVIRONMENT, errors="replace", **output) as process:
+    with subprocess.Popen(command, cwd=folder, env=environment | VARIABLES, errors="replace", **output) as process:
         try:
             printed = process.communicate(timeout=800)[0]
         except BaseException:
@@ -87,6 +87,6 @@ def test_the_end_of_one_rank_ends_all_long_before_the_timeout(tmp_path, scheme, 
 )
 def test_an_example(tmp_path, commands):
     for program, *arguments in map(str.split, commands):
-        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments)
+        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments, environment=ENVIRONMENT)
         assert code == 0, printed
         assert "accuracy" in printed
