@@ -100,5 +100,9 @@ def check_wire_dtype(name: str, value: Any) -> torch.dtype | None:
     """
     if isinstance(value, str) and (meant := NICKNAMES.get(value)):
         raise ValueError(f"`{name}` must be a dtype or its name: use {meant!r} instead of {value!r}")
+    if value == "auto":
+        raise ValueError(
+            f"`{name}='auto'` is only for LocalSGD with `period='auto'`. Use that, or a dtype such as 'int4'."
+        )
     check_choice(name, value, (None, *WIRE_DTYPES.values(), *WIRE_DTYPES))
     return WIRE_DTYPES.get(value, value)

@@ -32,9 +32,12 @@ class Peak(Recorder):
 
 
 @pytest.mark.parametrize(
-    ("name", "copies"), [("local sgd", 0), ("diloco", 0), ("diloco, fragments", 0), ("downpour", 0), ("elastic", 1)]
+    ("name", "copies"),
+    [("local sgd", 0), ("signs", 0), ("diloco", 0), ("diloco, fragments", 0), ("downpour", 0), ("elastic", 1)],
 )
-def test_only_gossip_needs_room_for_another_model(tmp_path, name, copies):
+def test_only_gossip_needs_room_for_another_model(tmp_path, monkeypatch, name, copies):
+    monkeypatch.setattr("lightning_gossip.rules.clock.code_for", lambda *_: 16)
+
     def peak(strategy, ranks):
         data, saves = DataLoader(torch.ones(8 * ranks, WIDTH)), ModelCheckpoint(tmp_path, enable_version_counter=False)
         options = {"max_epochs": 1, "limit_val_batches": 1, "enable_checkpointing": True, "callbacks": [saves]}
@@ -42,5 +45,6 @@ def test_only_gossip_needs_room_for_another_model(tmp_path, name, copies):
         found = fit(tmp_path, Layers(LAYERS, WIDTH, torch.float32), strategy, train=data, val=data, **options)
         return max(rank["peak"] for rank in found)
 
-    more = on_device(lambda: peak(strategy_of(name), 2) - peak(Alone(start_method="fork"), 1), piece=None)
+    strategy = strategy_of("local sgd, auto", wire_dtype="auto") if name == "signs" else strategy_of(name)
+    more = on_device(lambda: peak(strategy, 2) - peak(Alone(start_method="fork"), 1), piece=None)
     assert more <= PIECES + copies * 4 * LAYERS * WIDTH**2

@@ -17,6 +17,7 @@ from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica import tensors
 from lightning_gossip.replica.consensus import mean
 from lightning_gossip.replica.snapshots import pieces
+from lightning_gossip.rules import clock
 
 pytestmark = [pytest.mark.device, needs_stand_in]
 
@@ -31,6 +32,7 @@ INT4 = {"wire_dtype": "int4"}
 CASES = {
     "local sgd": ("local sgd", {}),
     "auto": ("diloco, auto", INT4),
+    "signs": ("local sgd, auto", {"wire_dtype": "auto"}),
     "diloco": ("diloco", INT4),
     "gossip": ("elastic, period", {}),
     "gossip, 4 bits": ("elastic, period", INT4),
@@ -98,6 +100,7 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2):
     more = {"accelerator": Accelerator(), "recorder": Phases(folder), "num_sanity_val_steps": 0, "devices": ranks}
 
     def to_scale():
+        clock.LEAST_PART, clock.code_for = 64, lambda *_: 16
         mean.MESSAGE, tensors._WORDS = message // SCALE, tensors._WORDS // SCALE
         return fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more)
 
@@ -117,6 +120,6 @@ def test_waits_do_not_grow_with_the_tensors(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("case", "ranks"), [("diloco", 2), ("local sgd", 3), ("auto", 2)])
+@pytest.mark.parametrize(("case", "ranks"), [("diloco", 2), ("local sgd", 3), ("auto", 2), ("signs", 2)])
 def test_a_round_of_135_million_parameters_waits_40_times_and_a_validation_200(tmp_path, case, ranks):
     check(tmp_path, case, WHOLE, 40, 200, ranks)

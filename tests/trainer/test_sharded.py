@@ -77,9 +77,9 @@ def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
 @pytest.mark.long
 def test_shards_travel_in_parts_in_turn(tmp_path, monkeypatch):
     """Each shard has its own clock, so no replay is common to them. A fault would leave replicas apart."""
-    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.parts_for", lambda *_: 4)
+    monkeypatch.setattr("lightning_gossip.rules.clock.parts_for", lambda *_: 4)
     monkeypatch.setattr("lightning_gossip.rules.clock.OWN_WORK", float("inf"))
-    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.seconds_between_rounds", lambda *_: 0)
+    monkeypatch.setattr("lightning_gossip.rules.clock.seconds_between_rounds", lambda *_: 0)
 
     class Frozen(Network):
         """Stops learning in the second epoch, in which parts alone must make the replicas equal."""

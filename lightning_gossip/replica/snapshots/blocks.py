@@ -8,45 +8,54 @@ and means ``code · scale`` on every rank. Blocks belong to one tensor, whose la
 not finite if a value of their block is not.
 
 16 blocks are a group, which holds 16 scales and then the codes. So groups start at multiples of 64 bytes, and a buffer
-can be cut between any two of them.
+can be cut between any two of them. :mod:`.signs` has a narrower code in the same groups, with larger blocks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.pieces import HOST, Batch, Pieces, piece_size
+from lightning_gossip.replica.snapshots.signs import BLOCK, GROUP, Short, Signs
 
-BLOCK = 128
-"""Number of values with a common scale."""
+WireDtype = torch.dtype | Signs
 
-_GROUP = 16
-_SCALES = 4 * _GROUP  # bytes
+_SCALES = 4 * GROUP  # bytes
 
 _INT4: torch.dtype = vars(torch)["int4"]  # missing in torch's type stubs
 BITS = {torch.int8: 8, _INT4: 4}
 """Bits of a code, by the wire dtype."""
 
 
-def blocks_of(numel: int) -> int:
+def has_blocks(wire_dtype: WireDtype | None) -> bool:
+    """Whether values are sent in blocks."""
+    return isinstance(wire_dtype, Signs) or wire_dtype in BITS
+
+
+def block_of(wire_dtype: WireDtype | None) -> int:
+    """Return the number of values in a block."""
+    return BLOCK * wire_dtype.m if isinstance(wire_dtype, Signs) else BLOCK
+
+
+def blocks_of(numel: int, wire_dtype: WireDtype | None = None) -> int:
     """Return the number of blocks of a tensor with ``numel`` elements."""
-    return -(-numel // BLOCK)
+    return -(-numel // block_of(wire_dtype))
 
 
-def group_bytes(wire_dtype: torch.dtype) -> int:
+def group_bytes(wire_dtype: WireDtype) -> int:
     """Return the size of a group."""
-    return _SCALES + _GROUP * BLOCK * BITS[wire_dtype] // 8
+    return _SCALES + GROUP * BLOCK * (wire_dtype.bits if isinstance(wire_dtype, Signs) else BITS[wire_dtype]) // 8
 
 
-def bytes_of(blocks: int, wire_dtype: torch.dtype) -> int:
+def bytes_of(blocks: int, wire_dtype: WireDtype) -> int:
     """Return the size of ``blocks`` blocks, in whole groups."""
-    return -(-blocks // _GROUP) * group_bytes(wire_dtype)
+    return -(-blocks // GROUP) * group_bytes(wire_dtype)
 
 
 class BlockedTensors:
@@ -55,15 +64,15 @@ class BlockedTensors:
     Args:
         shapes: shapes of the tensors, in the order of the blocks.
         dtype: dtype of the values, float32 or wider.
-        wire_dtype: see :data:`BITS`.
+        wire_dtype: see :func:`has_blocks`.
         device: device that computes.
     """
 
     def __init__(
-        self, shapes: Sequence[torch.Size], dtype: torch.dtype, wire_dtype: torch.dtype, device: torch.device
+        self, shapes: Sequence[torch.Size], dtype: torch.dtype, wire_dtype: WireDtype, device: torch.device
     ) -> None:
-        self._dtype, self._bits, self._device = dtype, BITS[wire_dtype], device
-        self._parts = _divide([shape.numel() for shape in shapes], _groups_at_once(device), group_bytes(wire_dtype))
+        self._dtype, self._code, self._device = dtype, wire_dtype, device
+        self._parts = _divide([shape.numel() for shape in shapes], _groups_at_once(device, wire_dtype), wire_dtype)
 
     def write(self, tensors: list[Tensor], blocks: Tensor, origin: list[Tensor] | None = None) -> None:
         """Write ``tensors``, or their differences to ``origin``, to ``blocks`` (1-D, uint8)."""
@@ -76,14 +85,14 @@ class BlockedTensors:
                     torch._foreach_copy_(views := part.to_fill(values), sources)
                     if origin is not None:
                         torch._foreach_sub_(views, pieces.read_all(origin, part.pieces))
-                _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
+                _write(values, pieces.overwritten(blocks, part.where), self._code, scratch, part.short)
 
     def filling(self, blocks: Tensor) -> Iterator[tuple[Batch, list[Tensor]]]:
         """Yield places for the values, as :meth:`pieces` does; write what the caller puts there to ``blocks``."""
         for part, values, scratch in self._with_scratch(2):
             yield part.pieces, part.to_fill(values)
             with Pieces(self._device) as pieces:
-                _write(values, pieces.overwritten(blocks, part.where), self._bits, scratch)
+                _write(values, pieces.overwritten(blocks, part.where), self._code, scratch, part.short)
 
     def pieces(self, blocks: Tensor) -> Iterator[tuple[Batch, list[Tensor]]]:
         """Yield the values in ``blocks`` (1-D, uint8) piece by piece, without the memory for all of them.
@@ -92,7 +101,7 @@ class BlockedTensors:
             Indices of tensors with ranges of their elements, and their values, which later pieces overwrite.
         """
         for part, values in self._with_scratch(1):
-            _read(Pieces(self._device).read(blocks, part.where), values, self._bits)
+            _read(Pieces(self._device).read(blocks, part.where), values, self._code)
             yield part.pieces, part.views(values)
 
     @overlapped()
@@ -100,19 +109,32 @@ class BlockedTensors:
         """Subtract weight · Σ_k (own − received_k) from ``tensors``; the snapshots are blocks (1-D, uint8)."""
         for part, moves, mine, other in self._with_scratch(3):
             with Pieces(self._device) as pieces:
-                _read(pieces.read(own, part.where), mine, self._bits)
+                _read(pieces.read(own, part.where), mine, self._code)
                 for number, snapshot in enumerate(received):
-                    _read(pieces.read(snapshot, part.where), other, self._bits)
+                    _read(pieces.read(snapshot, part.where), other, self._code)
                     if number == 0:
                         torch.sub(mine, other, out=moves)
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
                 torch._foreach_add_(pieces.changed_all(tensors, part.pieces), part.views(moves), alpha=-weight)
 
+    def sums(
+        self, terms: Sequence[Tensor], weights: Sequence[float], own: int
+    ) -> Iterator[tuple[Batch, list[Tensor], list[Tensor]]]:
+        """Yield the weighted sum of ``terms`` (signs), and the one numbered ``own``, as :meth:`pieces`."""
+        for part, total, mine in self._with_scratch(2):
+            total.zero_()
+            for number, (term, weight) in enumerate(zip(terms, weights, strict=True)):
+                totals = [(total, weight), (mine.zero_(), 1.0)] if number == own else [(total, weight)]
+                cast(Signs, self._code).add(
+                    *_scales_and_codes(Pieces(self._device).read(term, part.where), len(total)), totals
+                )
+            yield part.pieces, part.views(total), part.views(mine)
+
     def _with_scratch(self, count: int) -> Iterator[tuple[Any, ...]]:
-        """Yield each part with ``count`` buffers for its values, shape (groups, 16, 128)."""
+        """Yield each part with ``count`` buffers for its values, shape (groups, 16, block)."""
         most = self._parts[0].groups
-        scratch = torch.empty(count, most, _GROUP, BLOCK, dtype=self._dtype, device=self._device).unbind()
+        scratch = torch.empty(count, most, GROUP, block_of(self._code), dtype=self._dtype, device=self._device).unbind()
         for part in self._parts:
             yield part, *(scratch if part.groups == most else (values[: part.groups] for values in scratch))
 
@@ -126,12 +148,14 @@ class _Part:
         where: their bytes among all blocks.
         pieces: for each piece of a tensor in these groups, the index of the tensor and a range of its elements.
         lengths: number of values of each piece and of the padding behind it, in turns.
+        short: see :data:`.signs.Short`.
     """
 
     groups: int
     where: slice
     pieces: list[tuple[int, slice]] = field(default_factory=list)
     lengths: list[int] = field(default_factory=list)
+    short: list[tuple[int, int]] = field(default_factory=list)
 
     def views(self, values: Tensor) -> list[Tensor]:
         """Return the places of the pieces among the ``values`` of the groups."""
@@ -142,9 +166,10 @@ class _Part:
         return self.views(values.zero_() if any(self.lengths[1::2]) else values)
 
 
-def _divide(sizes: Sequence[int], count: int, nbytes: int) -> list[_Part]:
-    """Divide tensors of these sizes into parts of ``count`` groups, each group of ``nbytes``."""
-    groups, most = -(-sum(map(blocks_of, sizes)) // _GROUP), count * _GROUP * BLOCK
+def _divide(sizes: Sequence[int], count: int, wire_dtype: WireDtype) -> list[_Part]:
+    """Divide tensors of these sizes into parts of ``count`` groups."""
+    block, nbytes = block_of(wire_dtype), group_bytes(wire_dtype)
+    groups, most = -(-sum(blocks_of(size, wire_dtype) for size in sizes) // GROUP), count * GROUP * block
     ends = [(first, min(first + count, groups)) for first in range(0, groups, count)]
     parts = [_Part(last - first, slice(first * nbytes, last * nbytes)) for first, last in ends]
     position = 0  # in the sequence of all blocks' values
@@ -154,84 +179,92 @@ def _divide(sizes: Sequence[int], count: int, nbytes: int) -> list[_Part]:
             number, offset = divmod(position + start, most)
             stop = min(size, start + most - offset)
             parts[number].pieces.append((index, slice(start, stop)))
-            parts[number].lengths += stop - start, -(stop - start) % BLOCK
+            parts[number].lengths += stop - start, -(stop - start) % block
+            if stop % block:
+                parts[number].short.append(((offset + stop - start) // block, stop % block))
             start = stop
-        position += blocks_of(size) * BLOCK
-    parts[-1].lengths[-1] += groups * _GROUP * BLOCK - position
+        position += blocks_of(size, wire_dtype) * block
+    parts[-1].lengths[-1] += groups * GROUP * block - position
     return parts
 
 
-def _groups_at_once(device: torch.device) -> int:
-    return piece_size(device) // (_GROUP * BLOCK)
+def _groups_at_once(device: torch.device, wire_dtype: WireDtype) -> int:
+    return max(1, piece_size(device) // (GROUP * block_of(wire_dtype)))
 
 
-def scales(blocks: Tensor, wire_dtype: torch.dtype) -> Tensor:
+def scales(blocks: Tensor, wire_dtype: WireDtype) -> Tensor:
     """Return the scales in ``blocks`` (1-D, uint8) as a view, shape (groups, 16)."""
     return blocks.view(-1, group_bytes(wire_dtype))[:, :_SCALES].view(torch.float32)
 
 
-def to_blocks(values: Tensor, wire_dtype: torch.dtype) -> Tensor:
+def to_blocks(values: Tensor, wire_dtype: WireDtype) -> Tensor:
     """Return the blocks (1-D, uint8) of ``values``, which are whole groups, contiguous, and float32 or wider."""
-    groups = values.view(-1, _GROUP, BLOCK)
+    groups = values.view(-1, GROUP, block_of(wire_dtype))
     blocks = values.new_empty(len(groups) * group_bytes(wire_dtype), dtype=torch.uint8)
-    _write(groups, blocks, BITS[wire_dtype], torch.empty_like(groups))
+    _write(groups, blocks, wire_dtype, torch.empty_like(groups))
     return blocks
 
 
-def from_blocks(blocks: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype) -> Tensor:
+def from_blocks(blocks: Tensor, wire_dtype: WireDtype, dtype: torch.dtype) -> Tensor:
     """Return the values (1-D) in ``blocks`` (1-D, uint8)."""
-    groups = blocks.new_empty(len(blocks) // group_bytes(wire_dtype), _GROUP, BLOCK, dtype=dtype)
-    _read(blocks, groups, BITS[wire_dtype])
+    groups = blocks.new_empty(len(blocks) // group_bytes(wire_dtype), GROUP, block_of(wire_dtype), dtype=dtype)
+    _read(blocks, groups, wire_dtype)
     return groups.view(-1)
 
 
 def mean(
-    terms: Sequence[Tensor], out: Tensor, wire_dtype: torch.dtype, dtype: torch.dtype, device: torch.device = HOST
+    terms: Sequence[Tensor], out: Tensor, wire_dtype: WireDtype, dtype: torch.dtype, device: torch.device = HOST
 ) -> bool:
     """Write the mean of ``terms`` (1-D, uint8, whole groups) to ``out``; ``device`` sums them in order in ``dtype``.
 
     Returns:
         Whether it is finite.
     """
-    bits, nbytes = BITS[wire_dtype], group_bytes(wire_dtype)
-    groups, count = out.numel() // nbytes, _groups_at_once(device)
-    scratch = torch.empty(2, min(groups, count), _GROUP, BLOCK, dtype=dtype, device=device)
+    nbytes = group_bytes(wire_dtype)
+    groups, count = out.numel() // nbytes, _groups_at_once(device, wire_dtype)
+    scratch = torch.empty(2, min(groups, count), GROUP, BLOCK, dtype=dtype, device=device)
     with overlapped():
         for first in range(0, groups, count):
             where = slice(first * nbytes, (first + count) * nbytes)
             total, values = scratch[:, : groups - first]
             with Pieces(device) as pieces:
-                _read(pieces.read(terms[0], where), total, bits)
+                _read(pieces.read(terms[0], where), total, wire_dtype)
                 for term in terms[1:]:
-                    _read(pieces.read(term, where), values, bits)
+                    _read(pieces.read(term, where), values, wire_dtype)
                     total += values
-                _write(total.div_(len(terms)), pieces.overwritten(out, where), bits, values)
+                _write(total.div_(len(terms)), pieces.overwritten(out, where), wire_dtype, values)
     return bool(torch.isfinite(scales(out, wire_dtype)).all())
 
 
 def _scales_and_codes(blocks: Tensor, count: int) -> tuple[Tensor, Tensor]:
     """Return views of ``count`` groups (1-D, uint8), with the shapes (count, 16, 1) and (count, 16, bytes)."""
     groups = blocks.view(torch.int8).view(count, -1)
-    return groups[:, :_SCALES].view(torch.float32).unsqueeze(2), groups[:, _SCALES:].view(count, _GROUP, -1)
+    return groups[:, :_SCALES].view(torch.float32).unsqueeze(2), groups[:, _SCALES:].view(count, GROUP, -1)
 
 
-def _write(values: Tensor, blocks: Tensor, bits: int, scratch: Tensor) -> None:
-    """Write ``values``, shape (groups, 16, 128), to ``blocks`` (1-D, uint8); ``scratch`` is overwritten."""
+def _write(values: Tensor, blocks: Tensor, code: WireDtype, scratch: Tensor, short: Short = ()) -> None:
+    """Write ``values``, shape (groups, 16, block), to ``blocks`` (1-D, uint8); ``scratch`` is overwritten."""
     scale, codes = _scales_and_codes(blocks, len(values))
-    scale.copy_(torch.abs(values, out=scratch).amax(dim=2, keepdim=True).div_(2 ** (bits - 1) - 1))
+    if isinstance(code, Signs):
+        code.write(values, scale, codes, scratch, short)
+        return
+    scale.copy_(torch.abs(values, out=scratch).amax(dim=2, keepdim=True).div_(2 ** (BITS[code] - 1) - 1))
     divisor = torch.where(scale == 0, 1, scale)  # a block of zeros
     rounded = torch.div(values, divisor, out=scratch).round_()
-    if bits == 4:
+    if BITS[code] == 4:
         low, high = rounded.to(torch.int8).chunk(2, dim=2)
         torch.add(low & 15, high, alpha=16, out=codes)
     else:
         codes.copy_(rounded)
 
 
-def _read(blocks: Tensor, values: Tensor, bits: int) -> None:
-    """Read ``values``, shape (groups, 16, 128), from ``blocks`` (1-D, uint8)."""
+def _read(blocks: Tensor, values: Tensor, code: WireDtype) -> None:
+    """Read ``values``, shape (groups, 16, block), from ``blocks`` (1-D, uint8)."""
     scale, codes = _scales_and_codes(blocks, len(values))
-    if bits == 4:
+    if isinstance(code, Signs):
+        code.add(scale, codes, [(values.zero_(), 1.0)])
+        return
+    if BITS[code] == 4:
         low, high = values.chunk(2, dim=2)
         low.copy_((codes * 16) >> 4)
         high.copy_(codes >> 4)

@@ -1,0 +1,93 @@
+"""Signs of the largest differences, for links that are too slow for 4 bits (``wire_dtype="auto"``).
+
+A block has 128 times m neighbouring values. Of each m, the sign and the place of the largest are sent: a positive
+value before a negative one, and else the last one. With
+
+    scale = mean of these 128 magnitudes  (float32),
+
+the block means ±scale in these places and 0 in all others. No other scale leaves a smaller rest, which is always
+shorter than the block. Blocks belong to one tensor; the padding of its last one does not count in the mean.
+
+The m values must be neighbours. Values from m rows of a matrix would be faster to compare, but trained worse.
+
+As in :mod:`.blocks`, a group has the scales of 16 blocks and then their codes, 2 · place + (1 if negative). These are
+stored bit by bit: bit k of byte j of plane p is bit p of code 256 k + j. So all loops run over adjacent numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+BLOCK = 128
+"""Number of codes with a common scale."""
+
+GROUP = 16
+"""Number of blocks in a group."""
+
+Short = Sequence[tuple[int, int]]
+"""The number of each block with padding, and that of its values."""
+
+
+@dataclass(frozen=True)
+class Signs:
+    """The code that sends one of ``m`` values, a power of two up to 64; it takes the place of a wire dtype."""
+
+    m: int
+    itemsize = 0  # narrower than every dtype
+
+    @property
+    def bits(self) -> int:
+        """Bits of a code."""
+        return self.m.bit_length()
+
+    def write(self, values: Tensor, scale: Tensor, planes: Tensor, scratch: Tensor, short: Short) -> None:
+        """Write the ``scale`` (groups, 16, 1) and the ``planes`` (int8) of ``values`` (groups, 16, 128 m).
+
+        Comparisons write floats, and places are found by products: on a CPU, booleans and ``argmax`` are far slower.
+        """
+        if self.m == 1:
+            sums = torch.abs(values, out=scratch).sum(dim=2, keepdim=True)
+            codes = torch.lt(values, 0, out=scratch)
+        else:
+            rows = scratch.view(-1, GROUP, self.m, BLOCK).copy_(values.view(-1, GROUP, BLOCK, self.m).mT)
+            highest, lowest = rows.amax(dim=2), rows.amin(dim=2).neg_()
+            negative = torch.gt(lowest, highest, out=torch.empty_like(lowest))
+            largest = torch.maximum(highest, lowest, out=highest)
+            sums = largest.sum(dim=2, keepdim=True)
+            marks = rows.eq_(largest.addcmul_(largest, negative, value=-2).unsqueeze(2))
+            doubled = torch.arange(0, 2 * self.m, 2, dtype=values.dtype, device=values.device)
+            codes = marks.mul_(doubled.view(-1, 1)).amax(dim=2).add_(negative)
+        for number, count in short:  # with the padding in its mean, a single value would need hundreds of rounds
+            sums.view(-1)[number].mul_(BLOCK / -(-count // self.m))
+        scale.copy_(sums.div_(BLOCK))
+        in_eights, shifts = codes.to(torch.int8).view(len(values), 8, -1), _shifts(values.device)
+        for number, plane in enumerate(planes.view(len(values), self.bits, -1).unbind(1)):
+            bits = (in_eights >> number).bitwise_and_(1) if self.m > 1 else in_eights
+            plane.copy_(bits.bitwise_left_shift_(shifts).sum(dim=1, dtype=torch.int8))
+
+    def add(self, scale: Tensor, planes: Tensor, totals: Sequence[tuple[Tensor, float]]) -> None:
+        """Add the values of ``scale`` and ``planes`` to each of some totals (groups, 16, 128 m), times its weight.
+
+        Only products with ±1 may be fused with a sum, so all kinds of devices get the same bits.
+        """
+        count, dtype = len(scale), totals[0][0].dtype
+        bits = (planes.view(count, self.bits, 1, -1) >> _shifts(scale.device)).bitwise_and_(1)
+        negative, *of_places = bits.view(count, self.bits, GROUP, BLOCK).unbind(1)
+        signs, scale = negative.mul_(-2).add_(1).to(dtype), scale.to(dtype)
+        if self.m == 1:
+            for total, weight in totals:
+                total.addcmul_(signs, scale * weight)
+            return
+        for number, bit in enumerate(of_places[1:], 1):
+            of_places[0].add_(bit, alpha=2**number)
+        places = of_places[0].long().view(-1, 1)
+        for total, weight in totals:
+            total.view(-1, self.m).scatter_add_(1, places, (signs * (scale * weight)).view(-1, 1))
+
+
+def _shifts(device: torch.device) -> Tensor:
+    return torch.arange(8, dtype=torch.int8, device=device).view(8, 1)
