@@ -58,6 +58,20 @@ def test_the_worth_in_loss_follows_the_simulation(plan, machines, transfer_steps
     assert "estimate from a small simulation" in " ".join(text.split())
 
 
+@pytest.mark.parametrize(("transfer", "steps", "simulated"), [(200, 330, 1.53), (400, 240, 1.10)])
+def test_the_worth_of_signs_follows_the_simulation(plan, transfer, steps, simulated):
+    options = f"--parameters 100M --mbit {425 / transfer / TCP_SHARE} --step-ms 1000 1000 --steps {steps}"
+    rows, text = plan(f"{options} --wire-dtype auto")
+    assert float(rows[1]["same_loss"]) == pytest.approx(simulated, abs=0.06)
+    assert 'LocalSGDStrategy(period="auto", wire_dtype="auto")' in " ".join(text.split())
+    assert "With `--wire-dtype auto`" in " ".join(plan(f"{options} --wire-dtype int4")[1].split())
+
+
+def test_on_a_fast_link_auto_is_4_bits(plan):
+    options = "--parameters 21M --mbit 100 --step-ms 100 130 --steps 20000 --wire-dtype"
+    assert plan(f"{options} auto")[0] == plan(f"{options} int4")[0]
+
+
 def test_the_start_and_each_validation_wait_for_round_trips(plan):
     options = "--parameters 1k --mbit 1000 --step-ms 100 100 --steps 1000 --validations 3 --latency-ms"
     near, far = (float(plan(f"{options} {ms}")[0][1]["seconds"]) for ms in (0, 20))
@@ -100,6 +114,7 @@ def test_no_scheme_is_recommended_if_replicas_hardly_hear_of_each_other(plan):
     [
         ("--step-ms 100 300", "`steps` is needed"),
         ("--step-ms 100 --ranks 2 --validations 3", "`steps` is needed"),
+        ("--step-ms 100 --ranks 2 --wire-dtype auto", "`steps` is needed with `wire_dtype='auto'`"),
         ("--step-ms 100 --steps 10", "`ranks` is needed"),
         ("--step-ms 100 300 --ranks 3 --steps 10", "`step_ms` must have one value, or one for each of 3 ranks, got 2"),
         ("--step-ms 100 300 --straggler 2 --steps 10", "`straggler` must be 1"),

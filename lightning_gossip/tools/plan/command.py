@@ -64,6 +64,8 @@ def _training(arguments: argparse.Namespace, workload: Workload) -> plan_gain.Tr
     if arguments.steps is None:
         if given or len(step_ms) > 1:
             raise ValueError("`steps` is needed with validations or several step times. Give the training's length.")
+        if workload.wire_dtype == "auto":
+            raise ValueError("`steps` is needed with `wire_dtype='auto'`. Give the training's length, or a dtype.")
         return None
     check_integer("ranks", workload.ranks, low=2, high=plan_gain.MOST_MACHINES, why="with `steps`")
     if len(step_ms) <= 1:

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from lightning_gossip.arguments import check_integer, check_number
-from lightning_gossip.rules.clock import seconds_between_rounds
+from lightning_gossip.rules.clock import PARTS, bits_sent, code_for, seconds_between_rounds
 from lightning_gossip.tools.plan.predict import Workload
 from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short, with_wire_dtype
 
@@ -37,6 +37,9 @@ _PERIODS, _BY_PERIOD = (15, 50), (0.67, 0.5)  # of an equal machine
 _SPEEDS, _BY_SPEED = (0.1, 1 / 3, 1.0), (0.0, 0.27, 1.0)  # factor for a slower one
 _BY_OVERLAP = 0.67  # share of it that steps during a transfer lose
 _ROUNDS = 12  # fewest rounds of those trainings
+# The same with signs, by the steps in which a machine would send 4 bits to all others. From
+# benchmarks/results/second_machine_simulation.csv, and never more than with 4 bits on a fast link.
+_TRANSFERS, _BY_TRANSFER = (50, 200, 400, 700), (0.67, 0.64, 0.2, 0.0)
 
 
 @dataclass(frozen=True)
@@ -101,7 +104,11 @@ def gains(workload: Workload, training: Training) -> list[Gain]:
 def _gain(workload: Workload, training: Training, steps: Sequence[float], alone: float) -> Gain:
     fastest, slowest = steps[0], steps[-1]
     transfer, own = workload.round_transfer, workload.round_work
-    between = seconds_between_rounds(steps, transfer, own)
+    between, ranks, once = seconds_between_rounds(steps, transfer, own), len(steps), workload.machine.transfer
+    code = code_for(ranks, workload.parameters, once / (8 * workload.payload), fastest, own)
+    if has_signs := workload.wire_dtype == "auto" and code:
+        transfer = once * bits_sent(code, ranks) / bits_sent(0, 2) + 2 * workload.machine.latency
+        between = PARTS * seconds_between_rounds(steps, transfer, own, PARTS)
     stepping = training.steps * fastest * (1 + own / between)  # the fastest machine's, if it made all steps
     pauses = max(1, training.validations) * (transfer + own + (slowest - fastest) / 2)
     pauses += (START_TRIPS + training.validations * (VALIDATION_TRIPS + _ROUND_TRIPS)) * 2 * workload.latency_ms / 1e3
@@ -113,6 +120,8 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     if transfer / fastest > HARDLY or rounds < LEAST_ROUNDS:
         return gain
     equal = np.interp(math.log(period), np.log(_PERIODS), _BY_PERIOD) * (1 - _BY_OVERLAP * transfer / between)
+    if has_signs:
+        equal = np.interp((ranks - 1) * once / fastest, _TRANSFERS, _BY_TRANSFER)
     worth = 1 + float(equal * np.interp([fastest / step for step in steps[1:]], _SPEEDS, _BY_SPEED).sum())
     is_bound = len(steps) > 2 or round(period) > _PERIODS[-1] or rounds < _ROUNDS
     return replace(gain, same_loss=alone / (stepping / worth + pauses), is_bound=is_bound)
@@ -162,9 +171,11 @@ def _advice(workload: Workload, training: Training, found: Sequence[Gain]) -> st
         else:
             why = "the others are too slow, or the training is too short"
         text = f"recommended: the fastest machine alone, because {why}."
-    narrow = best_of(gains(replace(workload, wire_dtype="int4"), training))
-    if (narrow.same_loss or 0) >= WORTHWHILE * (best.same_loss or 0):
-        text += f" With `--wire-dtype int4`, the estimate for {narrow.machines} machines is {_loss(narrow)}."
+    for dtype in ("int4", "auto"):
+        narrow = best_of(gains(replace(workload, wire_dtype=dtype), training))
+        if (narrow.same_loss or 0) >= WORTHWHILE * (best.same_loss or 0):
+            text += f" With `--wire-dtype {dtype}`, the estimate for {narrow.machines} machines is {_loss(narrow)}."
+            best = narrow
     return text
 
 
