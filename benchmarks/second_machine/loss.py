@@ -36,11 +36,13 @@ from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
 
 FILE = RESULTS / "second_machine_loss.csv"
-PAIRS = {"far:10": (1, 10), "far:50": (1, 50), "far:1": (1, 1), "far-slower:1": (3, 1)}
+PAIRS = {"far-auto:50": (1, 50), "far-auto:200": (1, 200), "far:50": (1, 50), "far:200": (1, 200)}
+PAIRS |= {"far-auto:10": (1, 10), "far:10": (1, 10), "far-auto-elastic:50": (1, 50)}
+PAIRS |= {"far:1": (1, 1), "far-slower:1": (3, 1)}
 PAIRS |= {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
 """How many times slower the second machine is, and how many steps of the first one a transfer takes; by importance.
 
-"far" has a round trip of 40 ms.
+"far" has a round trip of 40 ms. "auto" has that ``wire_dtype`` instead of 4 bits, and "elastic" has ``min_replicas``.
 """
 
 ROUND_TRIP_MS = 40
@@ -88,7 +90,8 @@ def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], 
 
 def link_of(setup: str, mbit: float) -> Link:
     """Return the link of a set-up. The usual bucket would let a whole part of this small model pass at once."""
-    return Link(mbit, ROUND_TRIP_MS, burst=16_000) if setup.startswith("far") else Link(mbit)
+    burst = round(min(max(mbit * 1e6 / 8 * 0.025, 3_200), 16_000))  # 25 ms of the link, and at least two packets
+    return Link(mbit, ROUND_TRIP_MS, burst=burst) if setup.startswith("far") else Link(mbit)
 
 
 def measure(args: argparse.Namespace) -> None:
@@ -108,9 +111,9 @@ def measure(args: argparse.Namespace) -> None:
             key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
                 # the hook that paces the steps would keep a slower machine from taking fewer batches
-                strategy = {"wire_dtype": "int4", "dealt": True}
-                train = partial(fit, task, batches, lr, seed)
-                result = on_machines(train, steps, link_of(setup, mbit), strategy=strategy)
+                strategy = {"wire_dtype": "auto" if "auto" in setup else "int4", "dealt": True}
+                train, link = partial(fit, task, batches, lr, seed), link_of(setup, mbit)
+                result = on_machines(train, steps, link, elastic="elastic" in setup, strategy=strategy)
                 row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result
                 append(args.out, [row], 6)
                 print(row, flush=True)
