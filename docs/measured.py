@@ -226,6 +226,11 @@ def sooner(setup: str, which: Any = median) -> float:
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
 
 
+def in_steps(case: str) -> float:
+    """Return the same for a case of the simulation, whose time is counted in steps."""
+    return ratios.sooner_in_steps(_file("second_machine_simulation"), case)
+
+
 def storm(scheme: str, column: str = "") -> float:
     """Return a column of a run with frequent faults; without a column, the share of the possible steps."""
     runs = [row for row in _rows("faults_storm", {"scheme": scheme}) if row["faults"] != "0"]
@@ -248,7 +253,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        sooner, min, max,
+        sooner, in_steps, min, max,
     )
 }  # fmt: skip
 
