@@ -32,8 +32,8 @@ def _a_small_model_has_parts(monkeypatch):
 @pytest.fixture
 def slow(monkeypatch):
     """Let the code change as on a slow link whose rate changes."""
-    wishes = cycle([4] * 5 + [16] * 5)
-    monkeypatch.setattr(clock, "code_for", lambda *_: next(wishes))
+    requests = cycle([4] * 5 + [16] * 5)
+    monkeypatch.setattr(clock, "code_for", lambda *_: next(requests))
 
 
 def target(batch, name):
@@ -68,7 +68,7 @@ class Pulled(Linear):
     def on_train_end(self):
         exchange = self.trainer.strategy.exchange
         recorded(self).update(final=values(self.state_dict()), record=exchange.record, stats=exchange.stats)
-        recorded(self).update(common=values(exchange.global_parameters), wish=exchange._timer.wish)
+        recorded(self).update(common=values(exchange.global_parameters), request=exchange._timer.request)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), LR)
@@ -101,7 +101,7 @@ def replay(ranks, name):
             thetas[rank][rows] += sent[rank] - delta
     for rank, seen in enumerate(ranks):
         train(rank, len(seen["batches"]))
-    m = max(rank["wish"] for rank in ranks)
+    m = max(rank["request"] for rank in ranks)
     last = [as_signs(theta - a, m) if a.size >= 2048 else theta - a for theta in thetas]
     return a, a + mean(last, slice(None))
 
@@ -198,7 +198,7 @@ def test_a_loop_equals_its_replay_and_resumes_with_signs_in_flight(tmp_path):
             state, before = replicas.state_dict(), deepcopy(module)
             with replicas.consensus():
                 seen |= {"final": values(module.state_dict()), "common": values(exchange.global_parameters)}
-            seen |= {"record": replicas.record, "wish": exchange._timer.wish}
+            seen |= {"record": replicas.record, "request": exchange._timer.request}
         with LocalSGD(resumed := deepcopy(before), period="auto", wire_dtype="auto") as replicas:
             resumed.load_state_dict(before.state_dict())
             replicas.load_state_dict(state)
@@ -225,7 +225,7 @@ def test_a_fit_resumes_with_what_its_replicas_have_kept(tmp_path):
     assert ranks[0]["final"]["layer.weight"].mean() > first[0]["final"]["layer.weight"].mean()
 
 
-class Sick(Pulled):
+class WithNan(Pulled):
     def on_train_batch_end(self, *args):
         if self.global_rank == 1 and len(recorded(self)["batches"]) == 10:
             self.layer.weight.data.fill_(float("nan"))
@@ -235,7 +235,7 @@ class Sick(Pulled):
 @pytest.mark.long
 @pytest.mark.usefixtures("slow")
 def test_a_replica_with_nan_returns_to_the_global_parameters(tmp_path):
-    ranks = train(tmp_path, Sick(0.005, 0.005), own={"nonfinite": "heal"})
+    ranks = train(tmp_path, WithNan(0.005, 0.005), own={"nonfinite": "heal"})
     check_equal(ranks)
     assert [rank["stats"].healed for rank in ranks] == [0, 1]
     assert np.isfinite(ranks[0]["final"]["layer.weight"]).all()

@@ -28,14 +28,14 @@ class Timer:
         elements: number of elements that may be divided into parts.
         to_rest: number of batches until a round at rest is expected. It may be set at any time; the countdown samples
             it once in each step.
-        wish: the code that suits this replica's last transfers; None before the first, or if the code is fixed.
+        request: the code that suits this replica's last transfers; None before the first, or if the code is fixed.
             One from a checkpoint serves for the consensus model only: the link may be another one by now.
     """
 
     def __init__(self, ranks: int = 0, votes: bool = False) -> None:
         self.ranks, self.votes = ranks, votes
-        self.wish: int | None = None
-        self._wishes: deque[int] = deque(maxlen=3)
+        self.request: int | None = None
+        self._requests: deque[int] = deque(maxlen=3)
         self.steps = self.elements = 0
         self.transfer = self.own = self._least_own = 0.0
         self.to_rest = math.inf
@@ -71,8 +71,8 @@ class Timer:
             return
         (steps, _, own), bit_seconds = self._times(), max(0.0, seconds - self._round_trip) / (8 * nbytes)
         self._least_own = min(self._least_own or own, own)  # the first rounds of each code take longer
-        self._wishes.append(rule.code_for(len(steps), self.elements, bit_seconds, min(steps), self._least_own, code))
-        self.wish = statistics.median_high(self._wishes)
+        self._requests.append(rule.code_for(len(steps), self.elements, bit_seconds, min(steps), self._least_own, code))
+        self.request = statistics.median_high(self._requests)
         if code:
             self._transfers.clear()
             in_4_bits = self.elements * rule.bits_sent(0, len(steps)) * bit_seconds
@@ -85,7 +85,12 @@ class Timer:
     def report(self) -> dict[str, Any]:
         """Return the measured times."""
         step = statistics.median(self._durations or [0.0])
-        return {"step": step, "transfer": self.transfer, "own": self.own, "wish": self.wish if self._wishes else None}
+        return {
+            "step": step,
+            "transfer": self.transfer,
+            "own": self.own,
+            "request": self.request if self._requests else None,
+        }
 
     def met(self, now: float, reports: list[Mapping[str, Any]], own: Mapping[str, Any]) -> None:
         """Note that a round began at the time ``now``, with the reports of all replicas and this one's among them."""
@@ -106,11 +111,11 @@ class Timer:
 
     @property
     def code(self) -> int:
-        """Code of the next round: the narrowest that a replica wishes. The widest signs measure an unknown link."""
+        """Code of the next round: the narrowest that a replica requests. The widest signs measure an unknown link."""
         if not (self.ranks and self.elements):
             return 0
-        wishes = [report["wish"] for report in self._reports if report["wish"] is not None]
-        return max(wishes) if wishes else min(rule.signs_for(self.ranks, self.elements), default=0)
+        requests = [report["request"] for report in self._reports if report["request"] is not None]
+        return max(requests) if requests else min(rule.signs_for(self.ranks, self.elements), default=0)
 
     @property
     def _round_trip(self) -> float:
@@ -125,7 +130,7 @@ class Timer:
     @property
     def parts(self) -> int:
         """Number of parts that rounds carry in turn."""
-        if self.code and all(report["wish"] is None for report in self._reports):  # the link may be very slow
+        if self.code and all(report["request"] is None for report in self._reports):  # the link may be very slow
             return PARTS
         return rule.parts_for(*self._times()[:2], self._latency, self.elements) if self._reports else 1
 
