@@ -191,6 +191,8 @@ def parse(
 
     ``fill_in`` sets missing options that depend on others; a ``ValueError`` that it raises becomes such a message.
     """
+    if "LIGHTNING_GOSSIP_ADDRESS" in os.environ:  # `lightning-gossip run` has started the ranks
+        parser.set_defaults(devices=os.environ["LOCAL_WORLD_SIZE"], num_nodes=os.environ["GROUP_WORLD_SIZE"])
     args = parser.parse_args(None, argparse.Namespace(data_shares=None))  # None unless it is given
     if args.data_shares is None:
         own_pace = args.period == "auto" and args.strategy in ROUNDS and args.non_iid is None

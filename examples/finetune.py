@@ -4,8 +4,8 @@ python examples/finetune.py --devices 2                                # LoRA on
 python examples/finetune.py --devices 2 --data-dir ~/notes --model openai-community/gpt2
 python examples/finetune.py --devices 2 --lora 0                       # all weights
 
-For two machines, start it on both with torchrun, and add --num-nodes 2 --devices 1 --period auto. Each machine
-then trains at its own pace, and rounds in 4 bits follow the speed of the link.
+For two machines, start `lightning-gossip run --machines 2 examples/finetune.py --period auto` on the first. Each
+machine then trains at its own pace, and rounds in 4 bits follow the speed of the link.
 
 It ends with the losses of the pretrained and of the saved model on held-out text, in nats a token. The optimizer is
 AdamW with --momentum as its first beta, a warm-up, and a cosine over the whole training.

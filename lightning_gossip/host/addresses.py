@@ -16,6 +16,8 @@ from typing import Any
 
 import psutil
 
+from lightning_gossip.host import forwarding
+
 log = logging.getLogger(__name__)
 
 LOOPBACK, EVERYWHERE = "127.0.0.1", "0.0.0.0"
@@ -140,7 +142,7 @@ def refuse_public(address: str, what: str) -> None:
     if not allows_public() and (public := next(filter(is_public, meant), None)):
         raise PublicAddress(
             f"{what} would use the public address {public}, without encryption: whoever reaches it can run code in"
-            f" this training. Use a tunnel such as WireGuard, or set {ALLOW_PUBLIC}=1 if a firewall protects it"
+            f" this training. Start it with `lightning-gossip run`, or set {ALLOW_PUBLIC}=1 behind a firewall"
         )
 
 
@@ -159,6 +161,8 @@ def gloo_addresses(names: str | None = None) -> list[str]:
     Raises:
         ValueError: if there is no such interface.
     """
+    if forwarding.own_address():
+        return [forwarding.own_address()]
     names, known = os.environ.get(INTERFACE, "") if names is None else names, interfaces()
     if not names:
         try:

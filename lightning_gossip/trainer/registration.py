@@ -10,16 +10,14 @@ if the strategy's name contains ``ddp``.
 
 from __future__ import annotations
 
-import copy
 import sys
 from functools import partial
 from importlib import import_module
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder
 from itertools import product
 from types import ModuleType
 from typing import Any
 
+from lightning_gossip.host.import_hook import AfterImport
 from lightning_gossip.host.versions import refuse_compromised_lightning
 from lightning_gossip.trainer.distribution import DISTRIBUTIONS, Distribution, use_lightning
 
@@ -49,20 +47,20 @@ def register_with_lightning() -> None:
         RuntimeError: if a release of Lightning that steals credentials is installed.
     """
     refuse_compromised_lightning()
-    for home, distribution in _REGISTRIES.items():
+    for home in _REGISTRIES:
         if hasattr(sys.modules.get(home), "StrategyRegistry"):
-            _register(distribution, sys.modules[home])
-    if not any(isinstance(finder, _AwaitLightning) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _AwaitLightning())
+            _register(sys.modules[home])
+    if _HOOK not in sys.meta_path:
+        sys.meta_path.insert(0, _HOOK)
 
 
-def _register(distribution: Distribution, module: ModuleType) -> None:
+def _register(module: ModuleType) -> None:
     for prefix, (name, class_name), (suffix, start_method) in product(
         _PREFIXES, STRATEGIES.items(), _START_METHODS.items()
     ):
         module.StrategyRegistry.register(
             f"{prefix}{name}{suffix}",
-            partial(_make, distribution, name),
+            partial(_make, _REGISTRIES[module.__name__], name),
             description=f"{class_name} with `start_method` '{start_method}'",
             override=True,
             start_method=start_method,
@@ -74,19 +72,4 @@ def _make(distribution: Distribution, name: str, **arguments: Any) -> Any:
     return getattr(import_module(f"lightning_gossip.strategies.{name}"), STRATEGIES[name])(**arguments)
 
 
-class _AwaitLightning(MetaPathFinder):
-    """Import hook that finds Lightning's strategies in the usual way, and registers ours after their import."""
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name in _REGISTRIES else None
-        if spec is None or (loader := spec.loader) is None:
-            return spec
-
-        def exec_module(module: ModuleType) -> None:
-            spec.loader = module.__loader__ = loader
-            loader.exec_module(module)
-            _register(_REGISTRIES[name], module)
-
-        spec.loader = copy.copy(loader)  # the loader of an archive serves other modules too
-        vars(spec.loader)["exec_module"] = exec_module
-        return spec
+_HOOK = AfterImport(_REGISTRIES, _register)

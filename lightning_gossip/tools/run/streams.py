@@ -1,0 +1,157 @@
+"""Connections of launchers: lines of JSON at first, and then the bytes of two ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from ssl import SSLContext
+from typing import Any
+from weakref import WeakSet
+
+from lightning_gossip.coordination.store.server import keep_alive
+
+Handler = Callable[["Stream"], Coroutine[Any, Any, Any]]
+
+_PROBE = 5
+"""Seconds between the probes of an idle connection, which keep routers from forgetting it."""
+
+HANDSHAKE, HANDSHAKES = 10, 128
+"""Seconds that a handshake may take, and how many run at once. OpenSSL limits the size of their messages."""
+
+_PIECE = 1 << 18
+
+_tasks: set[asyncio.Task[Any]] = set()  # asyncio itself refers to them only weakly
+
+
+def spawn(job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    """Run ``job`` in the background."""
+    _tasks.add(task := asyncio.create_task(job))
+    task.add_done_callback(_tasks.discard)
+    return task
+
+
+async def until(condition: Callable[[], object], seconds: float | None = None, look: float = 0.05) -> bool:
+    """Wait for ``condition``, at most for ``seconds``; return whether it holds."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while not condition():
+                await asyncio.sleep(look)
+    return bool(condition())
+
+
+class Stream(asyncio.StreamReader):
+    """A connection, once asyncio has been given its :attr:`protocol`; it then calls ``handle``, if there is one.
+
+    Attributes:
+        dependents: connections that :meth:`abort` closes with this one.
+    """
+
+    def __init__(self, handle: Handler | None = None) -> None:
+        super().__init__(_PIECE)
+        self._handle = handle
+        self.dependents: WeakSet[Stream] = WeakSet()
+        self.protocol = asyncio.StreamReaderProtocol(self, self._connected)
+
+    def _connected(self, _: object, writer: asyncio.StreamWriter) -> None:
+        self.writer, self.socket = writer, writer.get_extra_info("socket")
+        if self._handle is not None:
+            spawn(self._handle(self))
+
+    def set_exception(self, exc: object) -> None:
+        """Keep what has arrived before a reset, by which gloo closes its connections; asyncio would discard it."""
+        self.feed_eof()
+
+    def is_closed(self) -> bool:
+        """Whether nothing more can be sent."""
+        return self.writer.is_closing()
+
+    def say(self, *words: Any) -> None:
+        """Send a message, without waiting."""
+        if not self.is_closed():
+            self.writer.write(json.dumps(words).encode() + b"\n")
+
+    async def hear(self, seconds: float | None = None) -> list[Any]:
+        """Return the next message; an empty one if the connection ends, stays silent, or sends something else."""
+        with suppress(ValueError, TimeoutError):
+            async with asyncio.timeout(seconds):
+                return list(json.loads(await self.readline()))
+        return []
+
+    async def copy_to(self, other: Stream) -> None:
+        """Pass on all bytes, and close ``other`` after the last. Read on if it has closed: TLS cannot end otherwise."""
+        while data := await self.read(_PIECE):
+            if not other.is_closed():
+                other.writer.write(data)
+                with suppress(OSError):
+                    await other.writer.drain()
+        other.close()
+        with suppress(OSError):
+            await other.writer.wait_closed()
+
+    def close(self) -> None:
+        """Close after sending what is left."""
+        if not self.is_closed():  # a second call breaks asyncio's TLS transport
+            self.writer.close()
+
+    def abort(self) -> None:
+        """Close at once."""
+        for stream in (self, *self.dependents):
+            stream.writer.transport.abort()
+
+
+async def splice(one: Stream, other: Stream) -> None:
+    """Pass on the bytes of each connection to the other, until both have closed."""
+    await asyncio.gather(one.copy_to(other), other.copy_to(one))
+
+
+async def dial(host: str, port: int, timeout: float | None = None, tls: SSLContext | None = None) -> Stream:
+    """Return a connection to that port; with ``tls``, one that ends after ``timeout`` seconds of silence."""
+    loop, stream = asyncio.get_running_loop(), Stream()
+    async with asyncio.timeout(HANDSHAKE):  # `wait_for` of Python 3.11 can swallow the cancellation of its caller
+        await loop.create_connection(lambda: stream.protocol, host, port, ssl=tls, ssl_shutdown_timeout=timeout)
+    if timeout:
+        keep_alive(stream.socket, timeout, idle=_PROBE)
+    return stream
+
+
+async def serve(handle: Handler, host: str, port: int) -> asyncio.Server:
+    """Call ``handle`` with each connection to that port, at which other processes of this user may listen too."""
+    return await asyncio.get_running_loop().create_server(lambda: Stream(handle).protocol, host, port, reuse_port=True)
+
+
+async def dial_within(handle: Handler) -> Stream:
+    """Return a connection within this process, and call ``handle`` with its other end."""
+    near, far = socket.socketpair()
+    loop, stream = asyncio.get_running_loop(), Stream()
+    await loop.connect_accepted_socket(lambda: Stream(handle).protocol, far)
+    await loop.connect_accepted_socket(lambda: stream.protocol, near)
+    return stream
+
+
+async def admit(listener: socket.socket, handle: Handler, timeout: float, tls: SSLContext) -> None:
+    """Call ``handle`` with each connection whose other end proves the secret; the other arguments are :func:`dial`'s.
+
+    The oldest handshake gives way to a new one, so that idle connections lock nobody out. The pause limits the
+    processor time that strangers take, and leaves each handshake some round trips.
+    """
+    loop = asyncio.get_running_loop()
+    secure = partial(loop.connect_accepted_socket, ssl=tls, ssl_shutdown_timeout=timeout)
+    pending: list[asyncio.Task[None]] = []
+
+    async def shake_hands(connection: socket.socket) -> None:
+        with suppress(OSError):
+            await secure(lambda: Stream(handle).protocol, connection, ssl_handshake_timeout=HANDSHAKE)
+
+    listener.setblocking(False)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # asyncio sets it only on sockets of its own
+    while True:
+        with suppress(OSError):  # such as a connection that has ended in the queue
+            connection, _ = await loop.sock_accept(listener)
+            pending = [*(task for task in pending if not task.done()), spawn(shake_hands(connection))]
+        if len(pending) > HANDSHAKES:
+            pending.pop(0).cancel()
+        await asyncio.sleep(0.005)
