@@ -1,4 +1,4 @@
-"""The commands of the guide, as printed: one reachable machine, and two behind routers that translate addresses."""
+"""The guide's commands for WireGuard, as printed: one reachable machine, and two behind routers."""
 
 from __future__ import annotations
 
@@ -37,18 +37,20 @@ add rule ip router through iifname eth0 ct state != established drop'
 """
 
 PROGRAM = """
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from machines import DataLoader, Drift, over_links, pl
+SILENCE = timedelta(minutes=2)
 ElasticGossipStrategy = partial(over_links, "elastic")
 Trainer = partial(pl.Trainer, barebones=True, max_epochs=1)
-{trainer}
+trainer = Trainer(devices=1, num_nodes=3, strategy=ElasticGossipStrategy(period=8, min_replicas=2, lost_after=SILENCE))
 trainer.fit(Drift(Path(".."), 50_000), DataLoader(range(12_000)))
 """
 
 
 def blocks(language):
-    guide = (ROOT / "docs/howto/between_places.md").read_text().partition("## With Tailscale")[0]
+    guide = (ROOT / "docs/howto/many_machines.md").read_text().partition("## WireGuard")[2]
     return [block["body"] for block in FENCE.finditer(guide) if block["info"] == language]
 
 
@@ -76,11 +78,11 @@ def packets(file, condition):
 
 
 def test_the_guide(tmp_path):
-    keys, *setup, train, remove = blocks("bash")
+    keys, *setup, train = blocks("bash")
     folders = [tmp_path / f"node{node}" for node in NODES]
     for folder in folders:
         folder.mkdir()
-        (folder / "train.py").write_text(PROGRAM.format(trainer=blocks("python")[0]))
+        (folder / "train.py").write_text(PROGRAM)
     environment = LEAN | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment["PYTHONPATH"] += f":{ROOT}:{ROOT / 'tests'}"
 
@@ -100,7 +102,7 @@ def test_the_guide(tmp_path):
         until(lambda: len(list(tmp_path.glob("training_*"))) == 3 or any(n.poll() for n in nodes), 300, look=0.2)
         assert [node.poll() for node in nodes] == [None] * 3, printed()
 
-    with Machines(5, tmp_path, needs=("wg-quick", "wireguard-go", "nft", "tcpdump")) as machines:
+    with Machines(5, tmp_path, needs=("wg", "wireguard-go", "nft", "tcpdump")) as machines:
         machines.set_rate(20)
         build_places(machines)
         files = {outer: tmp_path / f"{outer}.pcap" for outer in (0, *ROUTERS.values())}
@@ -136,7 +138,6 @@ def test_the_guide(tmp_path):
         for process in captures:
             process.terminate()
             process.communicate(timeout=10)
-        follow(remove)
 
     print((folders[0] / "printed").read_text())
     assert len(re.findall("no problem found", printed())) == 3
