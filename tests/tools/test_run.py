@@ -1,0 +1,384 @@
+"""``lightning-gossip run`` on loopback. Ranks of one host reach each other directly, so the test plays a member too."""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import re
+import signal
+import socket
+import ssl
+import threading
+from contextlib import ExitStack, suppress
+from types import SimpleNamespace
+
+import psutil
+import pytest
+import torch
+from one_port import FIT, JOIN, LOOP, PLAIN, SECRET, Command
+from ports import free_port
+from waiting import until
+
+from lightning_gossip import __main__, __version__
+from lightning_gossip.host import addresses, forwarding, systems
+from lightning_gossip.tools.run import launcher, relay, streams
+from lightning_gossip.tools.run import ranks as ranks_module
+from lightning_gossip.tools.run.keys import context_of
+
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
+
+
+class Run:
+    """The launchers of one test, and its own connections to their port."""
+
+    def __init__(self, folder, stack):
+        self.folder, self.stack, self.port = folder, stack, free_port()
+        self.commands = []
+
+    def start(self, *arguments, join):
+        command = Command(self.folder, arguments, join)
+        self.stack.callback(command.close)
+        self.commands.append(command)
+        return command
+
+    def lead(self, *arguments, machines=2, secret=SECRET):
+        command = self.start(
+            "--machines", machines, "--host", "127.0.0.1", "--port", self.port, *arguments, join=secret
+        )
+        command.await_text("@HOST:")
+        return command
+
+    def join(self, *arguments, secret=SECRET):
+        return self.start(*arguments, join=f"{secret}@127.0.0.1:{self.port}")
+
+    def ranks(self, count):
+        until(lambda: len(list(self.folder.glob("rank_*"))) == count)
+        return [json.loads((self.folder / f"rank_{rank}").read_text()) for rank in range(count)]
+
+    def finish(self, *commands):
+        (self.folder / "enough").touch()
+        assert [command.wait() for command in commands] == [0] * len(commands)
+
+    def connect(self, context=None):
+        connection = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), 15))
+        return connection if context is None else self.stack.enter_context(context.wrap_socket(connection))
+
+    def say(self, *words):
+        """Return a new connection of a member, on which it has sent a message."""
+        line = self.stack.enter_context(self.connect(context_of(SECRET, False)).makefile("rwb"))
+        send(line, *words)
+        return line
+
+
+class Member:
+    """Machine 1 of a run, without ranks. It confirms each state of the relay."""
+
+    def __init__(self, run):
+        self._run, self._opened = run, []
+        self._control = run.say("join", __version__, "token", 1, "test")
+        self._requests = queue.SimpleQueue()
+        threading.Thread(target=self._follow, daemon=True).start()
+        run.stack.callback(run.commands[0].process.kill)  # before the connection closes, which waits for the thread
+
+    def _follow(self):
+        with suppress(OSError, ValueError):
+            for kind, *words in map(json.loads, self._control):
+                if kind == "state":
+                    self._network = words[0]
+                    send(self._control, "seen", words[3])
+                elif kind == "opened":
+                    self._opened.append(words)
+                while not self._requests.empty():  # a TLS socket is for one thread
+                    send(self._control, *self._requests.get())
+
+    def publish(self, ports):
+        """Return the first three numbers of the run's addresses, when machine 0 has opened these ports."""
+        self._opened.clear()
+        self._requests.put(("ports", ports, 0, 0))
+        until(lambda: self._opened)
+        return self._network
+
+    def connect(self, kind):
+        line = self._run.say(kind, 1, "token")
+        assert json.loads(line.readline()) == ["accepted"]
+        return line
+
+
+def send(line, *words):
+    line.write(json.dumps(words).encode() + b"\n")
+    line.flush()
+
+
+def is_closed(connection):
+    with suppress(ConnectionError, ssl.SSLError):
+        while connection.recv(4096):
+            pass
+    return True
+
+
+def runs(pid):
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    for module in (launcher, relay):
+        monkeypatch.setattr(module, "PATIENCE", 1)
+    with ExitStack() as stack:
+        yield Run(tmp_path, stack)
+
+
+def test_a_loop_trains(run, tmp_path):
+    (program := tmp_path / "train.py").write_text(LOOP)
+    for command in (run.lead(program), run.join(program)):
+        assert command.wait(120) == 0
+        assert "weight 6.0" in command.output()
+
+
+@pytest.mark.long
+def test_a_trainer_needs_the_printed_line_and_no_num_nodes(run, tmp_path):
+    program = (FIT, tmp_path, "LocalSGDStrategy(period=2)", 1)
+    leader = run.lead(*program, secret="")
+    secret = re.search(rf"\n{JOIN}=([0-9a-f]{{32}})@HOST:{run.port} lightning-gossip run {FIT} ", leader.output())[1]
+    assert [run.join(*program, secret=secret).wait(120), leader.wait()] == [0, 0]
+    assert re.search(r"machine 1 \(.+, 1 rank\(s\)\) has joined, 2 of 2; round trip \d+ ms", leader.output())
+    for rank in range(2):
+        result = torch.load(tmp_path / f"result_{rank}.pt")
+        assert result["nodes"] == 2
+        assert result["weight"].unique().item() == 4 * 1.5
+    files = [file for file in tmp_path.rglob("*") if file.is_file() and file.name != "output_0"]
+    assert any(file.suffix == ".ckpt" for file in files)
+    assert not [file for file in files if secret.encode() in file.read_bytes()]
+
+
+def test_machines_start_in_any_order_and_ranks_get_torchruns_variables(run):
+    early = run.join("--ranks", 2, PLAIN, "--wait", "x")
+    early.await_text("Start it, and open or map that TCP port")
+    leader = run.lead(PLAIN)
+    ranks = run.ranks(3)
+    names = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "WORLD_SIZE")
+    assert ["".join(rank["environment"][name] for name in names) for rank in ranks] == ["00103", "10213", "21213"]
+    assert ranks[1]["argv"] == [str(PLAIN), "--wait", "x"]
+    assert not ranks[0]["has_torch"], "a script may set variables before it imports torch"
+    assert SECRET not in json.dumps(ranks) + leader.output() + early.output()
+    run.finish(leader, early)
+
+
+def test_strangers_get_nothing_and_keep_nobody_out(run, monkeypatch):
+    monkeypatch.setattr(streams, "HANDSHAKE", 4)
+    leader = run.lead(PLAIN)
+    wrong = run.join(PLAIN, secret=SECRET[::-1])
+    assert wrong.wait() == 1
+    assert "has another secret" in wrong.last_line()
+
+    without, other = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), context_of(SECRET[::-1], False)
+    for context in (without, other):
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        stranger = run.connect(context)
+        with suppress(ConnectionError, ssl.SSLError):
+            stranger.sendall(json.dumps(["join", __version__, "token", 1, "stranger"]).encode() + b"\n")
+            assert stranger.recv(1) == b""
+    for stray in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff" + bytes(1 << 20)):
+        with suppress(ConnectionError):
+            (connection := run.connect()).sendall(stray)
+        assert is_closed(connection)
+
+    idle = [run.connect() for _ in range(200)]
+    member = run.join(PLAIN)
+    run.ranks(2)
+    assert all(map(is_closed, idle))
+    run.finish(leader, member)
+    assert "stranger" not in leader.output()
+    assert "Traceback" not in leader.output()
+
+
+def test_a_member_reaches_the_ports_of_the_run_and_no_other(run):
+    leader, member = run.lead(PLAIN), Member(run)
+    (rank,) = run.ranks(1)
+
+    def echo(port, data):
+        send(line := member.connect("call"), 0, port)
+        with suppress(ConnectionError, ssl.SSLError):
+            line.write(data)
+            line.flush()
+            return line.read(len(data))
+        return b""
+
+    assert echo(rank["port"], data := os.urandom(300_000)) == data
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        assert echo(service.getsockname()[1], b"x") == b""
+        service.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            service.accept()
+    assert run.say("call", 1, "another token").readline() == b""
+    assert "Traceback" not in leader.output()
+
+
+def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
+    run.lead(PLAIN)
+    member = Member(run)
+    run.ranks(1)
+    place = (f"{member.publish([port := free_port()])}.1", port)
+    offer, data = member.connect("offer"), os.urandom(300_000)
+    with socket.create_connection(place, 15) as rank:
+        rank.sendall(data)
+    assert json.loads(offer.readline()) == [port]
+    assert offer.read() == data, "also the last bytes before the end"
+    member.publish([])
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(place, 15)
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("machine", [0, 1])
+@pytest.mark.parametrize("ending", ["SIGINT", "SIGTERM", "SIGKILL", "failure"])
+def test_every_ending_ends_all_with_its_cause(run, machine, ending):
+    commands = [run.lead(PLAIN), run.join(PLAIN)]
+    pids = [pid for rank in run.ranks(2) for pid in rank["pids"]]
+    if ending == "failure":
+        (run.folder / f"fail_{machine}").touch()
+        status, cause = 1, f"rank {machine} has ended with code 3 on machine {machine}"
+    else:
+        commands[machine].send(number := signal.Signals[ending])
+        status, cause = 128 + number, f"machine {machine} was ended by {ending}"
+    if ending == "SIGKILL":
+        status, cause = -9, f"the connection to machine {machine} was lost"
+    assert [commands[machine].wait(), commands[1 - machine].wait()] == [status, 1]
+    assert commands[1 - machine].last_line().startswith(cause)
+    if ending in ("SIGINT", "SIGTERM"):
+        assert (run.folder / f"signal_{machine}").read_text() == ending
+    until(lambda: not any(map(runs, pids)))
+    assert not any("Traceback" in command.output() for command in commands)
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("second", [True, False], ids=["second signal", "time"])
+def test_ranks_that_ignore_a_signal_are_killed(run, monkeypatch, second):
+    for module in () if second else (launcher, ranks_module):
+        monkeypatch.setattr(module, "GRACE", 1)
+    leader = run.lead(PLAIN, "stubborn", machines=1)
+    (rank,) = run.ranks(1)
+    leader.send(signal.SIGTERM)
+    until((run.folder / "signal_0").exists)
+    if second:
+        leader.send(signal.SIGTERM)
+    assert leader.wait(15) == 128 + signal.SIGTERM
+    until(lambda: not any(map(runs, rank["pids"])))
+
+
+@pytest.mark.faults
+def test_a_signal_ends_the_wait_for_other_machines(run):
+    dialing = run.join(PLAIN)
+    dialing.await_text("cannot reach")
+    dialing.send(signal.SIGINT)
+    assert dialing.wait(5) == 128 + signal.SIGINT
+    leader, leaving = run.lead(PLAIN, machines=3), run.join(PLAIN)
+    leader.await_text("2 of 3")
+    leaving.send(signal.SIGINT)
+    assert leaving.wait(5) == 128 + signal.SIGINT
+    (staying := run.join(PLAIN)).await_text("joined as machine 1")
+    leader.send(signal.SIGINT)
+    assert [leader.wait(5), staying.wait(5)] == [128 + signal.SIGINT, 1]
+    assert staying.last_line() == "machine 0 was ended by SIGINT"
+    assert not any("Traceback" in command.output() for command in run.commands)
+
+
+@pytest.mark.faults
+@pytest.mark.cases("1")
+@pytest.mark.parametrize("frozen", [0, 1])
+def test_after_a_long_silence_a_machine_of_an_elastic_run_dials_again_and_restarts_its_ranks(run, frozen):
+    commands = [run.lead(PLAIN, "elastic"), run.join(PLAIN, "elastic")]
+    before = run.ranks(2)
+    (run.folder / "rank_1").unlink()
+    commands[frozen].send(signal.SIGSTOP)
+    if frozen:
+        commands[0].await_text("the connection to machine 1 was lost")
+    else:
+        until((run.folder / "signal_1").exists)
+    commands[frozen].send(signal.SIGCONT)
+    assert [old["pids"] == new["pids"] for old, new in zip(before, run.ranks(2), strict=True)] == [True, False]
+    assert not any(map(runs, before[1]["pids"]))
+    run.finish(*commands)
+
+
+@pytest.mark.faults
+def test_an_elastic_run_gives_the_place_of_a_lost_machine_to_another(run):
+    leader, lost = run.lead(PLAIN, "elastic"), run.join(PLAIN, "elastic")
+    run.ranks(2)
+    assert (extra := run.join(PLAIN)).wait() == 1
+    assert extra.last_line() == "the run has no free place for a machine with 1 rank(s)"
+    (run.folder / "rank_1").unlink()
+    lost.send(signal.SIGKILL)
+    leader.await_text("the connection to machine 1 was lost")
+    again = run.join(PLAIN, "elastic")
+    run.ranks(2)
+    run.finish(leader, again)
+
+
+def test_another_version_and_missing_machines_are_named(run):
+    leader = run.lead("--wait", 2, PLAIN, machines=3)
+    kind, text = json.loads(run.say("join", "0.0.1", "token", 1, "laptop").readline())
+    assert (kind, text) == ("end", f"laptop has lightning-gossip 0.0.1, machine 0 {__version__}. Install the same")
+    member = run.join(PLAIN)
+    for command in (leader, member):
+        assert command.wait() == 1
+        assert command.last_line().startswith("only 2 of 3 machines have joined within 2 s. Check that the others")
+    assert text in leader.output()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "join", "message"),
+    [
+        ([PLAIN], "", "give machine 0 `--machines`"),
+        ([PLAIN], f"{SECRET}@HOST:29500", "SECRET@HOST:PORT with its address"),
+        ([PLAIN], f"{SECRET}@127.0.0.1:70000", "SECRET@HOST:PORT"),
+        (["--machines", 2, "--timeout", 0, PLAIN], "", "`--timeout` must be"),
+        ([PLAIN], "@127.0.0.1:{port}", "SECRET@HOST:PORT"),
+        ([PLAIN], "password@127.0.0.1:{port}", "needs 32 characters, got 8"),
+        (["--machines", 2, PLAIN], "password", "needs 32 characters, got 8"),
+        (["--machines", 65, PLAIN], "", "`--machines` must be"),
+        (["--machines", 2, "--ranks", 0, PLAIN], "", "`--ranks` must be"),
+        (["--machines", 2, "missing.py"], "", "must be a Python file or `check`, got 'missing.py'"),
+    ],
+)
+def test_bad_input_is_refused(arguments, join, message, monkeypatch, capsys):
+    monkeypatch.setenv(JOIN, join.format(port=free_port()))
+    monkeypatch.setattr(launcher.Launcher, "run", None)
+    assert __main__.main(["run", "--host", "127.0.0.1", *map(str, arguments)]) == 1
+    assert message in capsys.readouterr().err
+
+
+def test_other_systems_are_refused_by_name(monkeypatch, capsys):
+    monkeypatch.setattr(systems, "LINUX", False)
+    with pytest.raises(SystemExit):
+        __main__.main(["run", str(PLAIN)])
+    assert "needs Linux. On Windows use WSL 2" in capsys.readouterr().err
+
+
+def test_a_public_address_points_to_the_command(monkeypatch):
+    monkeypatch.delenv(addresses.ALLOW_PUBLIC, raising=False)
+    with pytest.raises(addresses.PublicAddress, match="`lightning-gossip run`"):
+        addresses.refuse_public("203.0.113.1", "the run's store")  # it only looks at the number
+
+
+@pytest.mark.parametrize(
+    ("asked", "has_gpu", "used"), [("cpu:gloo,cuda:nccl", 1, "gloo"), (None, 1, "gloo"), (None, 0, None)]
+)
+def test_the_default_group_never_uses_nccl(asked, has_gpu, used, monkeypatch, recwarn):
+    monkeypatch.setattr(forwarding, "_has_replaced_nccl", False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+    dist = SimpleNamespace(ProcessGroupGloo=type("Gloo", (), {}), distributed_c10d=SimpleNamespace())
+    dist.init_process_group = lambda backend, device_id: (backend, device_id)
+    forwarding._use_own_address(dist)
+    assert dist.init_process_group(asked, device_id=0) == (used, None if used else 0)
+    assert len(recwarn) == has_gpu
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
+    assert [forwarding.may_use_nccl(size) for size in (2, 8)] == [has_gpu, False]
+
+
+def test_without_the_command_nothing_is_patched():
+    assert torch.distributed.init_process_group.__code__.co_name != "with_gloo"
+    assert torch.distributed.ProcessGroupGloo.__init__.__name__ == "__init__"
