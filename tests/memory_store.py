@@ -67,3 +67,5 @@ class MemoryStore(Store):
 
     def clone(self):
         return self
+
+    deleteKey, getNumKeys, listKeys = delete_key, num_keys, list_keys  # the names by which a `PrefixStore` calls them

@@ -170,11 +170,15 @@ def test_commands_accept_the_recorded_arguments() -> None:
         assert not [name for name in added if now[command][name].startswith("required")]
 
 
+@pytest.mark.linux  # some of them fork
 def test_registered_strategy_names_are_unchanged() -> None:
     assert registered().items() >= RECORDED["strategies"].items()
 
 
-@pytest.mark.parametrize("construction", RECORDED["hyperparameters"])
+@pytest.mark.parametrize(
+    "construction",
+    [pytest.param(each, marks=[pytest.mark.linux] * ("'fork'" in each)) for each in RECORDED["hyperparameters"]],
+)
 def test_strategies_have_the_recorded_hyperparameters(construction: str) -> None:
     """A run's ``metadata.json`` contains them."""
     now = json.loads(json.dumps(constructed(construction).hyperparameters))

@@ -215,7 +215,7 @@ def test_a_process_is_distinguished_from_a_later_one_with_its_pid() -> None:
     own = own_process()
     assert not is_gone(own)
     host, pid, started = own.rsplit("|", 2)
-    assert is_gone(f"{host}|{pid}|{int(started) - 1}"), "a later process has its ID"
+    assert is_gone(f"{host}|{pid}|{started}0"), "a later process has its ID"
     assert is_gone(f"{host}|{2**22 + 1}|{started}")
     assert not is_gone(f"elsewhere|{2**22 + 1}|{started}"), "processes on other hosts are not visible"
 

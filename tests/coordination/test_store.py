@@ -19,6 +19,7 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 from lightning_gossip.coordination.store import server as run_store
 from lightning_gossip.coordination.store.server import VARIABLE, connect, serve_store, value_of
+from lightning_gossip.host.systems import uses_libuv
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults]
 
@@ -141,7 +142,7 @@ def test_a_disconnected_rank_does_not_wait_for_keys_that_others_delete(
 
 
 def test_a_deleted_key_has_no_value_on_a_tcp_store() -> None:
-    server = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False)
+    server = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False, use_libuv=uses_libuv())
     server.set("word", "1:2")
     was_read = threading.Event()
 

@@ -248,9 +248,10 @@ def test_a_resumed_run_equals_an_uninterrupted_one(
     with pytest.raises(SystemExit) as refused:
         run("parts", 2)
     assert refused.value.code == 2
-    assert f"there is a run parts in {tmp_path}/logs/mnist/parts: go on with it by --resume" in capsys.readouterr().err
+    logs = tmp_path / "logs" / "mnist"
+    assert f"there is a run parts in {logs / 'parts'}: go on with it by --resume" in capsys.readouterr().err
     run("new", 1, "--resume")
-    assert f"Nothing to resume: there is no {tmp_path}/logs/mnist/new/checkpoints/last.ckpt" in capsys.readouterr().out
+    assert f"Nothing to resume: there is no {logs / 'new/checkpoints/last.ckpt'}" in capsys.readouterr().out
 
 
 @pytest.mark.forks

@@ -152,6 +152,7 @@ def test_image_folders_are_decoded_once_and_again_when_they_change(
         assert len(test.labels) == 10
     assert capsys.readouterr().out.count("Decoding 30 images") == 1
     assert [file.suffix for file in cache.iterdir()] == [".pt"]
+    del train, test  # they map the cache, which Windows could not replace
     (tmp_path / "train" / "c0" / "0000.png").rename(tmp_path / "train" / "c1" / "0000.png")
     assert image_data.read(SOURCES["cifar10"], tmp_path)[0].labels.bincount()[:3].tolist() == [2, 4, 3]
     (tmp_path / "train" / "c1" / "0000.png").unlink()
@@ -167,7 +168,7 @@ def test_errors_name_invalid_image_folders(tmp_path: Path, damage: str) -> None:
         image_folders(tmp_path, size=9, train=1, test=0)
     else:
         (tmp_path / "train" / "c3").rename(tmp_path / "train" / "d3")
-    message = {"text": r"c3/note.txt is not an image", "size": r"\(3, 8, 8\)", "class": "same classes"}[damage]
+    message = {"text": r"c3.note.txt is not an image", "size": r"\(3, 8, 8\)", "class": "same classes"}[damage]
     with pytest.raises(DataNotFoundError, match=message):
         image_data.prepare(SOURCES["cifar10"], tmp_path)
 
@@ -212,7 +213,7 @@ def test_results_are_printed_with_and_without_rich(
             monkeypatch.setitem(sys.modules, name, None)
     training.print_rows(("model", "test accuracy"), [("replica of rank 0", "0.9600"), ("consensus", "0.9700")])
     printed = capsys.readouterr().out
-    assert ("┃" in printed) == installed
+    assert ("│" in printed) == installed
     for row in (r"model\W+test accuracy", r"replica of rank 0\W+0\.9600", r"consensus\W+0\.9700"):
         assert re.search(row, printed)
 
@@ -223,7 +224,9 @@ def test_an_error_names_a_failed_download(cache: Path, monkeypatch: pytest.Monke
 
     monkeypatch.setattr("urllib.request.urlopen", no_network)
     for name in ("mnist", "cifar10"):
-        with pytest.raises(DataNotFoundError, match=f"(?s)in {cache}.*DIR/train/<class>.*The download failed"):
+        with pytest.raises(
+            DataNotFoundError, match=f"(?s)in {re.escape(str(cache))}.*DIR/train/<class>.*The download failed"
+        ):
             image_data.prepare(SOURCES[name], None)
 
 

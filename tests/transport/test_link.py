@@ -17,6 +17,7 @@ from torch import nn
 from torch.distributed import HashStore, PrefixStore, TCPStore
 from waiting import until
 
+from lightning_gossip.host.systems import uses_libuv
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
@@ -39,7 +40,7 @@ def connections(port: int) -> int:
 @pytest.mark.linux
 def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
     ends = 6
-    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False)
+    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False, use_libuv=uses_libuv())
     processes = [Links(server.clone(), f"rank{rank}", LIMIT) for rank in range(ends)]
     before = connections(server.port)
     assert before >= ends
@@ -75,7 +76,7 @@ def test_a_link_is_closed_while_gloo_waits_for_the_other_ends_address() -> None:
 
 
 def test_links_leave_no_keys_behind() -> None:
-    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False)
+    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False, use_libuv=uses_libuv())
     for generation in range(3):
         ends = [Links(server.clone(), own, LIMIT) for own in "ab"]
         for end in ends:
