@@ -161,7 +161,11 @@ def test_a_resume_in_mid_epoch_trains_the_rows_that_are_left(tmp_path, case):
     first, second = RESUMES[case]
     before = train(tmp_path, first, SCHEMES["auto"](), Saving(tmp_path, every_n_train_steps=17))
     after = train(tmp_path, second, SCHEMES["auto"](), ckpt_path=tmp_path / "step=17.ckpt", max_epochs=3)
-    assert sorted(rows_in(after, 1) + [row for rank in before for row in rank["saved"][17]]) == list(range(first.rows))
+    saved = [row for rank in before for row in rank["saved"][17]]
+    assert set(rows_in(after, 1) + saved) == set(range(first.rows))
+    # on demand, the clock decides how many are left; a last step with fewer rows than ranks repeats some
+    last = (first.rows - len(saved)) % sum(second.sizes)
+    assert len(rows_in(after, 1) + saved) == first.rows + (max(0, len(second.sizes) - last) if last else 0)
     assert rows_in(after, 2) == list(range(first.rows))
     assert all(rank["validated"] == [1, 2] for rank in after)
     assert len({len(rank["epochs"][1]) for rank in after}) == 1
