@@ -42,10 +42,10 @@ test-gpu: $(INSTALLED)
 	  $(BIN)/python -m pytest -p gpu_table --long -m device --minutes 9 $(IN_ORDER)
 
 # The tests that need no Linux, with Windows' own Python and torch; tests/wine.sh says what it needs.
-# Wine 8 cannot load the libraries of Hugging Face that are written in Rust.
+# Wine 8 cannot load libraries that are written in Rust: cryptography, and those of Hugging Face.
 test-wine:
 	tests/wine.sh $(WINE_FOLDER) -m pytest -m "not processes and not slow" \
-	  --ignore tests/hugging_face --ignore tests/libraries --ignore tests/loops/test_accelerate.py
+	  --ignore tests/hugging_face --ignore tests/libraries --ignore tests/loops/test_accelerate.py --ignore tests/tools/test_run.py
 	tests/wine.sh $(WINE_FOLDER) -m pytest --long tests/test_any_system.py
 
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
