@@ -33,7 +33,7 @@ def test_loggers_of_one_script_do_not_collide(as_process: AsProcess, tmp_path: P
         return [logger.log_dir for logger in (*named, again)]
 
     of_rank_zero = script()
-    assert [os.path.relpath(folder, tmp_path) for folder in of_rank_zero] == [
+    assert [Path(folder).relative_to(tmp_path).as_posix() for folder in of_rank_zero] == [
         "a/x/version_0",
         "a/y/version_0",
         "b/x/version_0",
