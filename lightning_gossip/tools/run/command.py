@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 import secrets
 import shlex
 import socket
@@ -26,6 +25,8 @@ JOIN = "LIGHTNING_GOSSIP_JOIN"
 
 def run(job: Namespace) -> int:
     """Run the command with these arguments, and return its exit status."""
+    import resource  # Windows has none
+
     secret, _, job.place = os.environ.pop(JOIN, "").partition("@")  # ranks do not inherit it
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # the relay has two sockets for each pair of ranks
