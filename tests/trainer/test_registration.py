@@ -9,6 +9,7 @@ import lightning.pytorch as pl
 import pytest
 from environments import LEAN
 
+from lightning_gossip.host.import_hook import AfterImport
 from lightning_gossip.trainer.registration import STRATEGIES, register_with_lightning
 
 REPORT = """
@@ -56,7 +57,7 @@ def test_names_with_ddp_select_the_same_strategies(name: str, start: str) -> Non
 
 
 def is_our_hook(finder: object) -> bool:
-    return type(finder).__module__.endswith(".registration")
+    return isinstance(finder, AfterImport)
 
 
 def test_repeated_registration_adds_only_one_import_hook(monkeypatch: pytest.MonkeyPatch) -> None:
