@@ -216,9 +216,9 @@ def tuned(scheme: str, lora: int, column: str = "loss", steps: int = 100) -> flo
     return fmean(float(row[column]) for row in _best(_rows("finetune", where), ("lr",)))
 
 
-def faster(setup: str, link: str = "100", which: Any = median) -> float:
+def faster(setup: str, link: str = "100", which: Any = median, rows: str = "samples") -> float:
     """Return how many times as fast as one machine several train the same samples; the case is "setup:link"."""
-    return float(which(ratios.faster(_file("second_machine_samples"), f"{setup}:{link}")))
+    return float(which(ratios.faster(_file(f"second_machine_{rows}"), f"{setup}:{link}")))
 
 
 def sooner(setup: str, which: Any = median) -> float:
