@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import Any, cast
 
 import torch
@@ -33,6 +34,40 @@ BITS = {torch.int8: 8, _INT4: 4}
 """Bits of a code, by the wire dtype."""
 
 
+@dataclass(frozen=True)
+class Numbers:
+    """The code that sends every value with ``bits`` bits; :class:`~.signs.Signs` has the same interface."""
+
+    bits: int
+    block = BLOCK
+
+    def write(self, values: Tensor, scale: Tensor, codes: Tensor, scratch: Tensor, short: Short) -> None:
+        """Write the ``scale`` (groups, 16, 1) and the ``codes`` (int8) of ``values`` (groups, 16, 128)."""
+        scale.copy_(torch.abs(values, out=scratch).amax(dim=2, keepdim=True).div_(2 ** (self.bits - 1) - 1))
+        divisor = torch.where(scale == 0, 1, scale)  # a block of zeros
+        rounded = torch.div(values, divisor, out=scratch).round_()
+        if self.bits == 4:
+            low, high = rounded.to(torch.int8).chunk(2, dim=2)
+            torch.add(low & 15, high, alpha=16, out=codes)
+        else:
+            codes.copy_(rounded)
+
+    def read(self, scale: Tensor, codes: Tensor, values: Tensor) -> None:
+        """Write the ``values`` of a result of :meth:`write`."""
+        if self.bits == 4:
+            low, high = values.chunk(2, dim=2)
+            low.copy_((codes * 16) >> 4)
+            high.copy_(codes >> 4)
+        else:
+            values.copy_(codes)
+        values.mul_(scale.to(values.dtype))  # a product of two dtypes would allocate a converted copy
+
+
+def code_of(wire_dtype: WireDtype) -> Numbers | Signs:
+    """Return the code of a wire dtype that has blocks."""
+    return wire_dtype if isinstance(wire_dtype, Signs) else Numbers(BITS[wire_dtype])
+
+
 def has_blocks(wire_dtype: WireDtype | None) -> bool:
     """Whether values are sent in blocks."""
     return isinstance(wire_dtype, Signs) or wire_dtype in BITS
@@ -40,7 +75,7 @@ def has_blocks(wire_dtype: WireDtype | None) -> bool:
 
 def block_of(wire_dtype: WireDtype | None) -> int:
     """Return the number of values in a block."""
-    return BLOCK * wire_dtype.m if isinstance(wire_dtype, Signs) else BLOCK
+    return wire_dtype.block if isinstance(wire_dtype, Signs) else BLOCK
 
 
 def blocks_of(numel: int, wire_dtype: WireDtype | None = None) -> int:
@@ -50,7 +85,7 @@ def blocks_of(numel: int, wire_dtype: WireDtype | None = None) -> int:
 
 def group_bytes(wire_dtype: WireDtype) -> int:
     """Return the size of a group."""
-    return _SCALES + GROUP * BLOCK * (wire_dtype.bits if isinstance(wire_dtype, Signs) else BITS[wire_dtype]) // 8
+    return _SCALES + GROUP * BLOCK * code_of(wire_dtype).bits // 8
 
 
 def bytes_of(blocks: int, wire_dtype: WireDtype) -> int:
@@ -118,18 +153,23 @@ class BlockedTensors:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
                 torch._foreach_add_(pieces.changed_all(tensors, part.pieces), part.views(moves), alpha=-weight)
 
-    def sums(
-        self, terms: Sequence[Tensor], weights: Sequence[float], own: int
-    ) -> Iterator[tuple[Batch, list[Tensor], list[Tensor]]]:
-        """Yield the weighted sum of ``terms`` (signs), and the one numbered ``own``, as :meth:`pieces`."""
-        for part, total, mine in self._with_scratch(2):
+    @overlapped()
+    def add_signs(
+        self, terms: Sequence[Tensor], weights: Sequence[float], own: int, starts: list[Tensor], moves: list[Tensor]
+    ) -> None:
+        """Subtract the weighted sum of ``terms`` from ``starts``; set ``moves`` to the term ``own`` less that sum."""
+        for part, total in self._with_scratch(1):
             total.zero_()
-            for number, (term, weight) in enumerate(zip(terms, weights, strict=True)):
-                totals = [(total, weight), (mine.zero_(), 1.0)] if number == own else [(total, weight)]
-                cast(Signs, self._code).add(
-                    *_scales_and_codes(Pieces(self._device).read(term, part.where), len(total)), totals
-                )
-            yield part.pieces, part.views(total), part.views(mine)
+            with Pieces(self._device) as pieces:
+                for number, (signs, weight) in enumerate(zip(terms, weights, strict=True)):
+                    unpacked = _scales_and_codes(pieces.read(signs, part.where), len(total))
+                    (term := cast(Signs, self._code).term(*unpacked, total.dtype)).add_to(total, -weight)
+                    if number == own:
+                        sent = term
+                torch._foreach_add_(pieces.changed_all(starts, part.pieces), views := part.views(total))
+                sent.add_to(total, 1.0)
+                for move, view in zip(pieces.changed_all(moves, part.pieces, reads=False), views, strict=True):
+                    move.copy_(view)
 
     def _with_scratch(self, count: int) -> Iterator[tuple[Any, ...]]:
         """Yield each part with ``count`` buffers for its values, shape (groups, 16, block)."""
@@ -163,7 +203,10 @@ class _Part:
 
     def to_fill(self, values: Tensor) -> list[Tensor]:
         """Return :meth:`views`, and set the padding to 0."""
-        return self.views(values.zero_() if any(self.lengths[1::2]) else values)
+        places = values.view(-1).split_with_sizes(self.lengths)
+        for padding in compress(places[1::2], self.lengths[1::2]):
+            padding.zero_()
+        return list(places[::2])
 
 
 def _divide(sizes: Sequence[int], count: int, wire_dtype: WireDtype) -> list[_Part]:
@@ -244,30 +287,9 @@ def _scales_and_codes(blocks: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 def _write(values: Tensor, blocks: Tensor, code: WireDtype, scratch: Tensor, short: Short = ()) -> None:
     """Write ``values``, shape (groups, 16, block), to ``blocks`` (1-D, uint8); ``scratch`` is overwritten."""
-    scale, codes = _scales_and_codes(blocks, len(values))
-    if isinstance(code, Signs):
-        code.write(values, scale, codes, scratch, short)
-        return
-    scale.copy_(torch.abs(values, out=scratch).amax(dim=2, keepdim=True).div_(2 ** (BITS[code] - 1) - 1))
-    divisor = torch.where(scale == 0, 1, scale)  # a block of zeros
-    rounded = torch.div(values, divisor, out=scratch).round_()
-    if BITS[code] == 4:
-        low, high = rounded.to(torch.int8).chunk(2, dim=2)
-        torch.add(low & 15, high, alpha=16, out=codes)
-    else:
-        codes.copy_(rounded)
+    code_of(code).write(values, *_scales_and_codes(blocks, len(values)), scratch, short)
 
 
 def _read(blocks: Tensor, values: Tensor, code: WireDtype) -> None:
     """Read ``values``, shape (groups, 16, block), from ``blocks`` (1-D, uint8)."""
-    scale, codes = _scales_and_codes(blocks, len(values))
-    if isinstance(code, Signs):
-        code.add(scale, codes, [(values.zero_(), 1.0)])
-        return
-    if BITS[code] == 4:
-        low, high = values.chunk(2, dim=2)
-        low.copy_((codes * 16) >> 4)
-        high.copy_(codes >> 4)
-    else:
-        values.copy_(codes)
-    values.mul_(scale.to(values.dtype))  # a product of two dtypes would allocate a converted copy
+    code_of(code).read(*_scales_and_codes(blocks, len(values)), values)

@@ -44,6 +44,11 @@ class Signs:
         """Bits of a code."""
         return self.m.bit_length()
 
+    @property
+    def block(self) -> int:
+        """Number of values in a block."""
+        return BLOCK * self.m
+
     def write(self, values: Tensor, scale: Tensor, planes: Tensor, scratch: Tensor, short: Short) -> None:
         """Write the ``scale`` (groups, 16, 1) and the ``planes`` (int8) of ``values`` (groups, 16, 128 m).
 
@@ -69,24 +74,45 @@ class Signs:
             bits = (in_eights >> number).bitwise_and_(1) if self.m > 1 else in_eights
             plane.copy_(bits.bitwise_left_shift_(shifts).sum(dim=1, dtype=torch.int8))
 
-    def add(self, scale: Tensor, planes: Tensor, totals: Sequence[tuple[Tensor, float]]) -> None:
-        """Add the values of ``scale`` and ``planes`` to each of some totals (groups, 16, 128 m), times its weight.
+    def read(self, scale: Tensor, planes: Tensor, values: Tensor) -> None:
+        """Write the ``values`` of a result of :meth:`write`."""
+        self.term(scale, planes, values.dtype).add_to(values.zero_(), 1.0)
+
+    def term(self, scale: Tensor, planes: Tensor, dtype: torch.dtype) -> Term:
+        """Unpack a result of :meth:`write`, to add it to totals of ``dtype``."""
+        bits = (planes.view(len(scale), self.bits, 1, -1) >> _shifts(scale.device)).bitwise_and_(1)
+        negative, *of_places = bits.view(len(scale), self.bits, GROUP, BLOCK).unbind(1)
+        places = None
+        if of_places:
+            for number, bit in enumerate(of_places[1:], 1):
+                of_places[0].add_(bit, alpha=2**number)
+            places = of_places[0].long().add_(torch.arange(0, self.block, self.m, device=scale.device))
+        return Term(negative.mul_(-2).add_(1).to(dtype), scale.to(dtype), places)
+
+
+@dataclass(frozen=True)
+class Term:
+    """Unpacked signs.
+
+    Attributes:
+        signs: ±1, shape (groups, 16, 128).
+        scale: shape (groups, 16, 1).
+        places: of the signs within their blocks; None if every value has one.
+    """
+
+    signs: Tensor
+    scale: Tensor
+    places: Tensor | None
+
+    def add_to(self, total: Tensor, weight: float) -> None:
+        """Add the values to ``total`` (groups, 16, 128 m), times ``weight``.
 
         Only products with ±1 may be fused with a sum, so all kinds of devices get the same bits.
         """
-        count, dtype = len(scale), totals[0][0].dtype
-        bits = (planes.view(count, self.bits, 1, -1) >> _shifts(scale.device)).bitwise_and_(1)
-        negative, *of_places = bits.view(count, self.bits, GROUP, BLOCK).unbind(1)
-        signs, scale = negative.mul_(-2).add_(1).to(dtype), scale.to(dtype)
-        if self.m == 1:
-            for total, weight in totals:
-                total.addcmul_(signs, scale * weight)
-            return
-        for number, bit in enumerate(of_places[1:], 1):
-            of_places[0].add_(bit, alpha=2**number)
-        places = of_places[0].long().view(-1, 1)
-        for total, weight in totals:
-            total.view(-1, self.m).scatter_add_(1, places, (signs * (scale * weight)).view(-1, 1))
+        if self.places is None:
+            total.addcmul_(self.signs, self.scale * weight)
+        else:
+            total.scatter_add_(2, self.places, self.signs * (self.scale * weight))
 
 
 def _shifts(device: torch.device) -> Tensor:
