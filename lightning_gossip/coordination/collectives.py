@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -28,10 +29,23 @@ def gathered(value: T) -> list[T]:
 def gathered_bytes(data: bytes) -> list[bytes]:
     """Return the bytes of all ranks, which must have the same length; a collective."""
     mine = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(collective_device())
+    return [row.numpy().tobytes() for row in gathered_rows(mine).cpu()]
+
+
+def gathered_json(value: Any) -> list[Any]:
+    """Return the values of all ranks, as JSON carries them; a collective, with fewer waits than :func:`gathered`."""
+    text = json.dumps(value).encode()
+    if group_size() == 1:
+        return [json.loads(text)]
+    longest = max(map(int.from_bytes, gathered_bytes(len(text).to_bytes(8))))
+    return list(map(json.loads, gathered_bytes(text.ljust(longest))))
+
+
+def gathered_rows(small: Tensor) -> Tensor:
+    """Return a small tensor (1-D) of each rank as a row; a collective."""
     # gloo gathers in a ring, with a round trip for each further rank; sending to all at once takes one
-    is_ring = mine.is_cpu and group_size() > 2
-    rows = all_to_all(mine.repeat(group_size())) if is_ring else start_all_gather(mine)()
-    return [row.numpy().tobytes() for row in rows.cpu()]
+    is_ring = small.is_cpu and group_size() > 2
+    return all_to_all(small.repeat(group_size())) if is_ring else start_all_gather(small)()
 
 
 _group: ContextVar[dist.ProcessGroup | None] = ContextVar("group", default=None)
