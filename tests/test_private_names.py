@@ -85,7 +85,7 @@ OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
     _getframe _replace
-    _membership _replaced _save_with_barrier
+    _membership _replaced
     _epoch _fork _notebook _of_ _spawn _step
 """
 """What else the search finds: names of torch, of Python and of the package itself, and parts of names."""

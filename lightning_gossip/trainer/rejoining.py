@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.elastic import ElasticMembership
+from lightning_gossip.replica.frozen import Held
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
 from lightning_gossip.trainer.internals import ranks
 from lightning_gossip.trainer.internals.names import MisconfigurationException
@@ -16,8 +17,8 @@ from lightning_gossip.trainer.run_strategy import RunStrategy
 
 def offer_state(strategy: RunStrategy, checkpoints: Checkpoints) -> None:
     """Let processes join between two steps of this rank, from now on."""
-    run, is_ready = strategy.running, partial(ranks.is_between_steps, strategy.module.trainer)
-    run.membership.offer_state(partial(state_of, strategy, checkpoints), is_ready, run.exchange.joins_together)
+    is_ready = partial(ranks.is_between_steps, strategy.module.trainer)
+    strategy.running.offer_state(partial(state_of, strategy, checkpoints), is_ready)
 
 
 def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
@@ -33,7 +34,7 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
     """Continue from a donor's :func:`state_of`; return the checkpoint in it for Lightning."""
     strategy.running.check_joining(strategy.module, membership.record.identity)
     try:
-        state = membership.fetch_state()
+        state = membership.fetch_state(Held(strategy.module))
     except (pickle.UnpicklingError, AttributeError) as error:
         raise MisconfigurationException(
             "A checkpoint of this training contains objects that a joining rank cannot load. Save only tensors,"
@@ -41,5 +42,6 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
         ) from error
     if strategy.batches is not None:
         strategy.batches.continue_at(state)
+        membership.take_place_among(state["dealt"])
     checkpoints.saved, checkpoints.entry = dict(state["saved"]), {"state": state["training"]}
     return state["checkpoint"]

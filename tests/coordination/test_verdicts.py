@@ -8,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import torch
 from torch.distributed import HashStore
 from waiting import until
 
@@ -16,9 +17,10 @@ from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, Fa
 from lightning_gossip.coordination.store import server
 from lightning_gossip.host import lifelines, process_id
 from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.membership.fixed import Place
+from lightning_gossip.membership.fixed import FrontEnd, Place
 from lightning_gossip.membership.process_groups import OwnGroup
 from lightning_gossip.parameter_server.server import process as shard
+from lightning_gossip.replica.frozen import Held
 from lightning_gossip.transport.pairwise.shared_memory import LocalBuffer, RemoteBuffer
 
 pytestmark = pytest.mark.faults
@@ -106,13 +108,15 @@ def test_a_rank_that_lost_its_donor_keeps_its_actions_and_hears_requests(monkeyp
     store, ran = HashStore(), []
     store.set("process/1.0", "ended|1|0")
     fault_tolerance = FaultTolerance(1, TIMEOUT, "host|2|0", lambda process: process.startswith("ended"))
-    membership = ElasticMembership(Place(lambda: store, 1, 2), fault_tolerance, TIMEOUT, lambda: 0, OwnGroup(1))
+    membership = ElasticMembership(
+        Place(lambda: store, 1, 2), fault_tolerance, TIMEOUT, FrontEnd(lambda: 0), OwnGroup(1)
+    )
     membership.actions.register("save", lambda: ran.append("save"))
     position = {"barriers": 0, "committed": 0, "actions": 3, "synchronous": False}
     states = iter([None, {"donor": 0, "members": [0], "position": position, "agreed": {}}])
-    monkeypatch.setattr(membership, "_ask_donor", lambda: next(states))
+    monkeypatch.setattr(membership, "_ask_donor", lambda held: next(states))
     with closing(membership):
-        membership.fetch_state()
+        membership.fetch_state(Held(torch.nn.Module()))
         assert membership.coordinator.incarnation == 2
         store.set("call/3", "save")
         until(lambda: membership.actions.called == "save", 5)

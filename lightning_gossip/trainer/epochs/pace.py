@@ -62,7 +62,7 @@ class Pace:
             age = min(time.monotonic() - self._latest.read_at, 2 * LOOK) + LOOK / 2 + max([0, *paces]) / length / 2
             if ahead := lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))):
                 pause = min(ahead, 2 * max(paces) / length)
-                with self._membership.waiting():
+                with self._membership.front_end.waiting():
                     self._membership.coordinator.wait(threading.Event(), time.monotonic() + pause)
                 self.paused += pause
         self._began = time.monotonic()

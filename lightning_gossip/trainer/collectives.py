@@ -1,0 +1,105 @@
+"""The collectives that Lightning and programs call on a strategy.
+
+A barrier of the run comes first, which waits for slow ranks and detects dead ones. Small values travel with it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lightning_gossip.trainer.internals.names import DDPStrategy, ReduceOp
+from lightning_gossip.trainer.logged_numbers import is_number, reduced
+from lightning_gossip.trainer.run_strategy import RunStrategy
+
+T = TypeVar("T")
+
+_AFTER_A_BARRIER, _AFTER_A_SAVE = "run-stage", "Trainer.save_checkpoint"
+_BEFORE_A_GATHER = "train_dataloader()", "val_dataloader()"
+"""Names of Lightning's barriers that only repeat another, and would each cost a round trip.
+
+Only the name tells them from a program's barrier, which must wait even right after another one: a rank may have written
+a file between the two. If Lightning renames one, it is made again, and no result changes.
+"""
+
+
+def barrier(strategy: RunStrategy, name: str | None, saves_end_with_one: bool) -> None:
+    """Wait for all ranks, unless they have just met, or are about to."""
+    gathers = name in _BEFORE_A_GATHER and strategy.batches is not None and strategy.batches.runs_ahead
+    if strategy.is_alone or name == _AFTER_A_BARRIER or (name == _AFTER_A_SAVE and saves_end_with_one) or gathers:
+        return
+    if strategy.current_run is not None and strategy.current_run.membership.backend != "nccl":
+        strategy.wait(f"barrier {name}")
+    else:  # NCCL's barrier also waits for the device
+        strategy.collective(f"barrier {name}", partial(DDPStrategy.barrier, strategy, name))
+
+
+def broadcast(strategy: RunStrategy, value: T, source: int, caller: str) -> T:
+    """Return the value of the rank ``source``. A joining rank finds those of the start by their ``caller``."""
+    if strategy.is_alone:
+        return value
+    collective = partial(DDPStrategy.broadcast, strategy, value, source)
+    if (run := strategy.current_run) is None:
+        return collective()
+    strategy.before_collective("broadcast")
+    return run.membership.at_start(caller, partial(run.membership.broadcast, value, source, collective), value)
+
+
+def reduce(strategy: RunStrategy, group: Any | None, reduce_op: ReduceOp | str | None, tensor: Tensor) -> Tensor:
+    """Return the reduction over all ranks; over those of this replica while each replica is evaluated by itself."""
+    if strategy.is_alone:
+        return tensor
+    over, trainer = partial(DDPStrategy.reduce, strategy), strategy.trainer
+    if (run := strategy.current_run) is not None and group is None:
+        if run.ranks is not None and strategy.options.evaluate == "replica" and trainer and trainer.evaluating:
+            return over(tensor.clone(), run.ranks.group, reduce_op)
+        strategy.before_collective("reduce")
+        numbers = run.membership.plain_values(tensor.item() if is_number(tensor, reduce_op) else None, "reduce")
+        if numbers and None not in numbers:
+            return reduced(numbers, tensor, str(reduce_op))
+    return strategy.collective("reduce", lambda: over(tensor.clone(), group, reduce_op))
+
+
+def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_grads: bool) -> Tensor:
+    """Return the tensors of all ranks, stacked."""
+    if strategy.is_alone:
+        return tensor
+    if strategy.current_run is not None and group in (None, dist.group.WORLD):  # gloo would abort the process
+        strategy.before_collective("all_gather")
+        shapes = strategy.current_run.membership.collect(tuple(tensor.shape), "all_gather")
+        if len(set(shapes)) > 1:
+            if _evens_out_rows(strategy, shapes) and not sync_grads:
+                return _gather_rows(strategy, tensor, [shape[0] for shape in shapes])
+            raise ValueError(
+                f"`all_gather` needs the same shape on all ranks, got {shapes}. Pad the tensors, or set"
+                " `dealt=False` if ranks have trained different numbers of batches."
+            )
+    return strategy.collective("all_gather", partial(DDPStrategy.all_gather, strategy, tensor, group, sync_grads))
+
+
+def _evens_out_rows(strategy: RunStrategy, shapes: list[tuple[int, ...]]) -> bool:
+    """Whether tensors of these shapes are the outputs of unequal shares, of which DDP gives all the same."""
+    in_rows = all(shapes) and len({shape[1:] for shape in shapes}) == 1
+    is_unequal = (batches := strategy.batches) is not None and (batches.is_on_demand or batches.sizes.differ)
+    return is_unequal and in_rows and sum(shape[0] for shape in shapes) % len(shapes) == 0
+
+
+def _gather_rows(strategy: RunStrategy, tensor: Tensor, lengths: list[int]) -> Tensor:
+    """Return the rows of all ranks in equal parts, one for each rank."""
+    padded = tensor.new_zeros(max(lengths), *tensor.shape[1:])
+    padded[: len(tensor)] = tensor.detach()
+    parts = strategy.collective("all_gather", partial(DDPStrategy.all_gather, strategy, padded))
+    rows = torch.cat([part[:length] for part, length in zip(parts, lengths, strict=True)])
+    return rows.unflatten(0, (len(lengths), -1))
+
+
+def decide(strategy: RunStrategy, decision: bool, needs_all: bool) -> bool:
+    """Return whether the decision is True on all ranks, or on any. Lightning's own method counts lost ranks too."""
+    if not strategy.survives:  # Lightning's own `ReduceOp` would need a collective
+        votes = int(strategy.reduce(torch.tensor(int(decision), device=strategy.root_device), reduce_op="sum"))
+        return votes == strategy.world_size if needs_all else votes > 0
+    return (all if needs_all else any)(strategy.gather(bool(decision), "a decision"))
