@@ -53,6 +53,12 @@ def socket_descriptors() -> Iterable[int]:
     return _HANDLES if WINDOWS else [each.fd for each in psutil.Process().net_connections("tcp")]
 
 
+def check_folder(argument: str, folder: str) -> None:
+    """Raise ``ValueError`` for a URL on Windows, where Lightning and TensorBoard would add backslashes to it."""
+    if WINDOWS and "://" in folder:
+        raise ValueError(f"`{argument}` cannot be a URL on Windows, got {folder!r}. Give a local folder, or use WSL.")
+
+
 def check_start_method(start_method: str) -> None:
     """Raise ``ValueError`` if this system cannot start processes in that way."""
     if WINDOWS and start_method.startswith("fork"):

@@ -98,6 +98,7 @@ def test_a_writer_opened_before_the_rank_was_known_is_replaced(
     logger.finalize("success")
 
 
+@pytest.mark.linux
 def test_a_remote_folder_is_written_to(as_process: AsProcess) -> None:
     for rank in (0, 1):
         as_process(rank)
