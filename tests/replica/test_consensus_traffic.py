@@ -16,6 +16,7 @@ from lightning_gossip.coordination.collectives import over
 from lightning_gossip.replica.consensus import mean, narrow
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.snapshots.signs import Signs
 from lightning_gossip.replica.tensors import digest
 
 SHAPES = {"wide": (200, 501), "turned": (300, 100), "bias": (100,)}
@@ -143,6 +144,32 @@ def test_weights_of_the_exact_mean(given, replicas, meant):
     values, _ = common(on_ranks(len(given), body))
     for name in SHAPES:
         np.testing.assert_allclose(values[name], exact(name, meant), atol=3e-7)
+
+
+@pytest.mark.parametrize("weights", [(1, 1, 1), (1, 2, 0, 5)])
+def test_a_small_mean_waits_for_no_ring(weights, monkeypatch):
+    monkeypatch.setattr(dist, "all_reduce", None)
+
+    def body(rank):
+        module = replica(rank)
+        del module["wide"], module["turned"]
+        return built(builder(module, weight=weights[rank]))
+
+    values, _ = common(on_ranks(len(weights), body))
+    np.testing.assert_allclose(values["bias"], exact("bias", weights), atol=3e-7)
+
+
+def test_replaced_weights_do_not_travel_as_signs_if_the_collective_is_repeated():
+    def body(rank):
+        consensus = Consensus(module := replica(2 + rank), watches=True)
+        consensus.averaging = Averaging(reference=lambda: (drawn(100), Signs(16)))
+        consensus.note()
+        module.load_state_dict(replica(rank).state_dict())
+        consensus.build()
+        return built(consensus)
+
+    values, _ = common(on_ranks(2, body))
+    np.testing.assert_allclose(values["wide"], exact("wide", (1, 1)), atol=0.004)
 
 
 def test_equal_tensors_are_not_sent():

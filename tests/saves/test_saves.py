@@ -25,6 +25,7 @@ def saves_of(rank, size):
 def test_a_tensor_is_found_whose_equal_on_another_rank_is_left_out_there(tmp_path):
     def body(rank):
         replica = {"all": torch.zeros(512), "some": torch.full((512,), float(rank == 0))}
+        replica["odd keys"] = {torch.float32: torch.ones(512), (1, 2): torch.ones(512), None: torch.ones(512)}
         saves_of(rank, 3).save(tmp_path / "last.ckpt", {}, lambda: replica)
         loaded = saves_of(rank, 3).load(tmp_path / "last.ckpt").replica
         torch.testing.assert_close({name: loaded[name] for name in replica}, replica)

@@ -64,6 +64,7 @@ def case(strategy, models, long=False, **arguments):
         case(LocalSGDStrategy, 0.133, long=True, period=3, wire_dtype="int4", min_replicas=1),
         case(DiLoCoStrategy, 0.133, long=True, period=3),
         case(ElasticGossipStrategy, 0.133, period=3, wire_dtype="int4"),
+        case(ElasticGossipStrategy, 0.133, period=3, delay=2, wire_dtype="int4"),  # one is in flight at the end
         case(ElasticGossipStrategy, 0.133, long=True, period=3, wire_dtype="int4", asynchronous=True),
         case(DownpourStrategy, 1, n_push=3, n_pull=3),
     ],
