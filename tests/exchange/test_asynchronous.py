@@ -242,25 +242,28 @@ def test_a_narrow_wire_equals_its_replay(
 
 
 def test_other_ranks_do_not_wait_for_a_slow_rank() -> None:
-    """Rank 0 ends its fifth step after the other ranks have finished."""
-    steps, finished = 80, [threading.Event() for _ in range(4)]
+    """Rank 0 stands in its step until each of the other ranks has made ten exchanges."""
+    exchanges, deadline = [0] * 4, time.monotonic() + 60
 
-    def body(rank: Rank) -> int:
+    def is_over() -> bool:
+        return min(exchanges[1:]) >= 10 or time.monotonic() > deadline
+
+    def body(rank: Rank) -> None:
         parameter = nn.Parameter(torch.zeros(1000))
         exchange = rank.asynchronous(Schedule("uniform", seed=1), ElasticMixing(0.5), {"theta": parameter})
-        for _ in range(steps):
+        while not is_over():
             exchange.begin_step()
             time.sleep(0.01)
-            if rank.rank == 0 and exchange.step == 5:
-                assert all(event.wait(30) for event in finished[1:])
+            if rank.rank == 0:
+                until(is_over, 70)
             exchange.end_step()
-        finished[rank.rank].set()
+            exchanges[rank.rank] = exchange.stats.exchanges * (time.monotonic() < deadline)
         exchange.finish()
         rank.coordinator.barrier("the end")
         exchange.close()
-        return exchange.stats.exchanges
 
-    assert np.mean(run_ranks(4, body)[1:]) > steps / 8
+    run_ranks(4, body)
+    assert min(exchanges[1:]) >= 10
 
 
 class Outer:
