@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from asynchronous_replay import replay
 from block_rounding import around, to_blocks
 from ranks import Rank, run_ranks
 from torch import nn
+from waiting import until
 
 from lightning_gossip.exchange.asynchronous import peers as peers_module
 from lightning_gossip.exchange.asynchronous.agreement import Message
