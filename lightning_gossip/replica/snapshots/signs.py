@@ -69,10 +69,10 @@ class Signs:
         for number, count in short:  # with the padding in its mean, a single value would need hundreds of rounds
             sums.view(-1)[number].mul_(BLOCK / -(-count // self.m))
         scale.copy_(sums.div_(BLOCK))
-        in_eights, shifts = codes.to(torch.int8).view(len(values), 8, -1), _shifts(values.device)
-        for number, plane in enumerate(planes.view(len(values), self.bits, -1).unbind(1)):
-            bits = (in_eights >> number).bitwise_and_(1) if self.m > 1 else in_eights
-            plane.copy_(bits.bitwise_left_shift_(shifts).sum(dim=1, dtype=torch.int8))
+        bits = codes.to(torch.int8).view(len(values), 1, 8, -1)
+        if self.m > 1:
+            bits = (bits >> _numbers(self.bits, values.device).unsqueeze(1)).bitwise_and_(1)
+        planes.copy_(bits.bitwise_left_shift_(_numbers(8, values.device)).sum(dim=2, dtype=torch.int8).view_as(planes))
 
     def read(self, scale: Tensor, planes: Tensor, values: Tensor) -> None:
         """Write the ``values`` of a result of :meth:`write`."""
@@ -80,7 +80,7 @@ class Signs:
 
     def term(self, scale: Tensor, planes: Tensor, dtype: torch.dtype) -> Term:
         """Unpack a result of :meth:`write`, to add it to totals of ``dtype``."""
-        bits = (planes.view(len(scale), self.bits, 1, -1) >> _shifts(scale.device)).bitwise_and_(1)
+        bits = (planes.view(len(scale), self.bits, 1, -1) >> _numbers(8, scale.device)).bitwise_and_(1)
         negative, *of_places = bits.view(len(scale), self.bits, GROUP, BLOCK).unbind(1)
         places = None
         if of_places:
@@ -115,5 +115,5 @@ class Term:
             total.scatter_add_(2, self.places, self.signs * (self.scale * weight))
 
 
-def _shifts(device: torch.device) -> Tensor:
-    return torch.arange(8, dtype=torch.int8, device=device).view(8, 1)
+def _numbers(count: int, device: torch.device) -> Tensor:
+    return torch.arange(count, dtype=torch.int8, device=device).view(count, 1)
