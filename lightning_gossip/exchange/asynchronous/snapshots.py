@@ -110,6 +110,7 @@ class Buffers:
         """Return the buffer for a purpose, which one thread uses at a time."""
         buffer, layout, device = self._on_host.get(key), current.layout, current.device
         if buffer is None or buffer.layout.fingerprint != layout.fingerprint:
+            # huge pages for the CPU, locked ones for a GPU
             memory = empty_bytes(layout.nbytes, HOST) if device == HOST else host_bytes(layout.nbytes, device)
             buffer = self._on_host[key] = FlatBuffer(layout, memory)
         return buffer

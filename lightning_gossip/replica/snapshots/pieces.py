@@ -143,6 +143,12 @@ def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> No
                 torch._foreach_copy_(pieces.changed_all(alike, batch, reads=False), pieces.read_all(sources, batch))
 
 
+def copy_one(target: Tensor, source: Tensor) -> Tensor:
+    """Do what :func:`copy_all` does for one tensor, and return ``target``."""
+    copy_all({"": target}, {"": source})
+    return target
+
+
 def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
     """Return the rows of ``tensor`` that contain a range of its elements, and the range within them."""
     width = tensor.numel() // len(tensor)
@@ -197,6 +203,4 @@ def host_empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
 
 def host_copy(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return a contiguous copy of an ordinary tensor in host memory, in ``dtype`` if given."""
-    copy = host_empty(tensor.shape, dtype or tensor.dtype)
-    copy_all({"": copy}, {"": tensor})
-    return copy
+    return copy_one(host_empty(tensor.shape, dtype or tensor.dtype), tensor)

@@ -39,16 +39,13 @@ class Pace:
 
     Args:
         membership: of this rank.
-
-    Attributes:
-        paused: seconds in the current epoch.
     """
 
     def __init__(self, membership: Membership) -> None:
         self._membership, self._latest = membership, membership.coordinator.latest_values
         self._durations: deque[float] = deque(maxlen=BATCHES)
         self._began: float | None = None  # of the last batch
-        self.paused = 0.0
+        self._paused = 0.0  # seconds in the current epoch
 
     def before_batch(self, batches: int, length: float) -> None:
         """Pause if this rank is ahead after ``batches`` of its ``length``; that is 1 on all ranks if one is unknown."""
@@ -64,12 +61,12 @@ class Pace:
                 pause = min(ahead, 2 * max(paces) / length)
                 with self._membership.front_end.waiting():
                     self._membership.coordinator.wait(threading.Event(), time.monotonic() + pause)
-                self.paused += pause
+                self._paused += pause
         self._began = time.monotonic()
 
     def end_share(self) -> float:
-        """Hold no rank back until the next batch; return :attr:`paused`, and count from 0."""
+        """Hold no rank back until the next batch; return the seconds of pauses since the last call."""
         if self._began is not None:
             self._latest.swap("share done", math.inf)
-        paused, self.paused, self._began = self.paused, 0.0, None
+        paused, self._paused, self._began = self._paused, 0.0, None
         return paused

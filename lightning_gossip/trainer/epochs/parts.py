@@ -49,7 +49,7 @@ class Parts:
         self.intervals = Intervals(trainer, run.membership, self.schedules, self.steps)
         self.requests = CheckpointRequests(trainer, run.membership)
         self.pace = Pace(run.membership) if self.runs_ahead and not ends_first else None
-        counts.keep_in_loop_state(trainer, "", dict, self._forget_collectives)
+        counts.keep_in_loop_state(trainer, "", dict, self._forget_collectives)  # no hook tells of the finder's load
 
     def steps(self) -> TrainingSteps | None:
         """Return the steps of the training while batches go on demand, and else None."""

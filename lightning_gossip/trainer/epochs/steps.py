@@ -79,9 +79,8 @@ class TrainingSteps:
     def _load(self, state: dict[str, Any]) -> None:
         self._position, self._is_loaded = _Position(**state), True
 
-    @property
-    def _here(self) -> _Position:
-        """The position, in the current epoch."""
+    def _locate(self) -> _Position:
+        """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""
         epoch, position = loaders.epoch_of(self._trainer), self._position
         if position.epoch != epoch or self._is_loaded:
             own = counts.counts_of(self._trainer)
@@ -125,20 +124,20 @@ class TrainingSteps:
     def _last(self) -> int:
         """The last position of the epoch or of the training."""
         most = self._trainer.max_steps
-        return (most != -1 and self._at(most - self._here.steps)) or self.share
+        return (most != -1 and self._at(most - self._locate().steps)) or self.share
 
     def _of_batch(self, later: int = 0) -> int | None:
         """Return the position after this rank's current batch, or its next one; None if there is none."""
         begun = self._dealing.begun(later)
         if begun is not None and (self._together or self._dealing.evens_out):
-            own = counts.counts_of(self._trainer).batches - self._here.batches + later
+            own = counts.counts_of(self._trainer).batches - self._locate().batches + later
             begun = own * len(self._dealing.queue.members)
         return None if begun is None else min(self.share, self._in_steps(begun))
 
     def in_epoch(self, with_batch: bool = False) -> int:
         """Return the epoch's steps that are done, or will be ``with_batch``; one for a batch, with any optimizers."""
         if not with_batch:
-            return self._windows(self._here.done)
+            return self._windows(self._locate().done)
         return self._windows(
             self._last if self._of_batch(1) is None or self.reaches_max_steps else self._of_batch() or 0
         )
@@ -152,7 +151,7 @@ class TrainingSteps:
 
     def _begin_batch(self, then: Callable[[], None]) -> None:
         self._dealing.begin_batch()
-        position, after = self._here, min(self._of_batch() or 1, self._last)
+        position, after = self._locate(), min(self._of_batch() or 1, self._last)
         while position.done < after - 1 and not (self.pending or self._due_at(position.done + 1)):
             position.done += 1
         self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
@@ -169,7 +168,7 @@ class TrainingSteps:
 
     def advance(self, reached: int = 0) -> None:
         """Count up to the position of this rank's batches, or to ``reached``, unless an action is due before it."""
-        position, self._reached = self._here, max(self._reached, reached)
+        position, self._reached = self._locate(), max(self._reached, reached)
         while position.done < self._reached and not self.pending:
             position.done += 1
         self._show(position.logged + self._windows(position.done))
@@ -183,7 +182,7 @@ class TrainingSteps:
 
     def _log_step(self) -> None:
         """Give loggers the latest values for each step that is due and has none."""
-        position, every = self._here, vars(self._trainer)["log_every_n_steps"]
+        position, every = self._locate(), vars(self._trainer)["log_every_n_steps"]
         step = position.logged + self._windows(position.done)
         for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
             counts.log_step(self._trainer, due - 1)
@@ -212,12 +211,12 @@ class TrainingSteps:
     @property
     def pending(self) -> list[str]:
         """Names of the checkpoints and the validation that are due at this rank's position."""
-        position = self._here
+        position = self._locate()
         return self._due_at(position.done) if position.done > position.acted else []
 
     def until_consensus(self) -> float:
         """Return the number of batches of all ranks until a validation or the training's end; ``inf`` if unknown."""
-        trainer, (every, earlier), done = self._trainer, self._validates_every, self._here.done
+        trainer, (every, earlier), done = self._trainer, self._validates_every, self._locate().done
         position = self._last if self.stops_early or trainer.current_epoch + 1 == trainer.max_epochs else math.inf
         if every < math.inf and counts.validates_in_epoch(trainer):
             due = done + every - (earlier + done) % every
@@ -228,13 +227,16 @@ class TrainingSteps:
 
     @property
     def vote(self) -> tuple[int, int, int]:
-        """This rank's position, its ``global_step``, and the position up to which it knows of actions."""
-        return self._here.done, self._steps, self._here.acted
+        """This rank's position, its ``global_step``, and the position up to which it knows of actions.
+
+        A plain tuple, because it travels with a barrier.
+        """
+        return self._locate().done, self._steps, self._locate().acted
 
     @contextmanager
     def at(self, done: int, steps: int, acts: bool = False) -> Iterator[None]:
         """Move on to a position of all ranks, for an action in the context; ``acts``: it is the one due there."""
-        position = self._here
+        position = self._locate()
         position.done, self._steps = max(position.done, done), max(self._steps, steps)
         position.acted = max(position.acted, done * acts)
         self._show(position.logged + self._windows(position.done))
@@ -250,7 +252,9 @@ class TrainingSteps:
     def reached(self) -> int:
         """The position at which the epoch ends if no rank gets further than this one."""
         return (
-            self._last if self.reaches_max_steps or self._of_batch(1) is None else max(self._here.done, self._reached)
+            self._last
+            if self.reaches_max_steps or self._of_batch(1) is None
+            else max(self._locate().done, self._reached)
         )
 
     @property
@@ -260,7 +264,7 @@ class TrainingSteps:
 
     def show_end(self) -> None:
         """Set the counters as DDP has them after the last batch of an epoch."""
-        position = self._here
+        position = self._locate()
         logged = position.logged + self._windows(position.done)
         counts.set_counts(self._trainer, counts.Counts(position.batches + position.done, self._steps, logged))
 

@@ -100,7 +100,8 @@ class UnequalShares(_Way):
     A rank without further batches waits at the end of the epoch, and takes part in each validation and checkpoint of
     the others. If ranks have their own pace, the first one that is due calls the others, and they use its counters. A
     rank that reaches the same count later starts no other barrier. Once all are at their last batch, they continue with
-    the largest counters, and one rank that is due is enough.
+    the largest counters, and one rank that is due is enough. :class:`~.intervals.Intervals` cannot do this: it needs
+    a step of the whole training, which only a queue of batches provides.
 
     Args:
         parts: of this rank's ``fit``.
