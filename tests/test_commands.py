@@ -46,7 +46,11 @@ def run(program: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules after import")  # other tests import the benchmarks
-@pytest.mark.parametrize("command", commands(), ids=" ".join)
+@pytest.mark.parametrize(
+    "command",
+    [pytest.param(each, marks=[pytest.mark.linux] * ("benchmarks.thesis" in each[0])) for each in commands()],
+    ids=" ".join,
+)
 def test_a_documented_command_has_valid_arguments(
     command: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,7 +89,7 @@ class SlowCopy(Staged):
         return None
 
 
-@pytest.mark.parametrize("same_host", [False, True])
+@pytest.mark.parametrize("same_host", [False, pytest.param(True, marks=pytest.mark.linux)])
 @pytest.mark.parametrize("delay", [0, 1])
 def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
     monkeypatch: pytest.MonkeyPatch, delay: int, same_host: bool

@@ -141,7 +141,7 @@ def wrong(tmp_path: Path) -> list[tuple[list[str], str]]:
         (["--parameters", "1B", *OPTIONS[:4], "--measure"], "`measure` needs a model of at most 250,000,000 param"),
         (
             ["--checkpoint", str(missing), *OPTIONS],
-            f"`checkpoint` must be a file from torch.save, got '{missing}",
+            f"`checkpoint` must be a file from torch.save, got {repr(str(missing))[:-1]}",
         ),
         (["--checkpoint", str(tmp_path / "text.ckpt"), *OPTIONS], "`checkpoint` must be a file that torch.load(weig"),
         (["--checkpoint", str(tmp_path / "empty.ckpt"), *OPTIONS], "`checkpoint` must contain the state_dict of a"),

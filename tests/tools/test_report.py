@@ -334,7 +334,7 @@ def test_a_run_that_diverged_at_once_stays_in_the_table(tmp_path: Path) -> None:
     assert "| a\\|b |" in as_markdown(pd.DataFrame([row]))
 
 
-@pytest.mark.parametrize("name", ["lr_$LR_$SEED", "_first <b>*try*"])
+@pytest.mark.parametrize("name", ["lr_$LR_$SEED", pytest.param("_first <b>*try*", marks=pytest.mark.linux)])
 def test_names_of_runs_and_tags_stay_text(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = []
     draw_text = RendererAgg.draw_text

@@ -28,7 +28,7 @@ class SimulatedRank:
 
     def __init__(self, rank, values):
         self.place, self.values = SimpleNamespace(rank=rank), values
-        self.coordinator = self.latest_values = self
+        self.coordinator = self.latest_values = self.front_end = self
         self.read_at, self.batches, self.pace = 0.0, 0, pace.Pace(self)
 
     def swap(self, name, value):

@@ -46,7 +46,9 @@ def test_names_are_registered_in_whichever_order_the_two_are_imported(imports: s
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.parametrize("start", ["", "_spawn", "_fork", "_notebook"])
+@pytest.mark.parametrize(
+    "start", ["", "_spawn", *(pytest.param(s, marks=pytest.mark.linux) for s in ("_fork", "_notebook"))]
+)
 def test_names_with_ddp_select_the_same_strategies(name: str, start: str) -> None:
     """scvi-tools checks `"ddp" in strategy` before it adds its own sampler."""
     registry = pl.strategies.StrategyRegistry

@@ -119,7 +119,7 @@ def test_a_failed_link_ends_its_thread_without_being_closed() -> None:
     until(lambda: all(thread.name != "link-a-b" for thread in threading.enumerate()))
 
 
-@pytest.mark.parametrize("shared_memory", [True, False])
+@pytest.mark.parametrize("shared_memory", [pytest.param(True, marks=pytest.mark.linux), False])
 def test_peers_that_share_memory_close_their_link(shared_memory: bool) -> None:
     def link_threads(prefix: str) -> int:
         return sum(thread.name.startswith(prefix) for thread in threading.enumerate())
