@@ -45,7 +45,7 @@ def broadcast(strategy: RunStrategy, value: T, source: int, caller: str) -> T:
     collective = partial(DDPStrategy.broadcast, strategy, value, source)
     if (run := strategy.current_run) is None:
         return collective()
-    strategy.before_collective("broadcast")
+    _note(strategy, "broadcast")
     return run.membership.at_start(caller, partial(run.membership.broadcast, value, source, collective), value)
 
 
@@ -57,7 +57,7 @@ def reduce(strategy: RunStrategy, group: Any | None, reduce_op: ReduceOp | str |
     if (run := strategy.current_run) is not None and group is None:
         if run.ranks is not None and strategy.options.evaluate == "replica" and trainer and trainer.evaluating:
             return over(tensor.clone(), run.ranks.group, reduce_op)
-        strategy.before_collective("reduce")
+        _note(strategy, "reduce")
         numbers = run.membership.plain_values(tensor.item() if is_number(tensor, reduce_op) else None, "reduce")
         if numbers and None not in numbers:
             return reduced(numbers, tensor, str(reduce_op))
@@ -69,7 +69,7 @@ def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_gr
     if strategy.is_alone:
         return tensor
     if strategy.current_run is not None and group in (None, dist.group.WORLD):  # gloo would abort the process
-        strategy.before_collective("all_gather")
+        _note(strategy, "all_gather")
         shapes = strategy.current_run.membership.collect(tuple(tensor.shape), "all_gather")
         if len(set(shapes)) > 1:
             if _evens_out_rows(strategy, shapes) and not sync_grads:
@@ -79,6 +79,12 @@ def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_gr
                 " `dealt=False` if ranks have trained different numbers of batches."
             )
     return strategy.collective("all_gather", partial(DDPStrategy.all_gather, strategy, tensor, group, sync_grads))
+
+
+def _note(strategy: RunStrategy, name: str) -> None:
+    """Tell the batches of a collective, which in a step asks for equal numbers of them."""
+    if strategy.batches is not None:
+        strategy.batches.before_collective(name)
 
 
 def _evens_out_rows(strategy: RunStrategy, shapes: list[tuple[int, ...]]) -> bool:
