@@ -14,6 +14,7 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 | ``0.1.0`` | a851ebe |
 | ``0.2.0`` | 1683b8c |
 | ``0.3.0`` | 8244676, the release |
+| ``0.4.0`` | that release |
 | ``<version>+<commit>`` | that commit |
 """
 
@@ -258,5 +259,5 @@ def is_exact(value: Tensor) -> bool:
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:] or EXAMPLES:
+    for each in sys.argv[1:] or [name for name in EXAMPLES if name != "diloco"]:  # that needs the defaults of 0.3.0
         store(each)
