@@ -71,9 +71,9 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add("--delay", type=int, default=0, help="steps from posting an exchange to applying it")
     add(
         "--wire-dtype",
-        choices=("float32", "bfloat16", "float16", "int8", "int4"),
+        choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
-        help="numbers that replicas send; not for all-reduce and downpour",
+        help="numbers that replicas send; not for all-reduce and downpour. auto follows the link, with --period auto",
     )
     add("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits for a slow one")
     add(
