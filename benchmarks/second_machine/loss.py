@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import argparse
 import copy
+from collections.abc import Sequence
 from functools import partial
-from statistics import fmean, median
+from statistics import fmean, median, mode
 from typing import Any
 
 import lightning.pytorch as pl
@@ -56,7 +57,13 @@ BITS = 4.25
 
 
 class PacedFineTuning(Paced, FineTuned):
-    """Trains all weights, with steps of a given time."""
+    """Trains all weights, with steps of a given time, and notes the code of each round: m, or 0 for 4 bits."""
+
+    codes: Sequence[int] = ()
+
+    def on_train_end(self) -> None:
+        if (exchange := getattr(self.trainer.strategy, "exchange", None)) is not None:
+            self.codes = [entry.get("code", 0) for entry in exchange.record]
 
 
 def prepare(name: str) -> tuple[Any, Labelled, Labelled]:
@@ -85,7 +92,7 @@ def fit(task: Any, batches: int, lr: float, seed: int, options: dict[str, Any], 
     seconds = timed_fit(trainer, module, DataLoader(data, BATCH, shuffle=True))
     with torch.no_grad():
         losses = [float(loss(logits(module.network, x), y)) for x, y in TensorLoader(held_out, 32)]
-    return {"seconds": seconds, "loss": fmean(losses)}
+    return {"seconds": seconds, "loss": fmean(losses), "code": mode(module.codes) if module.codes else None}
 
 
 def link_of(setup: str, mbit: float) -> Link:
@@ -121,7 +128,7 @@ def measure(args: argparse.Namespace) -> None:
 
 def figure(rows: list[Row]) -> Figure:
     """Return the final loss against the time of the whole training: means, and the range over seeds."""
-    made = new_figure(6.8, 3.6)
+    made = new_figure(6.8, 5.0)
     measured = [name for name in PAIRS if find(rows, {"setup": name})]
     far = [name for name in measured if name.startswith("far")]
     axes, (seconds, found) = made.subplots(), alone(rows, (far or measured)[0])
@@ -134,7 +141,8 @@ def figure(rows: list[Row]) -> Figure:
         if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
             took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
             second = "an equal machine" if slower == 1 else f"one {slower} times slower"
-            label = f"with {second}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f} times sooner"
+            how = f"{'auto' if 'auto' in name else 'int4'}{', min_replicas' * ('elastic' in name)}"
+            label = f"{second}, {how}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f} times sooner"
             bar = [[reached - min(ends[1])], [max(ends[1]) - reached]]
             axes.errorbar(took, reached, bar, fmt="o", color=colour, label=label)
             axes.plot([took, took * gain], [reached] * 2, ":", color=colour)
