@@ -349,3 +349,21 @@ def test_a_single_rank_exchanges_nothing() -> None:
         return exchange.stats.bytes_sent
 
     assert run_ranks(1, body) == [0]
+
+
+@pytest.mark.parametrize("steps", [(4, 4), (4, 7)], ids=["in flight", "applied by one"])
+def test_finishing_for_the_mean_keeps_it_and_moves_no_replica_without_need(steps):
+    def body(rank):
+        parameter = nn.Parameter(torch.full((3,), 4.0 * rank.rank))
+        exchange = rank.exchange(Schedule("matching", period=4), ElasticMixing(0.5), {"theta": parameter}, delay=3)
+        for _ in range(steps[rank.rank]):
+            exchange.begin_step()
+            exchange.end_step()
+        exchange.pause()
+        rank.coordinator.barrier("the end")
+        exchange.continue_from(max(steps))
+        exchange.finish_for_mean()
+        exchange.close()
+        return float(parameter.detach()[0]), exchange.stats.exchanges
+
+    assert run_ranks(2, body) == ([(0, 1), (4, 1)] if steps == (4, 4) else [(2, 1), (2, 1)])
