@@ -44,6 +44,8 @@ class Case:
         lr: highest learning rate.
         model: its name.
         is_random: whether the weights start from random values.
+        outer_lr: factor of the mean in a round.
+        dtype: to which a replica is rounded after each change.
     """
 
     batches: tuple[int, ...] = (BATCH, BATCH)
@@ -53,6 +55,8 @@ class Case:
     lr: float = 1e-4
     model: str = "EleutherAI/pythia-14m"
     is_random: bool = False
+    outer_lr: float = 1.0
+    dtype: torch.dtype = torch.float32
 
     @property
     def cycle(self) -> float:
@@ -63,19 +67,25 @@ class Case:
 
 
 ALONE: dict[str, Any] = {"batches": (BATCH,), "lr": 5e-5}
-LARGE: dict[str, Any] = {"model": "EleutherAI/pythia-70m"}
+LARGE: dict[str, Any] = {"model": "EleutherAI/pythia-70m", "lr": 5e-6}
 RANDOM: dict[str, Any] = {"is_random": True, "lr": 1e-3}
+NARROW: dict[str, Any] = {"dtype": torch.bfloat16, "lr": 2e-4}
 CASES = {
-    **{f"small:alone-{steps}": Case(steps=steps, **ALONE) for steps in (200, 400)},
+    **{f"small:alone-{steps}": Case(steps=steps, **ALONE) for steps in (200, 400, 800)},
     "small:200": Case(transfer=200, m=16),
     "small:400": Case(transfer=400, m=32),
     "small:700": Case(transfer=700, m=64),
     "small:four": Case((BATCH,) * 4, transfer=50, m=8),
+    "small:four-faster": Case((BATCH,) * 4, transfer=50, m=8, lr=2e-4),
+    "small:four-longer": Case((BATCH,) * 4, transfer=50, m=8, outer_lr=1.5),
+    "small:four-ddp": Case((4 * BATCH,)),
     "small:unequal": Case((BATCH, 1), transfer=200, m=16),
     **{f"large:alone-{steps}": Case(steps=steps, **ALONE | LARGE) for steps in (80, 160)},
-    "large:200": Case(transfer=200, m=16, steps=80, **LARGE),
+    "large:200": Case(transfer=200, m=16, steps=80, **LARGE | {"lr": 2e-5}),
     **{f"random:alone-{steps}": Case(steps=steps, **ALONE | RANDOM) for steps in (200, 400)},
     "random:50": Case(transfer=50, m=1, **RANDOM),
+    **{f"bfloat16:alone-{steps}": Case(steps=steps, **ALONE | NARROW) for steps in (200, 400)},
+    "bfloat16:200": Case(transfer=200, m=16, **NARROW),
 }
 """By name, which begins with that of the task."""
 
@@ -133,13 +143,15 @@ class Training:
         case, share = self.case, self.made / self.case.steps
         lr = case.lr * min((self.made + 1) / (0.05 * case.steps), 0.5 + 0.5 * math.cos(math.pi * share))
         batches = self.order[self.made].split(case.batches)
-        for model, optimizer, rows in zip(self.models, self.optimizers, batches, strict=True):
+        for model, optimizer, rows, replica in zip(self.models, self.optimizers, batches, self.replicas, strict=True):
+            replica.copy_(replica.to(case.dtype))
             optimizer.param_groups[0]["lr"] = lr
             tokens, labels = self.text.part(rows)
             loss(logits(model, tokens), labels).backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
+            replica.copy_(replica.to(case.dtype))
         self.made += 1
         number, rest = divmod(self.made, delay := max(2, math.ceil(case.cycle / PARTS)))
         if len(self.models) > 1 and not rest:
@@ -154,7 +166,7 @@ class Training:
             for vector in (self.global_parameters, self.is_weight, *self.replicas)
         )
         mean, sent = self.exchange([part - start for part in parts], is_weight)
-        start += mean
+        start += mean.mul_(self.case.outer_lr)
         return [(part, mean - own) for part, own in zip(parts, sent, strict=True)]
 
     def exchange(self, differences: list[Tensor], is_weight: Tensor) -> tuple[Tensor, list[Tensor]]:
