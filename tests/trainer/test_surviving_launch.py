@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -118,8 +119,21 @@ def test_sigterm_on_the_launching_process_ends_the_run(tmp_path: Path) -> None:
     assert len(ended.endings()) == 4
 
 
+@pytest.fixture
+def popen() -> Any:
+    """Start processes that end with the test: if it fails, ranks would train on, and their store would stay."""
+    with ExitStack() as stack:
+
+        def start(*arguments: Any, **options: Any) -> subprocess.Popen[str]:
+            process = stack.enter_context(subprocess.Popen(*arguments, **options))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
 @pytest.mark.long
-def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: Path) -> None:
+def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: Path, popen: Any) -> None:
     """docs/howto/lost_machines.md describes this start: a store, and torch's variables.
 
     The run begins without the missing rank.
@@ -129,26 +143,26 @@ def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: 
     environment = {**LEAN, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), VARIABLE: "True"}
     arguments = ["--timeout", 20, "--min-replicas", 2, *SURVIVING[4:], "--start-seconds", 20]
     command = [sys.executable, str(PROGRAMS / "train.py"), str(tmp_path), *map(str, arguments)]
-    with subprocess.Popen(store, stdout=subprocess.DEVNULL) as server:
-        ranks = [
-            subprocess.Popen(
-                [*command, "--fault", "SIGKILL:1:10"],
-                env=environment | {"LOCAL_RANK": str(rank)},
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-            )
-            for rank in (0, 1, 3)
-        ]
-        printed = [rank.communicate(timeout=150)[0] for rank in ranks]
-        assert [rank.returncode for rank in ranks] == [0, -signal.SIGKILL, 0], printed
-        assert server.wait(10) == 0, "it ends with the last rank"
+    server = popen(store, stdout=subprocess.DEVNULL)
+    ranks = [
+        popen(
+            [*command, "--fault", "SIGKILL:1:10"],
+            env=environment | {"LOCAL_RANK": str(rank)},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        for rank in (0, 1, 3)
+    ]
+    printed = [rank.communicate(timeout=150)[0] for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [0, -signal.SIGKILL, 0], printed
+    assert server.wait(10) == 0, "it ends with the last rank"
     check(Ended(tmp_path, 0, "".join(printed)), (0, 3))
     assert "rank 2 lost at step 0 (no process came within 20 s); 3 of 4 go on" in printed[0], printed[0]
 
 
 @pytest.mark.long
-def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: Path) -> None:
+def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: Path, popen: Any) -> None:
     """Rank 0 is killed and started by hand.
 
     A second process for a running rank ends with an error that names the first.
@@ -161,22 +175,22 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
 
     def start(rank: int) -> subprocess.Popen[str]:
         output: Any = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        return subprocess.Popen(command, env=environment | {"LOCAL_RANK": str(rank)}, **output)
+        return popen(command, env=environment | {"LOCAL_RANK": str(rank)}, **output)
 
-    with subprocess.Popen(store, stdout=subprocess.DEVNULL) as server:
-        ranks = [start(rank) for rank in range(3)]
-        first, *_ = [wait_for(ranks[rank], tmp_path / f"training_{rank}") for rank in range(3)]
-        ranks[0].kill()
-        ranks.append(start(0))
-        second = start(1)
-        refused = second.communicate(timeout=60)[0]
-        wait_for(ranks[1], tmp_path / "training_0", other_than=first)
-        (tmp_path / "enough").touch()
-        printed = [process.communicate(timeout=150)[0] for process in ranks]
-        assert [process.returncode for process in ranks] == [-signal.SIGKILL, 0, 0, 0], printed
-        assert second.returncode == 1
-        assert "rank 1 is already running, as process" in refused
-        assert server.wait(10) == 0
+    server = popen(store, stdout=subprocess.DEVNULL)
+    ranks = [start(rank) for rank in range(3)]
+    first, *_ = [wait_for(ranks[rank], tmp_path / f"training_{rank}") for rank in range(3)]
+    ranks[0].kill()
+    ranks.append(start(0))
+    second = start(1)
+    refused = second.communicate(timeout=60)[0]
+    wait_for(ranks[1], tmp_path / "training_0", other_than=first)
+    (tmp_path / "enough").touch()
+    printed = [process.communicate(timeout=150)[0] for process in ranks]
+    assert [process.returncode for process in ranks] == [-signal.SIGKILL, 0, 0, 0], printed
+    assert second.returncode == 1
+    assert "rank 1 is already running, as process" in refused
+    assert server.wait(10) == 0
     assert "rank 0 joined at step" in printed[1], printed[1]
     check(Ended(tmp_path, 0, "".join(printed)), (1, 2, 0))
 
