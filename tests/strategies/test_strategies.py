@@ -199,7 +199,7 @@ def test_no_collective_in_a_step_and_nothing_in_flight_at_any_hook(tmp_path: Pat
             where, _, state = event.partition(":")
             if where.startswith("on_") and where != "on_before_optimizer_step":
                 assert state == "nothing", event
-        assert {"all_reduce", "broadcast"} <= collectives, "the collectives of the consensus were counted"
+        assert "all_to_all_single" in collectives, "the collectives of the consensus were counted"
         in_flight += events.count("training_step:in_flight")
         idle += events.count("training_step:nothing")
     assert (in_flight, idle) == (16, 8), "posted before training_step; of three ranks one is idle in each of 8 rounds"
