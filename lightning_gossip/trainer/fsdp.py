@@ -39,13 +39,14 @@ def configuring(strategy: RunStrategy) -> Iterator[None]:
         materialize.initialize(module, empty, strategy.root_device)
 
 
-def accept_shards(strategy: RunStrategy) -> None:
-    """Raise ``MisconfigurationException`` if the module is sharded in a way in which it cannot train."""
+def accept_shards(strategy: RunStrategy) -> bool:
+    """Return whether the module is sharded; raise ``MisconfigurationException`` if it cannot train like this."""
     sharded = bool(sharded_layers(strategy.module))
     if why := (sharded and _refusal(strategy)) or sharding_refusal(strategy.module):
         raise MisconfigurationException(why)
     if sharded and (ranks := strategy.running.ranks) is not None:
         ranks.group.set_timeout(strategy.options.timeout)  # FSDP would wait half an hour for a rank that stands still
+    return sharded
 
 
 def _refusal(strategy: RunStrategy) -> str:
