@@ -140,7 +140,7 @@ class Observer(Recorder):
 
     COLLECTIVES = (
         "all_reduce all_gather all_gather_object all_gather_into_tensor broadcast broadcast_object_list barrier"
-        " reduce reduce_scatter gather gather_object scatter monitored_barrier send recv isend irecv"
+        " reduce reduce_scatter gather gather_object scatter monitored_barrier send recv isend irecv all_to_all_single"
     ).split()
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
