@@ -36,10 +36,9 @@ BITS = {torch.int8: 8, _INT4: 4}
 
 @dataclass(frozen=True)
 class Numbers:
-    """The code that sends every value with ``bits`` bits; :class:`~.signs.Signs` has the same interface."""
+    """The code that sends every value with ``bits`` bits; :class:`~.signs.Signs` has the same two methods."""
 
     bits: int
-    block = BLOCK
 
     def write(self, values: Tensor, scale: Tensor, codes: Tensor, scratch: Tensor, short: Short) -> None:
         """Write the ``scale`` (groups, 16, 1) and the ``codes`` (int8) of ``values`` (groups, 16, 128)."""

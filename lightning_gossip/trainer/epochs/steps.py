@@ -231,7 +231,8 @@ class TrainingSteps:
 
         A plain tuple, because it travels with a barrier.
         """
-        return self._locate().done, self._steps, self._locate().acted
+        position = self._locate()
+        return position.done, self._steps, position.acted
 
     @contextmanager
     def at(self, done: int, steps: int, acts: bool = False) -> Iterator[None]:
