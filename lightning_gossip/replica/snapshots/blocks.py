@@ -157,16 +157,16 @@ class BlockedTensors:
         self, terms: Sequence[Tensor], weights: Sequence[float], own: int, starts: list[Tensor], moves: list[Tensor]
     ) -> None:
         """Subtract the weighted sum of ``terms`` from ``starts``; set ``moves`` to the term ``own`` less that sum."""
-        for part, total in self._with_scratch(1):
+        for part, total, scratch in self._with_scratch(2):
             total.zero_()
             with Pieces(self._device) as pieces:
                 for number, (signs, weight) in enumerate(zip(terms, weights, strict=True)):
                     unpacked = _scales_and_codes(pieces.read(signs, part.where), len(total))
-                    (term := cast(Signs, self._code).term(*unpacked, total.dtype)).add_to(total, -weight)
+                    (term := cast(Signs, self._code).term(*unpacked, total.dtype)).add_to(total, -weight, scratch)
                     if number == own:
                         sent = term
                 torch._foreach_add_(pieces.changed_all(starts, part.pieces), views := part.views(total))
-                sent.add_to(total, 1.0)
+                sent.add_to(total, 1.0, scratch)
                 for move, view in zip(pieces.changed_all(moves, part.pieces, reads=False), views, strict=True):
                     move.copy_(view)
 

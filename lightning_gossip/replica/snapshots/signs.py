@@ -76,7 +76,7 @@ class Signs:
 
     def read(self, scale: Tensor, planes: Tensor, values: Tensor) -> None:
         """Write the ``values`` of a result of :meth:`write`."""
-        self.term(scale, planes, values.dtype).add_to(values.zero_(), 1.0)
+        self.term(scale, planes, values.dtype).add_to(values.zero_(), 1.0, torch.empty_like(values))
 
     def term(self, scale: Tensor, planes: Tensor, dtype: torch.dtype) -> Term:
         """Unpack a result of :meth:`write`, to add it to totals of ``dtype``."""
@@ -87,7 +87,7 @@ class Signs:
             for number, bit in enumerate(of_places[1:], 1):
                 of_places[0].add_(bit, alpha=2**number)
             places = of_places[0].long().add_(torch.arange(0, self.block, self.m, device=scale.device))
-        return Term(negative.mul_(-2).add_(1).to(dtype), scale.to(dtype), places)
+        return Term(negative.mul_(-2).add_(1), scale.to(dtype), places)
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ class Term:
     """Unpacked signs.
 
     Attributes:
-        signs: ±1, shape (groups, 16, 128).
+        signs: ±1 (int8), shape (groups, 16, 128).
         scale: shape (groups, 16, 1).
         places: of the signs within their blocks; None if every value has one.
     """
@@ -104,15 +104,16 @@ class Term:
     scale: Tensor
     places: Tensor | None
 
-    def add_to(self, total: Tensor, weight: float) -> None:
-        """Add the values to ``total`` (groups, 16, 128 m), times ``weight``.
+    def add_to(self, total: Tensor, weight: float, scratch: Tensor) -> None:
+        """Add the values to ``total`` (groups, 16, 128 m), times ``weight``; ``scratch`` has its shape.
 
         Only products with ±1 may be fused with a sum, so all kinds of devices get the same bits.
         """
         if self.places is None:
-            total.addcmul_(self.signs, self.scale * weight)
+            # new memory for each term would cost more in page faults than all the arithmetic
+            total.addcmul_(scratch.copy_(self.signs), self.scale * weight)
         else:
-            total.scatter_add_(2, self.places, self.signs * (self.scale * weight))
+            total.scatter_add_(2, self.places, self.signs.to(total.dtype).mul_(self.scale * weight))
 
 
 def _numbers(count: int, device: torch.device) -> Tensor:
