@@ -101,7 +101,7 @@ def test_a_period_longer_than_the_training_causes_a_warning(
     ranks = fit(tmp_path, Warned(), made, train=DataLoader(regression(48), 4), **limits)
     text = (
         f"Nothing will ever be exchanged: rounds come every {period} steps, and this `fit` makes {most} steps at most,"
-        " from step 0. Give a smaller `period`."
+        " from step 0. Set `period` to a smaller number of steps."
     )
     assert [rank["warned"] for rank in ranks] == [[text] if most else [], []]
 
