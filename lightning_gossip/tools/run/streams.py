@@ -100,7 +100,8 @@ class Stream(asyncio.StreamReader):
     def abort(self) -> None:
         """Close at once."""
         for stream in (self, *self.dependents):
-            stream.writer.transport.abort()
+            if stream.socket.fileno() >= 0:  # asyncio raises for a transport that has closed after a backlog
+                stream.writer.transport.abort()
 
 
 async def splice(one: Stream, other: Stream) -> None:
