@@ -97,7 +97,15 @@ def test_another_torch_version_a_wrong_clock_and_little_memory(machines):
 
 
 @pytest.mark.long
-def test_a_name_that_leads_to_loopback(machines):
+def test_a_name_that_leads_to_loopback_means_the_only_interface(machines):
+    printed = check(machines, on=0, code=0, MASTER_ADDR="127.0.1.1")
+    assert problems(printed) == []
+    assert f"store: {machines.address(0)}:" in printed[0]
+
+
+@pytest.mark.long
+def test_a_name_that_leads_to_loopback_with_several_interfaces(machines):
+    machines.run(0, "ip link add docker0 up type bridge; ip address add 172.17.0.1/16 dev docker0")
     [problem] = problems(check(machines, "--wait", "2", on=0, MASTER_ADDR="127.0.1.1")[:1])
     assert "The main address leads to 127.0.1.1 on node 0" in problem
 

@@ -81,7 +81,7 @@ def test_accumulation_windows(tmp_path: Path) -> None:
 def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path, dealt: Any) -> None:
     class Stop(Callback):
         def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
-            trainer.should_stop |= trainer.global_rank == 1 and trainer.global_step == 10
+            trainer.should_stop |= trainer.global_rank == 1 and trainer.global_step >= 10  # it may pass step 10
 
     results = train(tmp_path, Walk(2000, (0.002,) * 4), downpour(dealt=dealt), callbacks=[Stop()], max_epochs=5)
     alike(results)
