@@ -26,7 +26,8 @@ INSIDE_TORCH = [
     (dist, "init_process_group", 7),  # gloo waits for the other's host and address, reads them, and connects
     (process_groups, "gloo_group", 7),
     # the receiver says that it is ready, and the data follow
-    *((dist.ProcessGroup, name, 1) for name in ("allgather", "broadcast", "barrier", "alltoall_base")),
+    *((dist.ProcessGroup, name, 1) for name in ("allgather", "broadcast", "barrier")),
+    (dist, "all_to_all_single", 1),  # the group's method for it depends on the version of torch
     (dist.ProcessGroup, "allreduce", 2),
 ]
 
