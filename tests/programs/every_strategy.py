@@ -3,7 +3,7 @@
 python every_strategy.py FOLDER START_METHOD ENDING SCHEME…
 
 With the ending "resume" each scheme trains, saves, and resumes into the same file. With "error" or "Ctrl-C" rank 1 ends
-so in its third step. `WITHOUT_LINUX=1` makes the package take its ways for macOS.
+so in its third step.
 """
 
 import os
@@ -19,10 +19,6 @@ from forked import Linear, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
 from schemes import strategy_of
 from torch.utils.data import DataLoader
-
-from lightning_gossip.host import systems
-
-systems.LINUX &= not os.environ.get("WITHOUT_LINUX")
 
 
 class Ending(Linear):

@@ -2,10 +2,13 @@
 
 torchmetrics imports torchvision, SciPy, matplotlib and transformers if they are installed. With this folder on
 `PYTHONPATH` it finds only the packages that `pip install lightning-gossip` installs, and these are not among them.
+
+`WITHOUT_LINUX=1` makes the package take its ways for macOS. That is done here, so that it also holds in shards.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from importlib.abc import MetaPathFinder
@@ -32,6 +35,11 @@ def _find_dependency(name: str) -> Distribution:
 
 sys.meta_path.insert(0, _absent := _Absent())
 Distribution.from_name = _find_dependency  # type: ignore[method-assign]  # lightning_utilities asks for versions
+
+if os.environ.get("WITHOUT_LINUX"):
+    from lightning_gossip.host import systems
+
+    systems.LINUX = False
 
 
 def undo() -> None:
