@@ -162,11 +162,13 @@ def test_two_ranks_that_always_request_each_other_exchange_often() -> None:
 
 def test_a_late_answer_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rank 1 does not reply for a while, as if stopped: the others exchange with each other until it returns."""
-    monkeypatch.setattr(peers_module, "ANSWER_TIMEOUT", 0.02)
+    monkeypatch.setattr(peers_module, "ANSWER_TIMEOUT", 0.2)
+    exchanged_without, exchanged_again = set(), set()  # ranks; they end each phase, so a slow host only takes longer
+    steps = dict.fromkeys(range(3), 0)
 
     def body(rank: Rank) -> tuple[Run, list[int]]:
         parameter = nn.Parameter(torch.tensor(initial(rank.rank)))
-        schedule = Schedule("uniform", period=1 if rank.rank != 1 else 1000, seed=3)  # rank 1 only answers requests
+        schedule = Schedule("uniform", period=1 if rank.rank != 1 else 10**6, seed=3)  # rank 1 only answers requests
         exchange = rank.asynchronous(schedule, ElasticMixing(0.5), {"theta": parameter})
         exchange.records = []
         mine: Any = exchange._partners
@@ -179,20 +181,33 @@ def test_a_late_answer_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
 
         vars(mine)["_send_message"] = recording
         if rank.rank == 1:
-            stopped = time.monotonic() + 0.5
 
             def late(*args: Any) -> Any:
-                time.sleep(max(0.0, stopped - time.monotonic()))
+                until(lambda: exchanged_without == {0, 2})
                 return decide(*args)
 
             vars(mine)["_decide"] = late
-        for step in range(1, 301):
+
+        def step() -> None:
+            steps[rank.rank] += 1
             exchange.begin_step()
             time.sleep(0.004)
             exchange.shut()
             with torch.no_grad():
-                parameter.sub_(0.1 * torch.tensor(gradient(parameter.numpy(), rank.rank, step)))
+                parameter.sub_(0.1 * torch.tensor(gradient(parameter.numpy(), rank.rank, steps[rank.rank])))
             exchange.end_step()
+
+        def train_until(condition: Callable[[], bool]) -> None:
+            until(lambda: step() or condition(), look=0)
+
+        if rank.rank != 1:
+            train_until(lambda: 1 in mine._silent)
+            before = len(exchange.records)
+            train_until(lambda: len(exchange.records) > before)
+            exchanged_without.add(rank.rank)
+            train_until(lambda: any(record.others[0][0] == 1 for record in exchange.records))
+            exchanged_again.add(rank.rank)
+        train_until(lambda: exchanged_again == {0, 2})
         exchange.finish()
         rank.coordinator.barrier("the end")
         theta = parameter.detach().numpy().copy()
@@ -203,14 +218,11 @@ def test_a_late_answer_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     check_pairs(list(runs))
     start = {rank: initial(rank) for rank in range(3)}
     records = {rank: run.records for rank, run in enumerate(runs)}
-    theta = replay(start, dict.fromkeys(start, 300), records, Updates("sgd"), lambda count: 0.5)
+    theta = replay(start, steps, records, Updates("sgd"), lambda count: 0.5)
     np.testing.assert_allclose(
         np.stack([run.theta for run in runs]), np.stack(list(theta.values())), rtol=0, atol=1e-12
     )
-    assert Message.CANCELLED in sent[0] or Message.CANCELLED in sent[2]
-    early = [r for rank in (0, 2) for r in runs[rank].records if r.version < 100]
-    assert early, "the other ranks exchanged with each other"
-    assert any(r.others[0][0] == 1 for rank in (0, 2) for r in runs[rank].records), "rank 1 exchanges again later"
+    assert Message.CANCELLED in sent[0] or Message.CANCELLED in sent[2]  # the second request may find it busy
 
 
 def test_a_single_rank_exchanges_nothing() -> None:
