@@ -4,6 +4,8 @@
 
 To continue the training, run it again with `--epochs 10 --resume`. The program prints the test accuracy of the
 consensus model, and the consensus distance.
+
+On Windows, where torchrun fails, start each rank with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set.
 """
 
 from __future__ import annotations

@@ -243,6 +243,8 @@ def burst_bytes(megabits: float) -> int:
 
 def check_requirements(*programs: str) -> None:
     """Raise :class:`NetworkUnavailable` with the reason if a network cannot be created, or a program is missing."""
+    if sys.platform != "linux":
+        raise NetworkUnavailable("network namespaces need Linux. On Windows use WSL 2, on macOS a virtual machine")
     if os.geteuid() != 0:
         raise NetworkUnavailable("network namespaces need root")
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
