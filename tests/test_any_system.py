@@ -7,12 +7,14 @@ import re
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import psutil
 import pytest
 from environments import ENVIRONMENT, LEAN
 from pages import FENCE, ROOT
+from ports import free_port
 from schemes import BY_STEPS, BY_THE_CLOCK
 from suites import ON_LINUX
 from waiting import until
@@ -90,3 +92,55 @@ def test_an_example(tmp_path, commands):
         code, printed = run(tmp_path, ROOT / "examples" / program, *arguments, environment=ENVIRONMENT)
         assert code == 0, printed
         assert "accuracy" in printed
+
+
+@pytest.mark.long
+def test_the_examples_that_read_files(tmp_path):
+    pytest.importorskip("torchvision")
+    from fake_images import idx_files, image_folders
+
+    idx_files(tmp_path / "digits")
+    image_folders(tmp_path / "images", size=32)
+    environment = ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path)}
+    for command, epochs in [
+        ("mnist.py --data-dir digits --validation 10", 1),
+        ("cifar10.py --data-dir images --validation 10", 1),
+        ("cifar10.py --data-dir images --validation 10 --resume", 2),
+        ("gpt.py --text-bytes 32768 --strategy diloco", 1),
+    ]:
+        program, *arguments = f"{command} --epochs {epochs} --devices 2 --batch-size 10 --period 2 --run-id a".split()
+        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments, environment=environment)
+        assert code == 0, printed
+        assert set(re.findall(r"epoch (\d+)/", printed)) == {str(epochs)}, printed
+
+
+@pytest.mark.long
+def test_the_plain_loop_without_torchrun(tmp_path):
+    group = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+
+    def train(rank):
+        return run(tmp_path, ROOT / "examples" / "plain_loop.py", environment=LEAN | group | {"RANK": rank})
+
+    with ThreadPoolExecutor() as pool:
+        codes, printed = zip(*pool.map(train, "01"), strict=True)
+    assert codes == (0, 0), printed
+    assert "consensus model: accuracy 0.9" in printed[0]
+
+
+@pytest.mark.long
+def test_the_plain_loop_with_a_store_of_its_own(tmp_path):
+    port = free_port()
+    member = [ROOT / "examples" / "plain_members.py", "--ranks", 2, "--steps", 40, "--store", f"127.0.0.1:{port}"]
+    commands = [[*member, "--rank", 0], [*member, "--rank", 1], ["-m", "lightning_gossip", "store", "--port", port]]
+    with ThreadPoolExecutor() as pool:
+        codes, printed = zip(*pool.map(lambda command: run(tmp_path, *command), commands), strict=True)
+    assert codes == (0, 0, 0), printed
+    assert "the consensus model's accuracy is 0.9" in printed[0]
+
+
+@pytest.mark.skipif(ON_LINUX, reason="the example runs on Linux")
+def test_the_example_with_namespaces_is_refused_by_name(tmp_path):
+    code, printed = run(tmp_path, ROOT / "examples" / "slow_links.py", environment=ENVIRONMENT)
+    assert code != 0
+    assert "network namespaces need Linux. On Windows use WSL" in printed
+    assert "Traceback" not in printed
