@@ -91,8 +91,10 @@ def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Pat
             assert {"layer.weight", "layer.bias", "key"} <= rank["copied"]
         assert rank["in place"] >= BASE
         saved = {key for key, value in replica["state_dict"].items() if value is not None}
-        assert not saved & BASE
-        assert {"layer.weight", "layer.bias", "key"} <= saved
+        # The last worker to push may equal the server. The bias tells, because it is too small for a reference.
+        is_consensus = torch.equal(replica["state_dict"]["layer.bias"], checkpoint["state_dict"]["layer.bias"])
+        assert saved - {"layer.weight"} == {"layer.bias", "key"}
+        assert "layer.weight" in saved or (name == "downpour" and is_consensus)
         assert list(replica["state_dict"]) == list(checkpoint["state_dict"])
     assert not torch.equal(*(replica["state_dict"]["key"] for replica in replicas))
     assert all(value is not None for value in checkpoint["state_dict"].values())
