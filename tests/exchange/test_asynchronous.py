@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -73,12 +74,20 @@ class Run:
     stats: AsynchronousStats
 
 
+def let_links_catch_up(exchange: Any, step: int, everybody: threading.Barrier) -> None:
+    """Wait in every fifth step for the other ranks and for messages; else a slow host would make few exchanges."""
+    if step % 5 == 0:
+        everybody.wait(20)
+        until(lambda: exchange._partners._side.is_settled)
+
+
 def train(
     optimizer: str, rule: MixingRule, ranks: int = RANKS, steps: int = STEPS, pause: float = 0.002, **kwargs: Any
 ) -> list[Run]:
     """Train ranks as threads, with random pauses before, within and after a step, and a barrier at the end."""
     peers = kwargs.pop("peers", "uniform")
     period, probability = kwargs.pop("period", 1), kwargs.pop("probability", 1.0)
+    everybody = threading.Barrier(ranks)
 
     def body(rank: Rank) -> Run:
         rng = np.random.default_rng([7, rank.rank])
@@ -95,6 +104,7 @@ def train(
         updates = np.zeros(SIZE)
         for t in range(1, steps + 1):
             exchange.begin_step()
+            let_links_catch_up(exchange, t, everybody)
             sleep()
             parameter.grad = torch.tensor(gradient(parameter.detach().numpy(), rank.rank, t))
             sleep()
@@ -298,7 +308,7 @@ class Outer:
 
 def test_asynchronous_outer_steps_and_mixing_equal_their_replay() -> None:
     """Each replica equals a replay of its own outer steps and of the changes made by mixing, which sum to zero."""
-    steps, period = 120, 5
+    steps, period, everybody = 240, 5, threading.Barrier(4)
     moves: dict[int, list[tuple[int, np.ndarray]]] = {rank: [] for rank in range(4)}
 
     def body(rank: Rank) -> np.ndarray:
@@ -319,6 +329,8 @@ def test_asynchronous_outer_steps_and_mixing_equal_their_replay() -> None:
         vars(exchange)["_mix_agreed"] = mixing
         for t in range(1, steps + 1):
             exchange.begin_step()
+            if t > steps / 2:  # before that, exchanges also end in other steps than those of rounds
+                let_links_catch_up(exchange, t, everybody)
             time.sleep(rng.random() * 0.002)
             exchange.shut()
             with torch.no_grad():
