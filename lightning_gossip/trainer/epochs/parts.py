@@ -27,7 +27,8 @@ class Parts:
 
     Attributes:
         runs_ahead: whether a fast rank could run ahead of others.
-        has_collectives: whether batches contain a collective.
+        has_collectives: whether batches contain a collective. Only batches on demand can be evened out for it, and only
+            once the epoch has begun, so ``dealing`` has a flag of its own.
     """
 
     def __init__(
