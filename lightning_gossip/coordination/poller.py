@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from torch.distributed import Store
 
-from lightning_gossip.coordination.stop import LOOK
+from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.host.helper_thread import HelperThread
 
 
@@ -53,9 +53,9 @@ class Poller:
         try:
             while not self._closing.is_set():
                 self._look(self._store)
-                self._hurry.wait(LOOK)
+                self._hurry.wait(POLL)
                 self._hurry.clear()
-                deadline = time.monotonic() + LOOK  # the next look must not be late
+                deadline = time.monotonic() + POLL  # the next look must not be late
                 while self.obsolete and time.monotonic() < deadline:
                     self._store.delete_key(self.obsolete[0])
                     self.obsolete.popleft()

@@ -10,8 +10,8 @@ from typing import NoReturn, TypeVar
 
 T = TypeVar("T")
 
-LOOK = 0.2
-"""Seconds between looks at the stop message, and the longest time for which a waiting thread does not check it."""
+POLL = 0.2
+"""Seconds between two reads of the stop message, and the longest time for which a waiting thread does not check it."""
 
 
 @dataclass(frozen=True)
@@ -96,13 +96,13 @@ class Stoppable:
         Raises:
             RunStopped: as :meth:`check`.
         """
-        while not event.wait(min(LOOK, max(0.0, deadline - time.monotonic()))):
+        while not event.wait(min(POLL, max(0.0, deadline - time.monotonic()))):
             self.check()
             if time.monotonic() >= deadline:
                 return False
         return True
 
-    def poll(self, condition: Callable[[], T | None], deadline: float, longest: float = LOOK / 10) -> T | None:
+    def poll(self, condition: Callable[[], T | None], deadline: float, longest: float = POLL / 10) -> T | None:
         """Call ``condition`` until it returns a value, and return it; None at ``deadline`` (of :func:`time.monotonic`).
 
         The pause between looks grows to ``longest`` seconds.

@@ -26,7 +26,7 @@ from lightning_gossip.host.addresses import family_of
 
 _PREFIX = struct.Struct("<qq")  # the tag and the size of a payload
 _AT_ONCE = 2**22  # bytes; Windows would copy a whole payload
-_LOOK = 0.05
+_POLL = 0.05
 """Seconds between two checks whether the link was closed: not every system wakes a thread whose socket is shut down."""
 
 
@@ -111,7 +111,7 @@ class SocketGroup:
             selector.register(line, events)
             while time.monotonic() < deadline:
                 self._check()
-                if selector.select(_LOOK):
+                if selector.select(_POLL):
                     return
         raise RuntimeError("Timed out waiting for the other end")
 

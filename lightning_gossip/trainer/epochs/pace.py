@@ -13,7 +13,7 @@ import threading
 import time
 from collections import deque
 
-from lightning_gossip.coordination.stop import LOOK
+from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.membership.fixed import Membership
 
 FASTER = 0.9
@@ -56,7 +56,7 @@ class Pace:
             self._durations.append(time.monotonic() - self._began)
             seconds = statistics.median(self._durations) * length
             done, paces = self._latest.swap("share done", batches / length), self._latest.swap("share takes", seconds)
-            age = min(time.monotonic() - self._latest.read_at, 2 * LOOK) + LOOK / 2 + max([0, *paces]) / length / 2
+            age = min(time.monotonic() - self._latest.read_at, 2 * POLL) + POLL / 2 + max([0, *paces]) / length / 2
             if ahead := lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))):
                 pause = min(ahead, 2 * max(paces) / length)
                 with self._membership.front_end.waiting():
