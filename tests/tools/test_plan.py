@@ -217,7 +217,7 @@ def test_sent_bytes_are_bounded_by_the_link() -> None:
     [
         (AllReduced(), 1, 1, 1),
         (Gossip(8), 2, 1, 2),
-        (Asynchronous(8), 2, None, 2),
+        (Asynchronous(8), 2, 1, 2),
         (Outer("LocalSGD", 1, 32), 3, 0, 4),  # global parameters and momentum stay in float32
         (Outer("DiLoCo", 2, 32), 4, 0, 6),
         (Downpour(8), 2, 0, 2),
@@ -225,10 +225,10 @@ def test_sent_bytes_are_bounded_by_the_link() -> None:
     ids=lambda value: value.name if isinstance(value, Scheme) else "",
 )
 def test_memory_counts_the_copies_that_a_rank_keeps(
-    scheme: Scheme, host: int, device: Any, host_of_bfloat16: int
+    scheme: Scheme, host: int, device: int, host_of_bfloat16: int
 ) -> None:
     outlook, narrow = (scheme.outlook(Workload(1000, 2, 200, 28.4, nbytes=nbytes)) for nbytes in (4000, 2000))
-    assert (outlook.memory, outlook.device_memory) == (host * 4000, device and device * 4000)
+    assert (outlook.memory, outlook.device_memory) == (host * 4000, device * 4000)
     assert narrow.memory == host_of_bfloat16 * 2000
 
 
