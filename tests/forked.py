@@ -81,7 +81,7 @@ def fit(
         strategy=strategy,
         logger=kwargs.pop("logger", False),
         default_root_dir=folder,
-        enable_progress_bar=False,
+        enable_progress_bar=kwargs.pop("enable_progress_bar", False),
         enable_model_summary=False,
         enable_checkpointing=kwargs.pop("enable_checkpointing", False),
         callbacks=[*callbacks, recorder or Recorder(folder)],
