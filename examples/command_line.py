@@ -120,10 +120,10 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="None: the strategy's; gloo with --accelerator auto on several machines",
     )
     add = parser.add_argument_group("training").add_argument
-    add("--epochs", type=int, default=20)
+    add("--epochs", type=int, default=20, help="passes over the training data")
     add("--batch-size", type=int, default=128, help="samples per step over all devices")
     add("--lr", type=float, default=0.01, help="learning rate")
-    add("--momentum", type=float, default=0.9, help="Nesterov momentum; 0 for plain SGD")
+    add("--momentum", type=float, default=0.9, help="Nesterov momentum of SGD, or the first beta of AdamW")
     add("--seed", type=int, default=1234, help="seed of data, initial weights, dropout and the schedule")
     add = parser.add_argument_group("data").add_argument
     add(

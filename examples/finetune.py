@@ -8,12 +8,14 @@ For two machines, start `lightning-gossip run --machines 2 examples/finetune.py 
 machine then trains at its own pace, and rounds in 4 bits follow the speed of the link.
 
 It ends with the losses of the pretrained and of the saved model on held-out text, in nats a token. The optimizer is
-AdamW with --momentum as its first beta, a warm-up, and a cosine over the whole training.
+AdamW with --momentum as its first beta, a warm-up, and a cosine over the whole training; --lr is 4e-3 by default, and
+2e-4 for all weights.
 """
 
 from __future__ import annotations
 
 import argparse
+import warnings
 from typing import Any
 
 import lightning.pytorch as pl
@@ -64,14 +66,18 @@ def main() -> None:
         pretrained = load(args.model)
     except (OSError, ValueError) as error:  # no such model, or none that predicts the next token
         end_with(error)
+    warnings.filterwarnings("ignore", r"Found \d+ module\(s\) in eval mode")  # that keeps dropout off
     module = FineTuned(with_adapters(pretrained, args.lora), args.lr, args.momentum)
     if (run := train_and_test(args, "finetune", module, data, metric="test_loss")) is None:
         return
     folder = run / "model"
     module.network.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
-    losses = [(name, held_out_loss(load(name), data.test_dataloader())) for name in (args.model, str(folder))]
-    print_rows(("model", "test loss"), [(name, f"{loss:.4f}") for name, loss in losses])
+    rows = [
+        (f"{when}: {name}", f"{held_out_loss(load(name), data.test_dataloader()):.4f}")
+        for when, name in (("before", args.model), ("after", str(folder)))
+    ]
+    print_rows(("model", "test loss"), rows)
 
 
 if __name__ == "__main__":
