@@ -266,10 +266,14 @@ def _namespaces() -> list[str]:
 
 def _remove(names: Any) -> None:
     for name in list(names):
-        for pid in _run("ip", "netns", "pids", name).split():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
-        _run("ip", "netns", "delete", name)
+        try:
+            for pid in _run("ip", "netns", "pids", name).split():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
+            _run("ip", "netns", "delete", name)
+        except NetworkUnavailable:
+            if name in _namespaces():  # else its owner or another run has removed it since it was listed
+                raise
 
 
 def _start_of(pid: int) -> int:

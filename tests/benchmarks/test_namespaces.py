@@ -116,11 +116,18 @@ def test_no_namespace_or_process_is_left_after_a_signal(network: Any, number: si
         finally:
             owner.kill()
     if number == signal.SIGKILL:
-        assert own_namespaces(owner.pid) == names
-        remove_leftovers()
+        remove_leftovers()  # a network that another test starts may do it first
     assert own_namespaces(owner.pid) == []
     until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in inside))
     assert len(own_namespaces(os.getpid())) == 3, "the namespaces of a running owner stay"
+
+
+def test_a_leftover_that_another_run_removes_first_is_no_error(network: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    listings = iter([[f"gossip-bench-{os.getpid()}-1-switch"], []])
+    with monkeypatch.context() as patch:
+        patch.setattr("benchmarks.shared.namespaces._namespaces", lambda: next(listings))
+        remove_leftovers()
+    assert next(listings, None) is None, "it has checked that the namespace is gone"
 
 
 def pids_in(namespace: str) -> list[str]:
