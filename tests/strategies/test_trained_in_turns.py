@@ -16,6 +16,7 @@ from schemes import strategy_of
 from torch import Tensor, nn
 
 from lightning_gossip import (
+    DownpourStrategy,
     Gossip,
 )
 
@@ -50,8 +51,8 @@ class Adversaries(Linear):
             optimizer.zero_grad()
 
     def on_train_batch_start(self, *_: Any) -> None:
-        if client := getattr(self.trainer.strategy.exchange, "client", None):  # a worker could end before the other
-            client.drain()
+        if isinstance(self.trainer.strategy, DownpourStrategy):  # a worker could end before the other
+            self.trainer.strategy.exchange.discard()  # waits for the answers, which the next step applies
             self.trainer.strategy.barrier()
 
     def on_train_epoch_end(self) -> None:
