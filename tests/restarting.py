@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from environments import LEAN
+from lightning.pytorch.utilities import rank_zero_only
 from ports import free_port
 from processes import fork
 from running import kill, members, running
@@ -57,6 +58,7 @@ def fork_agents(folder: Path, command: list[str], nodes: int, static: bool, envi
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the agent's own handlers are inherited
         signal.signal(signal.SIGINT, signal.default_int_handler)
         torch.set_num_threads(1)
+        rank_zero_only.rank = int(os.environ["RANK"])  # as Lightning's import does, which came before this fork
         vars(sys)["argv"] = command
         sys.path.insert(0, str(PROGRAMS))
         runpy.run_path(command[0], run_name="__main__")
