@@ -17,10 +17,13 @@ import torch
 import write_counted_steps
 import write_loops
 import write_shared_replicas
+import write_signs
+from processes import run_processes
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Tensor
 from write_examples import EXAMPLES, RANKS, STORED, fit
 
+from lightning_gossip import LocalSGD
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.event_files import read_run
 
@@ -114,7 +117,7 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
 
 @pytest.mark.forks
 @pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab"])
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1"])
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
 def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
@@ -124,7 +127,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 
 @pytest.mark.cases("83a04ab")
 @pytest.mark.forks
-@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab"])
+@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1"])
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
@@ -200,7 +203,7 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
 
 @pytest.mark.forks
 @pytest.mark.cases("shards-6b72598")
-@pytest.mark.parametrize("version", ["dfcd5c7", "6b72598", "83a04ab"])
+@pytest.mark.parametrize("version", ["dfcd5c7", "6b72598", "83a04ab", "fc192f1"])
 @pytest.mark.parametrize("kind", write_shared_replicas.KINDS)
 def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     """Their files leave out the frozen layer, and what the replica's first rank has.
@@ -210,3 +213,31 @@ def test_replicas_of_two_ranks_resume_from_a_stored_checkpoint(kind: str, versio
     shutil.unpack_archive(STORED / f"shared_replicas_{version}.zip", tmp_path)
     ended = write_shared_replicas.train(tmp_path, kind, ckpt_path=tmp_path / kind / "epoch=0.ckpt")
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt"), rtol=1e-9, atol=0)
+
+
+@pytest.mark.forks
+def test_a_stored_sign_compressed_round_in_flight_is_applied_as_it_was_sent(tmp_path):
+    shutil.unpack_archive(STORED / "signs_fc192f1.zip", tmp_path)
+    stored = torch.load(tmp_path / "loop.pt", weights_only=True)
+
+    def body(rank):
+        with LocalSGD(module := write_signs.Pulled(), **write_signs.COMPRESSED) as replicas:
+            module.load_state_dict(stored[rank]["before"])
+            replicas.load_state_dict(stored[rank]["state"])
+            return write_signs.after_the_round(replicas, module)
+
+    for replica, saved in zip(run_processes(tmp_path, 2, body), stored, strict=True):
+        assert (saved["after"]["layer.weight"] - saved["before"]["layer.weight"]).abs().max() > 1e-2
+        torch.testing.assert_close(replica, saved["after"], rtol=0, atol=1e-6)  # processors may fuse operations
+
+
+@pytest.mark.forks
+def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path):
+    shutil.unpack_archive(STORED / "signs_fc192f1.zip", before := tmp_path / "before")
+    ranks = write_signs.fit(tmp_path, epochs=2, ckpt_path=before / "saved.ckpt")
+    for rank, held in zip(ranks, torch.load(before / "saved.pt", weights_only=True), strict=True):
+        torch.testing.assert_close({place: rank["resumed"][place] for place in held}, held, rtol=0, atol=0)
+    torch.testing.assert_close(ranks[0]["state"], ranks[1]["state"], rtol=0, atol=0)
+    assert (
+        ranks[0]["state"]["layer.weight"].mean() > load(before / "saved.ckpt")[0]["state_dict"]["layer.weight"].mean()
+    )

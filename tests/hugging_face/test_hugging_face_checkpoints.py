@@ -234,7 +234,7 @@ def test_a_stored_checkpoint_of_version_0_3_resumes(tmp_path, stored):
     assert_equal(*stored.run_processes(tmp_path, 2, body))
 
 
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab"])
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1"])
 def test_a_stored_checkpoint_with_an_index_of_replicas_ends_with_the_stored_model(tmp_path, stored, version):
     shutil.unpack_archive(stored.STORED / f"hugging_face_{version}.zip", tmp_path)
     for ended in stored.train(tmp_path, tmp_path / "checkpoint-7"):
