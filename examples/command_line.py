@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -13,6 +12,7 @@ import numpy as np
 from devices import add_accelerator_option, choose_accelerator
 from lightning.pytorch.strategies import DDPStrategy
 from numpy.typing import NDArray
+from run_size import fill_in_sizes, world_size
 from shares import DATA_SHARES
 
 from lightning_gossip import (
@@ -149,6 +149,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     )
     add("--log-every", type=int, default=50, help="steps between two logged losses and measured exchanges")
     add("--resume", action="store_true", help="continue the run named by --run-id from its last epoch, if it has one")
+    add("--ckpt-path", metavar="FILE", help="resume from this checkpoint, such as one saved after a node failure")
     add("--summary", type=Path, metavar="FILE.json", help="write accuracies, seconds and bytes to this file")
     parser.set_defaults(**defaults)
     return parser
@@ -191,14 +192,14 @@ def parse(
 
     ``fill_in`` sets missing options that depend on others; a ``ValueError`` that it raises becomes such a message.
     """
-    if "LIGHTNING_GOSSIP_ADDRESS" in os.environ:  # `lightning-gossip run` has started the ranks
-        parser.set_defaults(devices=os.environ["LOCAL_WORLD_SIZE"], num_nodes=os.environ["GROUP_WORLD_SIZE"])
-    args = parser.parse_args(None, argparse.Namespace(data_shares=None))  # None unless it is given
+    # These stay None unless they are given, because their defaults depend on other options and on the hardware.
+    args = parser.parse_args(None, argparse.Namespace(data_shares=None, devices=None, num_nodes=None, batch_size=None))
     if args.data_shares is None:
         own_pace = args.period == "auto" and args.strategy in ROUNDS and args.non_iid is None
         args.data_shares = "dealt" if own_pace else parser.get_default("data_shares")
     if args.strategy == "local":
         args.devices = args.num_nodes = 1
+    fill_in_sizes(args, parser)
     try:
         if fill_in is not None:
             fill_in(args)
@@ -245,8 +246,7 @@ def check(args: argparse.Namespace) -> None:
         value = getattr(args, name.replace("-", "_"))
         if value < 1:
             raise ValueError(f"--{name} must be at least 1, got {value}")
-    # under torchrun, machines may have different numbers of ranks
-    ranks = int(os.environ["WORLD_SIZE"]) if "TORCHELASTIC_RUN_ID" in os.environ else args.devices * args.num_nodes
+    ranks = world_size(args)
     if args.batch_size % ranks:
         raise ValueError(
             "--batch-size is over all devices and must be a multiple of their number:"

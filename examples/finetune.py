@@ -1,6 +1,6 @@
 """Fine-tune a pretrained language model with replicas that exchange rarely, and save it for `transformers` and `peft`.
 
-python examples/finetune.py --devices 2                                # LoRA on Python's standard library
+python examples/finetune.py --devices 2                                # LoRA on Tiny Shakespeare
 python examples/finetune.py --devices 2 --data-dir ~/notes --model openai-community/gpt2
 python examples/finetune.py --devices 2 --lora 0                       # all weights
 
@@ -23,7 +23,7 @@ import torch
 from command_line import make_parser, parse
 from pretrained import FineTuned, load, logits, with_adapters
 from tensor_data import TensorLoader
-from text_data import add_text_options
+from text_data import DEFAULT_TEXT, add_text_options
 from token_data import TokenData
 from torch.nn.functional import cross_entropy
 from training import check_text, end_with, print_rows, train_and_test
@@ -31,12 +31,13 @@ from transformers import AutoTokenizer
 
 
 def fill_in(args: argparse.Namespace) -> None:
-    """Set a missing learning rate; raise ``ValueError`` for options that are out of range or do not apply to text."""
+    """Set the default text and learning rate; raise ``ValueError`` for invalid options."""
     for name, least in (("lora", 0), ("context", 1), ("text-bytes", 1)):
         if (value := getattr(args, name.replace("-", "_"))) < least:
             raise ValueError(f"--{name} must be at least {least}, got {value}")
     if args.non_iid is not None:
         raise ValueError("--non-iid distributes classes, and text has none")
+    args.data_dir = args.data_dir or DEFAULT_TEXT
     if args.lr is None:
         args.lr = 4e-3 if args.lora else 2e-4
 

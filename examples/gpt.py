@@ -10,7 +10,7 @@ from there:
 python examples/gpt.py --devices 4 --strategy all-reduce --run-id text
 python examples/gpt.py --devices 4 --strategy diloco --run-id text --resume --epochs 3
 
-The text comes from --data-dir, and by default it is the source code of Python's standard library. Losses are in nats
+The text comes from --data-dir, and by default it is Tiny Shakespeare. Losses are in nats
 per byte. The optimizer is AdamW, with --momentum as its first beta, a warm-up, and a cosine over the whole training.
 With an outer momentum, 0.5 is better than the default of 0.9.
 """
@@ -22,12 +22,13 @@ import argparse
 import lightning.pytorch as pl
 from command_line import make_parser, parse
 from language_model import SIZES, LanguageModel
-from text_data import TextData, add_text_options
+from text_data import DEFAULT_TEXT, TextData, add_text_options
 from training import check_text, train_and_test
 
 
 def fill_in(args: argparse.Namespace) -> None:
-    """Set a missing learning rate by the model; raise ``ValueError`` for options that do not apply to text."""
+    """Set the default text and learning rate; raise ``ValueError`` for options that do not apply to text."""
+    args.data_dir = args.data_dir or DEFAULT_TEXT
     args.lr = SIZES[args.model].lr if args.lr is None else args.lr
     if args.non_iid is not None:
         raise ValueError(

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.utils.data import Sampler, SequentialSampler
 
 CACHE = Path("~/.cache/lightning-gossip").expanduser()
+DEFAULT_TEXT = Path(__file__).resolve().parent / "data" / "tiny_shakespeare.txt"
 EVALUATION_BATCH = 64
 BLOCK = 16  # adjacent windows are held out together, so that few of them continue training text
 PARTS = 20  # of 20 blocks, one is for validation and one for the test
@@ -48,7 +49,7 @@ def add_text_options(parser: argparse.ArgumentParser, text_bytes: int) -> None:
         type=Path,
         metavar="PATH",
         help="a file or a folder: text, or JSON Lines and CSV with `text`, `messages`, or `prompt` and `completion`;"
-        " None: Python's standard library",
+        " it must have the same content on all nodes. None: examples/data/tiny_shakespeare.txt",
     )
     add("--text-bytes", type=int, default=text_bytes, help="maximum size of the text, including the held-out part")
     add("--text-field", metavar="NAME", help="another key or column that holds the text")

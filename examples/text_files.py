@@ -47,7 +47,8 @@ class Texts:
     """The files at a path, and a record of what was read from them.
 
     Args:
-        path: a file or a folder; None stands for Python's standard library without its tests.
+        path: a file or a folder; None stands for Python's standard library without its tests. That differs between
+            installations, so it only suits benchmarks on one host.
         encoding: of files that are not Unicode; None to guess it.
         field: the column or key with the text of a record; None for the usual ones.
 
@@ -62,7 +63,7 @@ class Texts:
         self._total = ""
         if not self.path.exists():
             raise DataNotFoundError(f"there is no {self.path}: give a file or a folder of text by --data-dir")
-        self.files = sorted(self._find())
+        self.files = sorted(self._find(), key=lambda file: file.parts)  # Windows would compare paths without case
 
     def _find(self) -> Iterator[Path]:
         if self._is_library:

@@ -97,7 +97,7 @@ def test_text_is_memory_mapped_and_every_window_is_in_one_part(tmp_path: Path, m
 
 
 @pytest.mark.long
-def test_the_default_text_is_the_standard_library() -> None:
+def test_the_text_of_the_benchmarks_is_the_standard_library() -> None:
     files = text_files.Texts(None).files
     assert len(files) > 100
     assert all(path.suffix == ".py" and "site-packages" not in path.parts for path in files)
