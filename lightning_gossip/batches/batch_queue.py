@@ -67,6 +67,7 @@ class BatchQueue:
         left: those of them that were not trained, ascending.
         mark: fingerprint of the batches, which must be equal on all ranks.
         fixed: number of fixed tickets of each member.
+        shards: the batches are those that DDP forms on this many ranks, however many train them.
     """
 
     total: int
@@ -75,6 +76,7 @@ class BatchQueue:
     left: tuple[int, ...] = ()
     mark: int = 0
     fixed: int = 1
+    shards: int = 1
 
     @property
     def size(self) -> int:

@@ -5,18 +5,51 @@ from __future__ import annotations
 import copy
 import random
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice, zip_longest
+from itertools import cycle, islice, zip_longest
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
 from typing_extensions import override
 
 _MARKED = 100
 """Number of batches that are compared between two ranks."""
+
+
+@dataclass(frozen=True)
+class EpochOrder:
+    """The samples of one epoch in their order, from which the batches for any number of ranks follow.
+
+    Args:
+        items: the indices of the samples, or the finished batches of a custom batch sampler.
+        batch_size: None if ``items`` are batches.
+        drop_last: whether each rank drops an incomplete last batch.
+    """
+
+    items: Sequence[Any]
+    batch_size: int | None = None
+    drop_last: bool = False
+
+    def batches(self, shards: int) -> list[Any]:
+        """Return the batches that DDP trains on ``shards`` ranks, ordered by step and then by rank."""
+        if self.batch_size is None:
+            return list(self.items)
+        samples = padded(self.items, shards)
+        steps = BatchSampler(samples, self.batch_size * shards, self.drop_last)
+        return [step[rank::shards] for step in steps for rank in range(shards)]
+
+
+def padded(samples: Sequence[Any], ranks: int) -> list[Any]:
+    """Return ``samples`` with the first ones repeated up to a multiple of ``ranks``, as ``DistributedSampler`` does."""
+    return [*samples, *islice(cycle(samples), -len(samples) % ranks)]
+
+
+def is_plain(source: Any) -> bool:
+    """Whether ``source`` is a batch sampler that forms batches as torch's ``BatchSampler`` does."""
+    return isinstance(source, BatchSampler) and type(source).__iter__ is BatchSampler.__iter__
 
 
 @dataclass(eq=False, repr=False)
@@ -25,7 +58,7 @@ class BatchesOnDemand(Sampler[Any]):
 
     Args:
         batches: the original batch sampler or sampler.
-        draw: returns the batches of all ranks for a seed.
+        draw: returns the epoch of all ranks for a seed.
         placed: the sampler that Lightning created in it, over the whole dataset; None if the program's own sampler
             divides the dataset (:func:`divider_of`).
         share: number of batches in an equal share.
@@ -33,7 +66,7 @@ class BatchesOnDemand(Sampler[Any]):
     """
 
     batches: Iterable[Any]
-    draw: Callable[[int], list[Any]]
+    draw: Callable[[int], EpochOrder]
     placed: DistributedSampler[Any] | None
     share: int
     iterate: Callable[[BatchesOnDemand], Iterator[Any]]
@@ -49,8 +82,8 @@ class BatchesOnDemand(Sampler[Any]):
             raise AttributeError(name)
         return getattr(self.batches, name)
 
-    def all(self, epoch: int) -> list[Any]:
-        """Return all batches of an epoch, in the same order on all ranks."""
+    def all(self, epoch: int) -> EpochOrder:
+        """Return the order of an epoch, which is the same on all ranks."""
         if self.placed is None:
             return self.draw(epoch)
         self.placed.set_epoch(epoch)
@@ -114,6 +147,21 @@ def divider_of(batches: Any) -> Any:
     """Return the batch sampler or its sampler, whichever has ``rank`` and ``num_replicas``; None for neither."""
     found = (batches, getattr(batches, "sampler", None))
     return next((each for each in found if {"rank", "num_replicas"} <= getattr(each, "__dict__", {}).keys()), None)
+
+
+def draw_epoch(loader: DataLoader[Any], divides: bool, source: Any, seed: int) -> EpochOrder:
+    """Return the order of a loader's epoch for all ranks; the arguments are those of :func:`shares_in_turn`."""
+    if is_plain(source) and not divides:
+        return EpochOrder(drawn(source.sampler, seed), source.batch_size, source.drop_last)
+    return EpochOrder(shares_in_turn(loader, divides, source, seed))
+
+
+def count_batches(source: Any, shards: int) -> int:
+    """Return the length of :meth:`EpochOrder.batches` for a sampler over the whole dataset, without iterating it."""
+    if not is_plain(source):
+        return len(source)
+    shard = range(-(-len(source.sampler) // shards))
+    return shards * len(BatchSampler(shard, source.batch_size, source.drop_last))
 
 
 def shares_in_turn(loader: DataLoader[Any], divides: bool, source: Any, seed: int) -> list[Any]:

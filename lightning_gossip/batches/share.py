@@ -15,11 +15,15 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Share:
-    """The part of each turn's rows that ``rank`` trains on, given the batch sizes and accumulations of all ranks."""
+    """The part of each turn's rows that ``rank`` trains on, given the batch sizes and accumulations of all ranks.
+
+    ``even_batches`` says that DDP would fill the last batches with the epoch's first samples, as accelerate does.
+    """
 
     rank: int
     sizes: Sequence[int]
     accumulations: Sequence[int]
+    even_batches: bool = False
 
     @staticmethod
     def among(rank: int, sizes: Mapping[int, int]) -> Share:
@@ -44,13 +48,17 @@ class Share:
     def of(self, rows: Sequence[Any], spare: Sequence[Any]) -> list[list[Any]]:
         """Return this rank's batches of a turn.
 
-        A short last turn is divided in the same proportion. ``spare`` rows fill it only so far that no batch is empty;
-        or, with equal shares, that all batches have one size, as under DDP.
+        A short last turn is divided in the same proportion, but no batch is empty, and none has a single sample unless
+        DDP's would: BatchNorm cannot train on one. ``spare`` samples are added only as far as that requires or, with
+        equal shares, until all batches have one size, as under DDP.
         """
         owners = [rank for rank, count in enumerate(self.accumulations) for _ in range(count // self.turns)]
         sizes = [-(-len(rows) * self.sizes[rank] // sum(self.rows)) for rank in owners]
-        while not self.is_equal and sum(sizes) > len(rows) and max(sizes) > 1:
-            sizes[sizes.index(max(sizes))] -= 1
+        if rows and not self.is_equal:
+            fewest = 2 if self.even_batches or len(rows) > len(owners) else 1
+            sizes = [max(size, min(fewest, self.sizes[rank])) for size, rank in zip(sizes, owners, strict=True)]
+            while sum(sizes) > len(rows) and max(sizes) > fewest:
+                sizes[sizes.index(max(sizes))] -= 1
         first = owners.index(self.rank)
         own = islice(chain(rows, cycle(spare)), sum(sizes[:first]), None)
         return [list(islice(own, size)) for size in sizes[first : first + owners.count(self.rank)]]
@@ -72,4 +80,7 @@ class SharedBatches:
         return len(self.batch_sampler) * len(self._share.of([], []))
 
     def __iter__(self) -> Iterator[list[Any]]:
-        return (batch for turn in self.batch_sampler for batch in self._share.of(turn, turn))
+        first: Sequence[Any] = ()
+        for turn in self.batch_sampler:
+            first = first or turn
+            yield from self._share.of(turn, first if self._share.even_batches else turn)

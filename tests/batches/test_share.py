@@ -17,12 +17,12 @@ def batches_by_rank(rows, sizes, accumulations, drop_last=False):
     ("rows", "sizes", "last"),
     [
         (13, (6, 2), [[8, 9, 10], [11, 12]]),
-        (12, (6, 2), [[8, 9, 10], [11]]),
+        (12, (6, 2), [[8, 9], [10, 11]]),
         (10, (6, 2), [[8], [9]]),
         (9, (6, 2), [[8], [8]]),
         (11, (4, 4), [[8, 9], [10, 8]]),
     ],
-    ids=["rounded", "in proportion", "a row each", "fewer rows than ranks", "equal sizes, as DDP"],
+    ids=["rounded", "no single sample", "a row each", "fewer rows than ranks", "equal sizes, as DDP"],
 )
 def test_the_last_step(rows, sizes, last):
     assert [list(batches)[-1] for batches in batches_by_rank(rows, sizes, (1, 1))] == last
@@ -44,7 +44,10 @@ def test_all_ranks_take_the_same_steps_and_every_row_is_trained_once():
         trained = [row for batches in found for batch in batches for row in batch]
         rest, in_a_turn = rows % sum(shares[0].rows), sum(counts) // shares[0].turns
         assert set(trained) == set(range(rows - rest * drop_last))
-        assert len(trained) - len(set(trained)) == (0 if drop_last or not rest else max(0, in_a_turn - rest))
+        fewest = [min(size, 2 if rest > in_a_turn else 1) for size in sizes]
+        assert all(len(batch) >= least for least, batches in zip(fewest, found, strict=True) for batch in batches)
+        needed = sum(least * count for least, count in zip(fewest, counts, strict=True)) // shares[0].turns
+        assert len(trained) - len(set(trained)) == (0 if drop_last or not rest else max(0, needed - rest))
 
 
 def test_the_class_keeps_its_first_import_path():

@@ -74,7 +74,7 @@ DATA = {
 @pytest.mark.cases("True")
 @pytest.mark.parametrize("independent", [False, True])
 def test_unequal_accumulation_divides_the_rows_in_proportion(tmp_path, independent):
-    """Of 19 rows, two steps take 8 each. The last one has a row for each of its four batches: one is repeated."""
+    """Of 19 rows, two steps take 8 each. The last one repeats some, and has single rows only where DDP has."""
 
     def body(rank):
         found = []
@@ -92,8 +92,9 @@ def test_unequal_accumulation_divides_the_rows_in_proportion(tmp_path, independe
         return found
 
     for name, (fast, events), (slow, same) in zip(DATA, *run_ranks(tmp_path, body), strict=True):
-        assert [list(map(len, step)) for step in fast] == [[2, 2, 2], [2, 2, 2], [1, 1, 1]] * 2, name
-        assert [list(map(len, step)) for step in slow] == [[2], [2], [1]] * 2, name
+        last = 1 if "stream" in name else 2
+        assert [list(map(len, step)) for step in fast] == [[2, 2, 2], [2, 2, 2], [last] * 3] * 2, name
+        assert [list(map(len, step)) for step in slow] == [[2], [2], [last]] * 2, name
         assert events == same
         assert len(events) == 4
         for epoch in (slice(3), slice(3, 6)):

@@ -57,7 +57,7 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
 )
 def test_loader_options(tmp_path: Path, loader: dict[str, Any]) -> None:
     results = train(tmp_path, Walk(102, (0.02, 0.005, 0.005), **loader), devices=3, max_epochs=3)
-    expected = 100 if loader.get("drop_last") else 102
+    expected = 90 if loader.get("drop_last") else 102
     for epoch in range(3):
         seen = samples(results, epoch)
         assert len(seen) == len(set(seen)) == expected

@@ -7,6 +7,7 @@ the program's own. Other loaders stay as they are.
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from lightning_gossip.batches.sampler import drawn
+from lightning_gossip.batches.sampler import drawn, padded
 from lightning_gossip.batches.share import Share, SharedBatches
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
@@ -51,7 +52,15 @@ class SharedRows:
         self.sampler.set_epoch(epoch)
 
     def __len__(self) -> int:
-        return self.share.count(len(self.sampler.dataset), self.drop_last)
+        total = len(self.sampler.dataset)
+        if self._pads:
+            total += -total % len(self.share.sizes)
+        return self.share.count(total, self.drop_last)
+
+    @property
+    def _pads(self) -> bool:
+        """Whether the samples that ``DistributedSampler`` repeats count: they may complete a last step."""
+        return self.drop_last and not self.sampler.drop_last
 
     def __iter__(self) -> Iterator[Any]:
         total, epoch = len(self.sampler.dataset), self.sampler.epoch
@@ -64,6 +73,8 @@ class SharedRows:
         size = sum(self.share.rows)
         if self.rest and self.rest["epoch"] == epoch:
             order = [*self.rest["left"], *order[min(self.rest["first"], len(order) - size * self.drop_last) :]]
+        if self._pads:
+            order = padded(order, len(self.share.sizes))
         return BatchSampler(order, size, self.drop_last)
 
 
@@ -177,10 +188,12 @@ class BatchSizes:
             first, left = (rows.rest["first"], rows.rest["left"]) if rows.rest.get("epoch") == epoch else (0, [])
             first, left, has_ended = first + max(0, done - len(left)), left[done:], progress.is_last_batch
         else:
-            steps = -(-queue["first"] // len(self._sizes))
-            numbers = [*queue["left"], *range(len(batches))[queue["first"] : steps * len(self._sizes)]]
+            # only the batches of whole steps cover a contiguous range of the order
+            step = math.lcm(queue["shards"], len(self._sizes))
+            end = math.ceil(queue["first"] / step) * step
+            numbers = [*queue["left"], *range(len(batches))[queue["first"] : end]]
             left = np.asarray([row for number in numbers for row in batches[number]]).tolist()
-            first, has_ended = steps * sum(rows.share.rows), queue["first"] >= len(batches) and not left
+            first, has_ended = end * rows.share.sizes[0], queue["first"] >= len(batches) and not left
         rest = {"epoch": epoch, "seed": rows.seed, "first": first, "left": left, "differ": self.differ}
         return {} if has_ended else {KEY: rest}
 
