@@ -1,10 +1,14 @@
-# The README's two commands on the three systems. Tests that need Linux, or root, skip themselves.
+# The README's two commands on the three systems, the static checks, and a weekly run against pre-releases.
+# Tests that need Linux, or root, skip themselves.
 name: tests
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -15,6 +19,10 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
+        python: ["3.11"]
+        include:
+          - os: ubuntu-latest
+            python: "3.14"
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
@@ -23,9 +31,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - if: runner.os != 'Windows'
-        run: make demo
+        run: make demo PYTHON=python
       - if: runner.os != 'Windows'
         run: make test
       - name: Install on Windows
@@ -42,3 +50,35 @@ jobs:
           PYTHONUTF8: "1"
           OMP_NUM_THREADS: "1"
         run: .venv\Scripts\python -m pytest -n 4
+
+  checks:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make lint PYTHON=python
+      - run: make types
+      - run: make docs
+
+  pre-releases:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.14"
+      - name: Install torch's nightly build, and pre-releases of Lightning and transformers
+        run: |
+          python -m venv .venv
+          .venv/bin/pip install --pre torch torchvision --index-url https://download.pytorch.org/whl/nightly/cpu
+          .venv/bin/pip install --pre lightning pytorch-lightning torchmetrics transformers accelerate
+      - run: make test
