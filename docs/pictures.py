@@ -1,4 +1,4 @@
-"""Draw the diagrams of docs/how_it_works.md.
+"""Draw the diagrams of the manual.
 
     python -m docs.pictures
 

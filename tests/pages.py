@@ -17,6 +17,7 @@ LINKED = [
     *PAGES,
     "CONTRIBUTING.md",
     "CHANGELOG.md",
+    "SECURITY.md",
     *(str(file.relative_to(ROOT)) for file in ROOT.glob("benchmarks/**/*.md")),
 ]
 """Pages whose links are checked."""

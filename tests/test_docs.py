@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+import lightning
 import pytest
 import torch
 import torch.distributed as dist
@@ -54,6 +55,7 @@ def names_of_the_pages() -> dict[str, Any]:
     model = Model()
     public = {name: getattr(lightning_gossip, name) for name in lightning_gossip.__all__}
     return public | {
+        "L": lightning,
         "LightningModule": LightningModule,
         "Trainer": Trainer,
         "evaluate": lambda module: None,
@@ -244,3 +246,9 @@ def test_documented_messages_exist_in_the_package(message: str) -> None:
     parts = [part.strip(" ;:()") for part in message.split("…")]
     found = [text for text in strings() if all(part in text for part in parts)]
     assert found, "the package has no such message"
+
+
+def test_the_reference_lists_the_environment_variables_of_the_package() -> None:
+    variable = re.compile(r"LIGHTNING_GOSSIP_[A-Z_]+")
+    listed = variable.findall((ROOT / "docs" / "reference.md").read_text())
+    assert set(listed) == set(variable.findall(" ".join(strings())))
