@@ -9,6 +9,7 @@ Payloads are received in the order in which they were sent. Bytes move only whil
 from __future__ import annotations
 
 import contextlib
+import secrets
 import selectors
 import socket
 import struct
@@ -26,6 +27,8 @@ from lightning_gossip.host.addresses import family_of
 
 _PREFIX = struct.Struct("<qq")  # the tag and the size of a payload
 _AT_ONCE = 2**22  # bytes; Windows would copy a whole payload
+_CANDIDATES = 64
+"""Accepted connections that may wait to identify themselves. The oldest gives way to a new one."""
 _POLL = 0.05
 """Seconds between two checks whether the link was closed: not every system wakes a thread whose socket is shut down."""
 
@@ -35,7 +38,8 @@ class SocketGroup:
 
     Args:
         store: through which the ends find each other.
-        index: of this end, 0 or 1. End 0 listens, until the other one has connected.
+        index: of this end, 0 or 1. End 0 listens, until the other one has connected and sent the token that it
+            has found in the store.
         address: of this machine.
         timeout: for connecting.
         check: raises if the link was closed.
@@ -49,12 +53,13 @@ class SocketGroup:
         with _as_runtime_error():
             if index == 0:
                 with socket.create_server((address, 0), family=family_of(address)) as listener:
-                    store.set("address", f"{address} {listener.getsockname()[1]}")
-                    self._await(listener, selectors.EVENT_READ, time.monotonic() + timeout.total_seconds())
-                    self._line = listener.accept()[0]
+                    token = secrets.token_hex(16)
+                    store.set("address", f"{address} {listener.getsockname()[1]} {token}")
+                    self._line = self._accept(listener, token.encode(), time.monotonic() + timeout.total_seconds())
             else:
-                host, port = store.get("address").decode().split()
+                host, port, token = store.get("address").decode().split()
                 self._line = socket.create_connection((host, int(port)), timeout.total_seconds())
+                self._line.sendall(token.encode())
             self._line.setblocking(False)
             self._line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -72,6 +77,34 @@ class SocketGroup:
     def close(self) -> None:
         """Close the connection, which ends the waits of the other end."""
         self._line.close()
+
+    def _accept(self, listener: socket.socket, token: bytes, deadline: float) -> socket.socket:
+        """Return the connection that sends ``token``, and close all others, such as those of a port scanner."""
+        received: dict[socket.socket, bytes] = {}
+        listener.setblocking(False)
+        try:
+            while time.monotonic() < deadline:
+                self._check()
+                for line in _readable([listener, *received]):
+                    if line is listener:
+                        with contextlib.suppress(BlockingIOError, ConnectionError):  # it was reset in the backlog
+                            received[listener.accept()[0]] = b""
+                        continue
+                    data = b""
+                    with contextlib.suppress(OSError):
+                        data = line.recv(len(token) - len(received[line]))
+                    received[line] += data
+                    if not data or len(received[line]) == len(token):
+                        if secrets.compare_digest(received.pop(line), token):
+                            return line
+                        line.close()
+                for line in list(received)[:-_CANDIDATES]:
+                    del received[line]
+                    line.close()
+        finally:
+            for line in received:
+                line.close()
+        raise RuntimeError("Timed out waiting for the other end")
 
     def _flush(self, timeout: timedelta) -> None:
         deadline = time.monotonic() + timeout.total_seconds()
@@ -114,6 +147,13 @@ class SocketGroup:
                 if selector.select(_POLL):
                     return
         raise RuntimeError("Timed out waiting for the other end")
+
+
+def _readable(lines: list[socket.socket]) -> list[socket.socket]:
+    with selectors.DefaultSelector() as selector:
+        for line in lines:
+            selector.register(line, selectors.EVENT_READ, line)
+        return [key.data for key, _ in selector.select(_POLL)]
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
