@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import runpy
 import signal
 import socket
 import sys
 import warnings
+from contextlib import suppress
+from enum import IntEnum
 from functools import wraps
 from typing import Any
 
@@ -19,6 +22,16 @@ ADDRESS = "LIGHTNING_GOSSIP_ADDRESS"
 _has_replaced_nccl = False
 """Whether the program has asked for a default process group with NCCL, and has got gloo."""
 
+_passed = 0
+"""The last :class:`Stage` that this process has passed."""
+
+
+class Stage(IntEnum):
+    """The points of a script at which a rank first needs the others. It may load data before each of them."""
+
+    PROCESS_GROUP = 1
+    TRAINING = 2
+
 
 def own_address() -> str:
     """Return this machine's address in the run, which is one of loopback; empty without such a launcher."""
@@ -27,7 +40,20 @@ def own_address() -> str:
 
 def launcher_at(address: str) -> str:
     """Return the name of the Unix socket of the launcher with that address. It is no file, so none can be left."""
-    return f"\0lightning-gossip/{address}/"
+    return f"\0lightning-gossip-{address}.socket"  # gVisor takes a name with a final slash for a folder
+
+
+def _request(kind: str, *words: object) -> socket.socket:
+    """Send a request of this rank to its launcher, and return the connection for the answer."""
+    launcher = socket.socket(socket.AF_UNIX)
+    try:
+        launcher.settimeout(None)  # the script may have set a default for its downloads
+        launcher.connect(launcher_at(own_address()))
+        launcher.sendall(json.dumps([kind, int(os.environ.get("RANK", -1)), *words]).encode() + b"\n")
+    except OSError:
+        launcher.close()
+        raise
+    return launcher
 
 
 def announce(lost_after: float = 0) -> None:
@@ -39,10 +65,55 @@ def announce(lost_after: float = 0) -> None:
         lost_after: if the run continues without lost ranks, the seconds of silence after which one is lost.
     """
     if own_address():
-        with socket.socket(socket.AF_UNIX) as launcher:
-            launcher.connect(launcher_at(own_address()))
-            launcher.sendall(f"[{lost_after}]\n".encode())
+        with _request("ports", lost_after) as launcher:
             launcher.recv(1)
+
+
+def wait_for_ranks(stage: Stage, world_size: int, min_ranks: int | None = None, restarts: int = 0) -> list[int]:
+    """Wait until the other ranks have reached ``stage``, for up to the launcher's ``--wait``.
+
+    It returns at once without a launcher, and if this process has passed the stage before.
+
+    Args:
+        stage: what this rank is about to do.
+        world_size: the number of ranks that do so. A subset of the launcher's ranks does not wait.
+        min_ranks: the number of ranks with which the run can start; None if it needs all.
+        restarts: how often the launcher should restart this rank after a failure.
+
+    Returns:
+        The ranks without which the run starts.
+
+    Raises:
+        RuntimeError: if the run has failed.
+    """
+    global _passed
+    if not own_address() or stage <= _passed or str(world_size) != os.environ.get("WORLD_SIZE"):
+        return []
+    with _request("arrived", stage, min_ranks, restarts) as launcher, launcher.makefile() as answer:
+        cause, absent = json.loads(answer.readline() or '["the script has changed the variable RANK", []]')
+    if cause:
+        raise RuntimeError(f"The run cannot start: {cause}")
+    _passed = stage
+    return absent
+
+
+class TrainingWatch:
+    """Tells the launcher that this rank is training, until :meth:`close`, and learns from it if the run fails."""
+
+    def __init__(self) -> None:
+        self._launcher = _request("training")
+        self._launcher.setblocking(False)
+
+    def failure(self) -> str:
+        """Return why the run has failed; empty if it has not. It does not block."""
+        with suppress(OSError, ValueError):  # nothing has arrived, or not all of it
+            return json.loads(self._launcher.recv(1 << 16, socket.MSG_PEEK))[0]
+        return ""
+
+    def close(self) -> None:
+        """Report that this rank has left training."""
+        with self._launcher, suppress(OSError):
+            self._launcher.sendall(b'["done"]\n')
 
 
 def may_use_nccl(size: int) -> bool:
@@ -68,10 +139,13 @@ def _end_with_launcher() -> None:
     import fcntl
 
     with socket.socket(socket.AF_UNIX) as launcher:
-        fcntl.fcntl(launcher, fcntl.F_SETOWN, -os.getpid())  # torch gives each rank a group of its own
+        launcher.connect(launcher_at(own_address()))  # first, because gVisor also signals a completed connection
+        fcntl.fcntl(launcher, fcntl.F_SETOWN, -os.getpid())  # each rank has a process group of its own
         fcntl.fcntl(launcher, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(launcher, fcntl.F_SETFL, os.O_ASYNC)
-        launcher.connect(launcher_at(own_address()))
+        fcntl.fcntl(launcher, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
+        with suppress(BlockingIOError):
+            launcher.recv(1)
+            sys.exit("the launcher has exited")  # before the signal was set up
         launcher.detach()
 
 
@@ -93,6 +167,10 @@ def _use_own_address(dist: Any) -> None:
         if _has_replaced_nccl:
             warnings.warn("`lightning-gossip run` uses gloo between machines, and NCCL only within one", stacklevel=2)
             backend, named["device_id"] = "gloo", None
+        given = dict(zip(("init_method", "timeout", "world_size", "rank", "store"), args, strict=False)) | named
+        if given.get("store") is None:
+            size = given.get("world_size", -1)
+            wait_for_ranks(Stage.PROCESS_GROUP, int(os.environ.get("WORLD_SIZE", 1)) if size == -1 else size)
         return init(backend, *args, **named)
 
     gloo.__init__ = with_device

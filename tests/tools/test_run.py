@@ -341,7 +341,7 @@ def test_another_version_and_missing_machines_are_named(run):
         (["--machines", 2, PLAIN], "password", "needs 32 characters, got 8"),
         (["--machines", 65, PLAIN], "", "`--machines` must be"),
         (["--machines", 2, "--ranks", 0, PLAIN], "", "`--ranks` must be"),
-        (["--machines", 2, "missing.py"], "", "must be a Python file or `check`, got 'missing.py'"),
+        (["--machines", 2, "missing.py"], "", "a Python console script or `check`, got 'missing.py'"),
     ],
 )
 def test_bad_input_is_refused(arguments, join, message, monkeypatch, capsys):

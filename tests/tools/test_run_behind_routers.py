@@ -21,7 +21,7 @@ from pages import FENCE, ROOT
 from tiny_language import texts, tiny_model
 from waiting import until
 
-from lightning_gossip.tools.run.launcher import ports_at
+from lightning_gossip.tools.run.tunnels import ports_at
 
 pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(600)]
 
@@ -233,7 +233,7 @@ def test_without_min_replicas_a_forgotten_connection_ends_all_with_one_line(tmp_
         for command in commands:
             assert command.wait(90) == 1
             assert re.match("the connection to machine . was lost", command.last_line())
-        assert commands[0].last_line().endswith("Only a training with `min_replicas` continues then")
+        assert commands[0].last_line().endswith("Set `min_replicas` to continue training after such a failure")
         homes.await_no_process()
 
 
@@ -241,7 +241,7 @@ def test_without_min_replicas_a_forgotten_connection_ends_all_with_one_line(tmp_
 def test_a_signal_leaves_no_rank_and_no_shard(tmp_path, machine, ending):
     with homes_of(2, tmp_path) as homes:
         elastic = ", min_replicas=1" * (machine == 0)
-        commands = homes.start_all(FIT, tmp_path, f"DownpourStrategy(shards=2{elastic})")
+        commands = homes.start_all("--timeout", 15, FIT, tmp_path, f"DownpourStrategy(shards=2{elastic})")
         homes.await_steps(commands)
         commands[machine].send(signal.Signals[ending])
         assert all(command.wait() for command in commands)

@@ -6,6 +6,7 @@ attempt have their own prefix.
 
 On one node the prefix contains torchrun's ``TORCHELASTIC_RESTART_COUNT``. On several nodes this count can differ: a
 node that restarts because another one failed does not increase it. There the ranks agree on a name, see :func:`agree`.
+``lightning-gossip run`` has a new store for each attempt, so its ranks need no agreement.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from datetime import timedelta
 from torch.distributed import PrefixStore, Store, is_torchelastic_launched
 
 from lightning_gossip.coordination.store.watch import StoreWatch, client
+from lightning_gossip.host import forwarding
 
 _PREFIX = "lightning_gossip/attempt"
 _START = timedelta(minutes=5)
@@ -62,7 +64,7 @@ def store_of_attempt(
     if not _shares_store(world_size):
         return store
     attempts = PrefixStore(_PREFIX, store)
-    if not _has_several_nodes():
+    if forwarding.own_address() or not _has_several_nodes():
         attempts.set(_LAST, _name())
     elif _AGREED not in os.environ:
         rank, started = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -103,6 +105,8 @@ def _has_several_nodes() -> bool:
 
 def _name() -> str:
     """Return the name of this attempt; empty before the nodes have agreed on it."""
+    if forwarding.own_address():
+        return "0"
     return os.environ.get(_AGREED, "") if _has_several_nodes() else os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
 
 

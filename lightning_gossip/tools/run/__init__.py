@@ -4,7 +4,10 @@ Machine ``k`` has the address ``127.a.b.k`` on all machines, and its ranks liste
 every other machine the ``launcher`` listens at the same address and ports, and carries each connection to the ``relay``
 in a TLS connection of its own (``streams``, ``keys``). The relay splices it with one that the other launcher has opened
 in advance. Machine 0 has a launcher like the others; it shares a process with the relay and the run's store, and needs
-no TLS. ``ranks`` starts the program, and ``command`` checks the arguments, which the others call ``job``.
+no TLS. ``command`` checks the arguments, which the others call ``job``.
+
+A launcher forwards ports with ``tunnels``, and supervises its ``ranks``, which begin in ``bootstrap`` with torchrun's
+``environment``. The relay holds them at the ``startup`` barrier until all are ready. ``messages`` has what both send.
 
 One TLS connection for each lets the system share the line as it does without a launcher: a heartbeat never waits behind
 a snapshot. SSH channels share one connection, and with asyncssh a byte costs twice the processor time.

@@ -6,35 +6,46 @@ import asyncio
 import os
 import secrets
 import shlex
+import shutil
 import socket
+import sysconfig
 from argparse import Namespace
+from collections.abc import Callable
 from functools import partial
+from ssl import SSLContext
 
 import torch
 
 from lightning_gossip.arguments import check_integer, check_number
 from lightning_gossip.host.addresses import family_of
 from lightning_gossip.tools.run.keys import context_of
-from lightning_gossip.tools.run.launcher import LOST, Launcher, tell
+from lightning_gossip.tools.run.launcher import Launcher
+from lightning_gossip.tools.run.messages import tell
+from lightning_gossip.tools.run.output import tolerate_closed_output
 from lightning_gossip.tools.run.relay import Relay
 from lightning_gossip.tools.run.streams import dial, dial_within, spawn
 
 JOIN = "LIGHTNING_GOSSIP_JOIN"
 """Environment variable with ``SECRET@HOST:PORT``; other users of a machine could read an argument."""
 
+_SHARED = ("ranks", "wait", "timeout", "shutdown_timeout")
+"""Options that each node reads for itself. The join command repeats those that node 0 was given."""
 
-def run(job: Namespace) -> int:
-    """Run the command with these arguments, and return its exit status."""
+
+def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None) -> int:
+    """Run the command with these arguments, and return its exit status; ``default_of`` returns an option's default."""
     import resource  # Windows has none
 
+    tolerate_closed_output()
     secret, _, job.place = os.environ.pop(JOIN, "").partition("@")  # ranks do not inherit it
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # the relay has two sockets for each pair of ranks
     try:
         if secret and len(secret) < 32:
             raise ValueError(f"the secret in {JOIN} needs 32 characters, got {len(secret)}. Use `openssl rand -hex 16`")
+        shared = [name for name in _SHARED if getattr(job, name) != default_of(name)]
         _complete(job)
-        launcher = _join(job, secret) if job.machines is None else asyncio.run(_lead(job, secret))
+        launcher = _join(job, secret) if job.machines is None else _lead(job, secret, shared)
     except (OSError, ValueError) as error:
         tell(str(error))
         return 1
@@ -49,31 +60,61 @@ def _complete(job: Namespace) -> None:
     if job.words[0] == "check":
         job.program, job.ranks = ["-m", "lightning_gossip", *job.words], 1
     elif not (job.module or os.path.isfile(job.words[0])):
-        raise ValueError(f"the program must be a Python file or `check`, got {job.words[0]!r}")
+        job.program = [_console_script(job.words[0]), *job.words[1:]]
     job.ranks = check_integer("--ranks", max(1, torch.cuda.device_count()) if job.ranks is None else job.ranks, low=1)
     check_number("--wait", job.wait, low=0, open_low=True)
     check_number("--timeout", job.timeout, low=5)
+    check_number("--shutdown-timeout", job.shutdown_timeout, low=0)
 
 
-async def _lead(job: Namespace, given: str) -> Launcher:
+def _console_script(name: str) -> str:
+    """Return the file of a command that is written in Python. Ranks run it with this process's interpreter."""
+    if path := shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name):
+        with open(path, "rb") as file:
+            head = file.readline(4096) + file.readline(4096)  # pip names an interpreter with a long path in line 2
+        if head.startswith(b"#!") and b"python" in head:
+            return path
+    hint = f". Leave out `{name}`" if name.startswith("python") else ""
+    raise ValueError(f"the program must be a Python file, a Python console script or `check`, got {name!r}{hint}")
+
+
+def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
     check_integer("--machines", job.machines, low=1, high=64)
+    if job.min_machines is not None:
+        check_integer("--min-machines", job.min_machines, low=1, high=job.machines)
+        shared = list(dict.fromkeys(["ranks", *shared]))
+    check_integer("--max-restarts", job.max_restarts, low=0)
     check_integer("--port", job.port, low=1, high=65535)
     secret, both = given or secrets.token_hex(16), not job.host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if both else family_of(job.host)
     with socket.create_server((job.host, job.port), family=family, backlog=1024, dualstack_ipv6=both) as listener:
-        spawn((relay := Relay(job)).serve(listener, context_of(secret, is_server=True)))
-        line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} lightning-gossip run {shlex.join(job.words)}"
+        options = [word for name in shared for word in (f"--{name.replace('_', '-')}", f"{getattr(job, name):g}")]
+        command = shlex.join(["lightning-gossip", "run", *options, *job.words])
+        line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} {command}"
         tell(f"run this on each other machine, with the address and port at which it reaches this one:\n{line}")
-        return await Launcher(job, partial(dial_within, relay.greet)).run()
+        tls, restarts = context_of(secret, is_server=True), 0
+        while (launcher := asyncio.run(_attempt(job, listener, tls, restarts))).rejoins and restarts < job.max_restarts:
+            restarts += 1
+            tell(f"{launcher.cause}; restarting all ranks ({restarts} of {job.max_restarts})")
+        return launcher
+
+
+async def _attempt(job: Namespace, listener: socket.socket, tls: SSLContext, restart_count: int) -> Launcher:
+    """Run node 0 once. Each attempt has its own relay and store, so that ranks find nothing of the previous one."""
+    relay = Relay(job, restart_count)
+    spawn(relay.serve(listener, tls))
+    return await Launcher(job, partial(dial_within, relay.greet)).run()
 
 
 def _join(job: Namespace, secret: str) -> Launcher:
     host, _, port = job.place.rpartition(":")
     if host in ("", "HOST") or not (secret and port.isdecimal() and 0 < int(port) < 65536):
         raise ValueError(f"give machine 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
+    if job.min_machines is not None or job.max_restarts:
+        tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of machine 0 apply to all")
     connect = partial(dial, host.strip("[]"), int(port), job.timeout, context_of(secret, is_server=False))
     launcher = asyncio.run(Launcher(job, connect).run())
-    while launcher.cause == LOST and not launcher.signal:
-        tell(f"{LOST}; dialing again")
+    while launcher.rejoins:
+        tell(f"{launcher.cause}; reconnecting")
         launcher = asyncio.run(Launcher(job, connect, before=launcher).run())
     return launcher

@@ -1,4 +1,4 @@
-"""What every machine does: it joins the relay, starts its ranks, and carries their connections."""
+"""What every node does: it joins the relay, runs its ranks, and passes messages and signals on to them."""
 
 from __future__ import annotations
 
@@ -8,217 +8,258 @@ import secrets
 import signal
 import socket
 import ssl
-import sys
 import time
 from argparse import Namespace
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from functools import partial
-from pathlib import Path
-from typing import Any
-from weakref import WeakSet
 
 from lightning_gossip.host import forwarding
-from lightning_gossip.tools.run.ranks import GRACE, environments, run_ranks
-from lightning_gossip.tools.run.streams import Stream, dial, serve, spawn, splice, until
+from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, tell
+from lightning_gossip.tools.run.ranks import GRACE, LocalRanks, Rank
+from lightning_gossip.tools.run.streams import Stream, is_refusal, spawn, until
+from lightning_gossip.tools.run.tunnels import Tunnels, ports_at
 
 LOST = "the connection to machine 0 was lost"
 
-PATIENCE = 5
-"""Seconds that ranks get to notice a loss, and to end by themselves, before a launcher acts."""
+_POLL = 0.1
+"""Seconds between two checks of the ranks."""
 
-_SPARE = 6
-"""Connections for each direction that are opened in advance, so that ranks wait for no handshake."""
-
-
-def tell(text: str) -> None:
-    """Print a line for the user."""
-    with suppress(OSError):  # the terminal may be gone
-        print(f"lightning-gossip run: {text}", file=sys.stderr, flush=True)
-
-
-def ports_at(address: str) -> list[int]:
-    """Return the ports at which something listens at exactly ``address``: not the services of all interfaces."""
-    own = f"{int.from_bytes(socket.inet_aton(address), sys.byteorder):08X}:"
-    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines() if own in line)
-    return [int(row[1].removeprefix(own), 16) for row in rows if row[1].startswith(own) and row[3] == "0A"]
+_DUPLICATE = 0.1
+"""Seconds within which signals count as one: wrappers such as ``timeout`` signal both the process and its group."""
 
 
 class Launcher:
-    """A machine's part in a run, from dialing until the run or the connection ends. ``relay`` explains the messages.
+    """A node's part in a run, from connecting until the run or the connection ends. ``relay`` explains the messages.
 
     Args:
-        job: of this machine.
+        job: the arguments of this node.
         connect: returns a new connection to the relay.
-        before: this machine's last part, if it has lost the connection.
+        before: this node's previous launcher, if the node rejoins.
 
     Attributes:
-        cause: why the run has ended for this machine; empty while it has not, and after a success.
-        signal: the one that this process has received; else 0.
+        cause: why the run has ended for this node; empty while it has not, and after a success.
+        signal: the first one that this process has received; else 0.
     """
 
     def __init__(self, job: Namespace, connect: Callable[[], Awaitable[Stream]], before: Launcher | None = None):
         self._job, self._dial, self._is_back = job, connect, before is not None
         self._token: str = before._token if before else secrets.token_hex(8)
-        self._may_join: bool = before is None or before._may_join
         self.cause, self.signal = "", 0
-        self._address, self._number = "", 0
-        self._variables: list[dict[str, str]] = []  # of each rank, once all machines are there
-        self._mirrors: dict[tuple[int, int], asyncio.Server] = {}
-        self._calls: deque[asyncio.Task[Stream]] = deque()
-        self._carrying: WeakSet[asyncio.Task[Any]] = WeakSet()
-        self._opened, self._deadline = -math.inf, math.inf
+        self._state, self._ranks = State(), LocalRanks(job)
+        self._tunnels: Tunnels | None = None
+        self._opened = -math.inf  # the last request for ports that all nodes have fulfilled
+        self._kills_from = math.inf  # the time from which a further signal kills the ranks
+        self._has_failed = False  # whether ranks are to learn the cause now
+        self._has_heard_ranks = False
+
+    @property
+    def rejoins(self) -> bool:
+        """Whether this node should join again, now that this launcher has ended."""
+        may_return = self._state.restarts_all or (self.cause == LOST and self._state.tolerates_failures)
+        return bool(self.cause) and may_return and not self.signal
 
     async def run(self) -> Launcher:
         """Take part until the end, and return this launcher."""
         self._task = spawn(self._take_part())
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        handlers = dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT), self._on_signal)
+        handlers |= dict.fromkeys((signal.SIGUSR1, signal.SIGUSR2), self._on_user_signal)
+        for number, handler in handlers.items():
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-                asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number)
-        with suppress(asyncio.CancelledError):
+                asyncio.get_running_loop().add_signal_handler(number, handler, number)
+        with closing(self._ranks), suppress(asyncio.CancelledError):
             await self._task
         return self
 
     async def _take_part(self) -> None:
         self._control = await self._reach()
         self._control.say("join", self._job.version, self._token, self._job.ranks, socket.gethostname())
-        following, failure = spawn(self._follow()), ""
-        await until(lambda: self._variables or self.cause)  # the relay limits this wait and the last
+        following, has_succeeded = spawn(self._follow()), False
+        await until(lambda: self._state.sizes or self.cause)  # the relay limits this wait
         if not self.cause:
-            failure = await asyncio.to_thread(run_ranks, self._job.program, self._variables, self._ending)
-        if failure:
-            self._control.say("leaving", f"{failure} on machine {self._number}", False)
-        has_succeeded = not (self.cause or failure)
-        await until(lambda: all(task.done() for task in self._carrying) or self.cause, self._job.timeout)
+            await self._run_ranks()
+            has_succeeded = not (self._ranks.failure or self._ranks.were_terminated)
+        await until(lambda: self._tunnels is None or self._tunnels.is_idle or self.cause, self._job.timeout)
         self._control.say("left")
-        await following  # if ranks have failed by a reset, this shows it
-        self.cause = "" if has_succeeded and self.cause == LOST else self.cause or failure
+        await until(lambda: following.done() or self.cause)  # node 0 stays for as long as other nodes train
+        if await until(following.done, GRACE):
+            following.result()
+        self.cause = "" if has_succeeded and self.cause == LOST else self.cause or self._ranks.failure
+
+    # -- the relay ----------------------------------------------------------------------------------------------
 
     async def _reach(self) -> Stream:
-        """Dial until the relay answers. After a loss, a refusal means that it has ended."""
-        deadline, told = time.monotonic() + self._job.wait * self._may_join, ""
+        """Connect to the relay, and retry for up to ``--wait`` seconds.
+
+        After a lost connection, a refusal means either that node 0 has exited or that a tunnel to it is down. The two
+        look the same, so refusals are retried too, but only for ``--timeout`` seconds.
+        """
+        job, has_told = self._job, False
+        began = refused_since = time.monotonic()
         while True:
             try:
                 return await self._dial()
             except ssl.SSLCertVerificationError:
-                raise OSError(f"the run at {self._job.place} has another secret. Copy the line of machine 0") from None
+                raise OSError(f"the run at {job.place} has another secret. Copy the line of machine 0") from None
             except OSError as error:
-                text = f"cannot reach machine 0 at {self._job.place} ({str(error) or 'no answer'})"
-                remedy = "Start it, and open or map that TCP port to its `--port`"
-                if time.monotonic() > deadline or (self._is_back and isinstance(error, ConnectionError)):
-                    raise OSError(f"{LOST}, and the run has ended" if self._is_back else f"{text}. {remedy}") from None
-            if not (told or self._is_back):
-                tell(told := f"{text}; trying for {self._job.wait:g} s. {remedy}")
+                text = f"cannot reach machine 0 at {job.place} ({str(error) or 'no answer'})"
+                limits = [(began + job.wait, f"{job.wait:g} s (`--wait`)")]
+                if self._is_back and is_refusal(error):
+                    limits.append((refused_since + job.timeout, f"{job.timeout:g} s (`--timeout`)"))
+                else:
+                    refused_since = time.monotonic()
+            deadline, limit = min(limits)
+            remedy = "Start it, and open or map that TCP port to its `--port`"
+            if self._is_back:
+                text, remedy = f"{LOST}: {text}", "Either it has exited, or the network or tunnel to it is down"
+            if time.monotonic() > deadline:
+                raise OSError(f"{text} after {limit}. {remedy}")
+            if not has_told:
+                tell(f"{text}; trying for {limit}. {remedy}")
+                has_told = True
             await asyncio.sleep(1)
 
     async def _follow(self) -> None:
-        """Do what the relay says, until its last word."""
-        last, silence = LOST, self._job.timeout
+        """Handle the relay's messages, until its last one."""
+        last = LOST
         try:
-            while message := await self._control.hear(silence):
+            while message := await self._control.hear(self._state.silence if self._tunnels else self._job.timeout):
                 match message:
-                    case ["state", network, number, silence, sent, ports, start, may_join, cause]:
-                        if not self._address:
-                            self._control.say("seen", sent)  # at once, because it measures the round trip
-                            await self._begin(f"{network}.{number}", number)
-                        await self._mirror(network, ports)
-                        self._control.say("seen", sent)
-                        self._variables, self._may_join = start and environments(network, number, *start), may_join
-                        self._end(cause)
+                    case ["state", *fields] if len(fields) == len(State._fields):
+                        await self._adopt(State(*fields))
                     case ["opened", request]:
                         self._opened = max(self._opened, request)
                     case ["end", last]:
                         break
+                    case _:
+                        last = "machine 0 runs another revision of lightning-gossip. Install the same on all machines"
+                        break
         finally:
             self._end(last)
             self._control.abort()
-            await self._mirror("", [])
+            if self._tunnels is not None:
+                await self._tunnels.mirror([])
 
-    async def _begin(self, address: str, number: int) -> None:
-        """Open the connections for ranks, and listen for what :mod:`~lightning_gossip.host.forwarding` sends."""
-        self._address, self._number, loop = address, number, asyncio.get_running_loop()
-        server = await loop.create_unix_server(lambda: Stream(self._answer).protocol, forwarding.launcher_at(address))
-        spawn(server.serve_forever())  # so that it closes with the event loop
-        for _ in range(_SPARE):
-            spawn(self._offer())
-            self._calls.append(spawn(self._connect("call")))
-        if number:
-            tell(f"joined as machine {number}")
+    async def _adopt(self, state: State) -> None:
+        if self._tunnels is None:
+            self._control.say("seen", state.sent)  # at once, because it measures the round trip
+            loop, name = asyncio.get_running_loop(), forwarding.launcher_at(state.address)
+            server = await loop.create_unix_server(lambda: Stream(self._answer).protocol, name)
+            spawn(server.serve_forever())  # so that it closes with the event loop
+            self._tunnels = Tunnels(state, self._control, lambda kind: self._connect(kind, state.node), self._publish)
+        await self._tunnels.mirror(state.ports)
+        self._control.say("seen", state.sent)
+        if state.node != self._state.node:
+            tell(f"joined as machine {state.node}")
+        if state.notice and state.notice != self._state.notice:
+            tell(state.notice)
+        self._state = state
+        self._end(state.cause)
 
-    # -- ports --------------------------------------------------------------------------------------------------
-
-    async def _answer(self, rank: Stream) -> None:
-        with closing(rank):
-            if message := await rank.hear():  # the connection that ties a rank to its launcher sends nothing
-                await self._publish(*message)
-
-    async def _publish(self, lost_after: float = 0) -> None:
-        """Tell all machines this one's ports, and wait until they have opened them."""
-        self._control.say("ports", ports_at(self._address), lost_after, request := time.monotonic())
-        await until(lambda: self._opened >= request or self._control.is_closed(), look=0.002)
-
-    async def _mirror(self, network: str, ports: list[tuple[int, list[int]]]) -> None:
-        """Listen at the ports of other machines, and only there: a refusal tells ranks that a process has ended.
-
-        Ranks reach the ports of launchers on this host by themselves, and those launchers share the other ports.
-        """
-        here = Path("/proc/net/unix").read_text(errors="replace")
-        remote = [(k, some) for k, some in ports if forwarding.launcher_at(f"{network}.{k}")[1:] not in here]
-        wanted = {(machine, port) for machine, some in remote for port in some}
-        for place in self._mirrors.keys() - wanted:
-            self._mirrors.pop(place).close()
-        for machine, port in wanted - self._mirrors.keys():
-            call = partial(self._call, machine, port)
-            self._mirrors[machine, port] = await serve(call, f"{network}.{machine}", port)
-
-    # -- connections --------------------------------------------------------------------------------------------
-
-    async def _connect(self, kind: str) -> Stream:
+    async def _connect(self, kind: str, node: int) -> Stream:
         """Return a further connection that the relay has accepted."""
-        while True:
+        while not self._control.is_closed():
             with suppress(OSError):
                 self._control.dependents.add(stream := await self._dial())
-                stream.say(kind, self._number, self._token)
+                stream.say(kind, node, self._token)
                 if await stream.hear():
                     return stream
             await asyncio.sleep(1)
+        raise asyncio.CancelledError
 
-    async def _call(self, machine: int, port: int, rank: Stream) -> None:
-        """Carry the connection of a rank to a port of another machine."""
-        self._control.dependents.add(rank)
-        self._calls.append(spawn(self._connect("call")))
-        (line := await self._calls.popleft()).say(machine, port)
-        self._carrying.add(spawn(splice(rank, line)))
+    async def _publish(self, lost_after: float = 0) -> None:
+        """Send this node's ports to all nodes, and wait until they have opened them."""
+        self._control.say("ports", ports_at(self._state.address), lost_after, request := time.monotonic())
+        await until(lambda: self._opened >= request or self._control.is_closed(), look=0.002)
 
-    async def _offer(self) -> None:
-        """Wait with a connection until another machine wants a port. Only the run's own ports are reached."""
-        line = await self._connect("offer")
-        call = await line.hear()
-        spawn(self._offer())
-        if call and call[0] in ports_at(self._address):
-            with suppress(OSError):
-                return self._carrying.add(spawn(splice(line, await dial(self._address, call[0]))))
-        await self._publish()  # so that the next attempt is refused where it starts
-        return line.close()
+    # -- the ranks ----------------------------------------------------------------------------------------------
+
+    async def _run_ranks(self) -> None:
+        """Start the ranks, and report on them until the last one has exited."""
+        ranks = self._ranks
+        reported: list[RankStatus] = []
+        ranks.start(self._state)
+        while not ranks.is_done:
+            await asyncio.sleep(_POLL)
+            for rank in ranks.poll():
+                self._control.say("failed", f"{rank.failure} on machine {self._state.node}", rank.status.is_training)
+            if (statuses := [rank.status for rank in ranks.by_number.values()]) != reported:
+                self._control.say("ranks", reported := statuses)
+            ranks.restart_due(self._state, is_ending=bool(self.cause))
+            ranks.kill_overdue()
+        if sum(self._state.sizes) > 1 and not (self._has_heard_ranks or self.cause or ranks.failure):
+            tell("warning: the script has exited without connecting to the other ranks, so they have exchanged nothing")
+
+    async def _answer(self, stream: Stream) -> None:
+        """Serve a request of :mod:`~lightning_gossip.host.forwarding`."""
+        with closing(stream):
+            message = await stream.hear()  # the connection that ties a rank to its launcher sends nothing
+            self._has_heard_ranks |= bool(message)
+            match message:
+                case ["ports", _, lost_after]:
+                    await self._publish(lost_after)
+                case ["arrived", number, stage, min_ranks, restarts] if rank := self._ranks.by_number.get(number):
+                    rank.arrive(stage, min_ranks, max(restarts, self._state.max_restarts))
+                    await until(lambda: self._state.stage >= stage or self._has_failed)
+                    rank.is_connected |= not self._has_failed
+                    stream.say(self.cause if self._has_failed else "", self._state.absent)
+                case ["training", number] if rank := self._ranks.by_number.get(number):
+                    await self._watch_training(rank, stream)
+
+    async def _watch_training(self, rank: Rank, stream: Stream) -> None:
+        """Count a rank as training until it says otherwise, and tell it if the run fails meanwhile."""
+        rank.trainings += 1
+        rank.is_connected = True
+        leaving = spawn(stream.hear())
+        await until(lambda: leaving.done() or self._has_failed, look=_POLL)
+        if not leaving.done():
+            stream.say(self.cause)
+        if await leaving:
+            rank.trainings -= 1
 
     # -- endings ------------------------------------------------------------------------------------------------
 
     def _on_signal(self, number: signal.Signals) -> None:
-        """Pass the first signal on to the ranks, which need their connections to end; the second ends all at once."""
-        if self.signal or not self._address:
+        """Pass the first signal on to the ranks, which need their connections to exit; a second one kills them."""
+        node, now = self._state.node, time.monotonic()
+        # a closing terminal sends SIGHUP twice, and systemd sends it right after SIGTERM
+        if not self._state.network or (now >= self._kills_from and number != signal.SIGHUP):
             self._task.cancel()
-        else:
-            self._control.say("leaving", f"machine {self._number} was ended by {number.name}", self._number == 0)
-        self.signal = number
-        self._end(f"ended by {number.name}")
+        elif not self.signal:
+            is_training = any(rank.trainings for rank in self._ranks.running)
+            cause = f"machine {node} was ended by {number.name}"
+            if node == 0 or (number == signal.SIGINT and is_training):
+                self._control.say("interrupted", cause)
+            else:
+                self._control.say("failed", cause, is_training)
+            asyncio.get_running_loop().call_later(_DUPLICATE, self._terminate_ranks, number)
+        if number != signal.SIGHUP:
+            self._kills_from = min(self._kills_from, now + _DUPLICATE)
+        self.signal, self.cause = self.signal or number, self.cause or f"ended by {number.name}"
+
+    def _terminate_ranks(self, number: signal.Signals) -> None:
+        if number == signal.SIGHUP:
+            # Scripts do not handle SIGHUP. SIGINT stops the whole run, which can survive the loss of any node but 0.
+            number = signal.SIGTERM if self._state.node else signal.SIGINT
+        for rank in self._ranks.running:
+            rank.terminate(number)
+        asyncio.get_running_loop().call_later(PATIENCE, self._tell_of_wait, "Another Ctrl-C or SIGTERM kills them")
+
+    def _on_user_signal(self, number: signal.Signals) -> None:
+        """Pass on a signal whose meaning the script defines, such as a scheduler's notice of preemption."""
+        for rank in self._ranks.running:
+            rank.send(number, to_children=False)
 
     def _end(self, cause: str) -> None:
-        """End the ranks, unless they do so by themselves soon, and this launcher after them. The first cause counts."""
+        """Shut down the ranks, unless they exit by themselves soon. The first cause counts."""
         if cause and not self.cause:
-            self.cause, self._deadline = cause, time.monotonic() + PATIENCE
-            asyncio.get_running_loop().call_later(GRACE + 2 * PATIENCE, self._task.cancel)
+            self.cause = cause
+            asyncio.get_running_loop().call_later(PATIENCE, self._shut_down)
 
-    def _ending(self) -> int:
-        """Return the signal that ranks are to get now; 0 for none."""
-        return self.signal or (signal.SIGTERM if time.monotonic() > self._deadline else 0)
+    def _shut_down(self) -> None:
+        self._has_failed = True
+        self._ranks.shut_down()
+        self._tell_of_wait("Ctrl-C interrupts them")
+
+    def _tell_of_wait(self, remedy: str) -> None:
+        if any(rank.is_connected for rank in self._ranks.running):
+            tell(f"{self.cause}. Waiting for this machine's ranks, which may be saving. {remedy}")

@@ -3,14 +3,16 @@
 A launcher begins each connection with one of these messages:
 
 * ``join``: its control connection. The relay sends the ``state`` of the run every second and after each change, which
-  the launcher confirms as ``seen``. The launcher sends its ``ports``, which are ``opened`` when all have seen them; why
-  it is ``leaving`` early; and that it has ``left``. The relay's last word is ``end``.
+  the launcher confirms as ``seen``. The launcher sends its ``ports``, which are ``opened`` when all have seen them; the
+  status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; and that
+  it has ``left``. The relay's last word is ``end``.
 * ``call``: a connection on which it will name a machine and a port.
 * ``offer``: a connection on which the relay will name one of its ports.
 """
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from argparse import Namespace
@@ -21,7 +23,8 @@ from socket import socket
 from ssl import SSLContext
 
 from lightning_gossip.coordination.store.server import listen
-from lightning_gossip.tools.run.launcher import PATIENCE, tell
+from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, ranks_of, tell
+from lightning_gossip.tools.run.startup import StartBarrier, StartFailed
 from lightning_gossip.tools.run.streams import Stream, admit, spawn, splice, until
 
 
@@ -30,39 +33,54 @@ class _Machine:
     """A machine that has joined; ``token`` names its launcher, also after it has dialed again."""
 
     token: str
+    host: str
     control: Stream
     offers: deque[Stream] = field(default_factory=deque)
     seen: float = 0  # when the last state that it has confirmed was sent
+
+    def has_offer(self) -> bool:
+        """Whether the first of the offers is usable; a proxy may have closed idle connections."""
+        while self.offers and self.offers[0].at_eof():
+            self.offers.popleft().close()
+        return bool(self.offers)
 
 
 class Relay:
     """The middle of a run. The first machine that joins is its own."""
 
-    def __init__(self, job: Namespace) -> None:
+    def __init__(self, job: Namespace, restart_count: int = 0) -> None:
         self._job, self._network = job, f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"  # one for each run
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
         self._machines: dict[int, _Machine] = {}
         self._sizes, self._ports = [0] * job.machines, {0: [self._store.port]}
         self._has_begun = self._has_own_left = False
         self._cause, self._lost_after = "", 0.0  # the strategy's, once a rank has said that it has `min_replicas`
+        self._admitting: asyncio.Task[None] | None = None
+        self._statuses: dict[int, RankStatus] = {}
+        self._barrier = StartBarrier(job.wait, quiet=PATIENCE)
+        self._restart_count, self._restarts_all = restart_count, restart_count < job.max_restarts
 
     async def serve(self, listener: socket, tls: SSLContext) -> None:
         """Admit machines, and keep this one until no other needs the store and the relay."""
         job, began = self._job, time.monotonic()
         await until(lambda: self._machines)
-        spawn(admit(listener, self.greet, job.timeout, tls))
-        while not await until(lambda: self._has_own_left and len(self._machines) == 1, 1):
-            if not self._has_begun and time.monotonic() - began > job.wait:
-                late = f"only {len(self._machines)} of {job.machines} machines have joined within {job.wait:g} s"
-                self._lose(f"{late}. Check that the others reach TCP port {job.port} here, or raise `--wait`", True)
-            self._send_state()
-        self._dismiss(0)
+        self._admitting = spawn(admit(listener, self.greet, job.timeout, tls))
+        try:
+            while not await until(lambda: self._has_own_left and len(self._machines) == 1, 1):
+                if not self._has_begun and time.monotonic() - began > job.wait:
+                    late = f"only {len(self._machines)} of {job.machines} machines have joined within {job.wait:g} s"
+                    self._stop(f"{late}. Check that the others reach TCP port {job.port} here, or raise `--wait`")
+                self._update()
+            self._dismiss(0)
+        finally:
+            for machine in self._machines.values():  # this process may live on, for a restart
+                machine.control.abort()
 
     async def greet(self, stream: Stream) -> None:
         """Serve a connection whose other end has proved the secret."""
         match await stream.hear(self._job.timeout):
             case ["join", self._job.version, token, ranks, host]:
-                await self._follow(_Machine(token, stream), ranks, host)
+                await self._follow(_Machine(token, host, stream), ranks)
             case ["join", version, *_, host]:
                 tell(text := f"{host} has lightning-gossip {version}, machine 0 {self._job.version}. Install the same")
                 stream.say("end", text)
@@ -72,20 +90,26 @@ class Relay:
                 if kind == "offer":
                     return machine.offers.append(stream)
                 if (call := await stream.hear()) and (callee := self._machines.get(call[0])):
-                    await until(lambda: callee.offers or callee.control.is_closed(), self._job.timeout, 0.005)
+                    await until(lambda: callee.has_offer() or callee.control.is_closed(), self._job.timeout, 0.005)
                     if callee.offers:
                         (offer := callee.offers.popleft()).say(call[1])
                         await splice(stream, offer)
         return stream.close()
 
-    async def _follow(self, machine: _Machine, ranks: int, host: str) -> None:
+    async def _follow(self, machine: _Machine, ranks: int) -> None:
         """Give a machine a place, and answer it until it leaves."""
         control, number = machine.control, self._place(machine.token, ranks)
+        if self._cause and self._restarts_all:
+            return control.close()  # it connects again, and reaches the next relay
         if self._cause or number is None:
-            return control.say("end", self._cause or f"the run has no free place for a machine with {ranks} rank(s)")
+            return control.say("end", self._cause or self._why_no_place(ranks))
         self._machines[number], self._sizes[number] = machine, ranks
-        self._has_begun |= len(self._machines) == len(self._sizes)
-        news = f"machine {number} ({host}, {ranks} rank(s)) has joined, {len(self._machines)} of {len(self._sizes)}"
+        count = f"{len(self._machines)} of {len(self._sizes)}"
+        news = f"machine {number} ({machine.host}, {ranks} rank(s)) has joined, {count}"
+        if not self._has_begun and len(self._machines) >= (self._job.min_machines or self._job.machines):
+            # the world size is fixed from here on, so nodes that join later must have as many ranks as node 0
+            self._sizes = [size if k in self._machines else self._sizes[0] for k, size in enumerate(self._sizes)]
+            self._has_begun = True
         self._send_state()
         while (message := await control.hear(self._silence(number))) and self._machines.get(number) is machine:
             match message:
@@ -96,8 +120,13 @@ class Relay:
                 case ["ports", ports, lost_after, request]:
                     self._ports[number], self._lost_after = ports, max(self._lost_after, lost_after)
                     spawn(self._confirm(machine, request))
-                case ["leaving", cause, is_final]:
-                    self._lose(cause, is_final)
+                case ["ranks", statuses]:
+                    self._statuses |= {status.rank: status for status in map(RankStatus._make, statuses)}
+                    self._update()
+                case ["failed", cause, was_training]:
+                    self._lose(cause, was_training)
+                case ["interrupted", cause]:
+                    self._stop(cause)
                 case ["left"] if number:
                     self._dismiss(number)
                 case ["left"]:
@@ -113,17 +142,49 @@ class Relay:
         fitting = (number for number, size in enumerate(self._sizes) if size == ranks or not self._has_begun)
         return next((number for number in fitting if number not in self._machines and self._spares_machines()), None)
 
+    def _why_no_place(self, ranks: int) -> str:
+        text = f"the run has no free place for a machine with {ranks} rank(s)"
+        free = [size for number, size in enumerate(self._sizes) if number not in self._machines]
+        return f"{text}. Join with `--ranks {free[0]}`" if free and self._spares_machines() else text
+
     def _silence(self, number: int) -> float | None:
         """Return after how many seconds without a word the relay and a machine give each other up, as ranks do."""
         return (self._lost_after + PATIENCE if self._lost_after else self._job.timeout) if number else None
 
+    def _update(self) -> None:
+        """Act on the status of the ranks, and send the resulting state."""
+        if not self._cause:
+            # no restart of all ranks is possible after one has finished, or needed if each can rejoin on its own
+            if self._lost_after or any(status.exit_code == 0 for status in self._statuses.values()):
+                self._restarts_all = False
+            hosts = {number: machine.host for number, machine in self._machines.items()}
+            try:
+                self._barrier.update(self._statuses, self._sizes, hosts, time.monotonic())
+            except StartFailed as error:
+                self._stop(str(error))
+        self._send_state()
+
     def _send_state(self) -> float:
         """Send the state of the run to all machines; return the time by which they confirm it."""
-        now, start = time.monotonic(), [self._sizes, self._store.port] if self._has_begun else []
-        state = (now, list(self._ports.items()), start, self._spares_machines(), self._cause)
+        state = State(
+            network=self._network,
+            sent=time.monotonic(),
+            ports=list(self._ports.items()),
+            sizes=self._sizes if self._has_begun else [],
+            store_port=self._store.port,
+            stage=self._barrier.stage,
+            absent=self._barrier.absent,
+            notice=self._barrier.notice,
+            is_training=any(status.is_training and status.exit_code is None for status in self._statuses.values()),
+            tolerates_failures=self._spares_machines(),
+            restart_count=self._restart_count,
+            max_restarts=self._job.max_restarts,
+            restarts_all=self._restarts_all,
+            cause=self._cause,
+        )
         for number, machine in self._machines.items():
-            machine.control.say("state", self._network, number, self._silence(number), *state)
-        return now
+            machine.control.say("state", *state._replace(node=number, silence=self._silence(number)))
+        return state.sent
 
     async def _confirm(self, asker: _Machine, request: float) -> None:
         """Answer when the other machines have opened the current ports, or are lost."""
@@ -132,21 +193,45 @@ class Relay:
         asker.control.say("opened", request)
 
     def _spares_machines(self) -> bool:
-        return bool(self._lost_after) or not self._has_begun
+        """Whether the run continues without a failed node, and lets another one take its place."""
+        is_elastic = self._lost_after or any(status.min_ranks for status in self._statuses.values())
+        is_gathering = not self._has_begun or (self._job.min_machines and not self._barrier.stage)
+        return bool(is_elastic or is_gathering)
 
     def _dismiss(self, number: int, is_lost: bool = False) -> None:
         """Free the place of a machine, and close its connections and ports."""
         control, self._ports[number] = self._machines.pop(number).control, []
+        ranks = self._statuses.keys() & ranks_of(number, self._sizes)
         if is_lost:
-            self._lose(f"the connection to machine {number} was lost")
+            was_training = any(self._statuses[rank].is_training for rank in ranks)
+            self._lose(f"the connection to machine {number} was lost", was_training)
         else:
             control.say("end", self._cause)
         control.abort()
+        if self._spares_machines():
+            self._statuses = {rank: status for rank, status in self._statuses.items() if rank not in ranks}
 
-    def _lose(self, cause: str, is_final: bool = False) -> None:
-        """End the run, unless the loss is not final and the run can do without a machine."""
-        if is_final or not self._spares_machines():
-            self._cause = self._cause or cause + ". Only a training with `min_replicas` continues then" * (not is_final)
-        elif not self._cause:
+    def _lose(self, cause: str, was_training: bool) -> None:
+        """End the run after a failure, unless it can continue.
+
+        Args:
+            cause: what has failed.
+            was_training: whether it was lost in the middle of training. ``min_replicas`` does not help before or after
+                training, nor against an exception that every rank would raise.
+        """
+        if self._cause:
+            return
+        if self._spares_machines():
             tell(cause)
+        else:
+            self._cause = cause
+            if self._restarts_all and self._admitting is not None:
+                self._admitting.cancel()  # nodes that reconnect wait in the listener's backlog for the next relay
+            elif was_training and sum(self._sizes) > 1:
+                self._cause += ". Set `min_replicas` to continue training after such a failure"
+        self._send_state()
+
+    def _stop(self, cause: str) -> None:
+        """End the run for good."""
+        self._cause, self._restarts_all = self._cause or cause, False
         self._send_state()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import math
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -12,7 +14,7 @@ from ssl import SSLContext
 from typing import Any
 from weakref import WeakSet
 
-from lightning_gossip.coordination.store.server import keep_alive
+from lightning_gossip.tools.run.messages import tell
 
 Handler = Callable[["Stream"], Coroutine[Any, Any, Any]]
 
@@ -21,6 +23,14 @@ _PROBE = 5
 
 HANDSHAKE, HANDSHAKES = 10, 128
 """Seconds that a handshake may take, and how many run at once. OpenSSL limits the size of their messages."""
+
+_MOST_PROBES, _LONGEST_INTERVAL = 127, 32767  # the limits of Linux
+
+_NEXT_ADDRESS = 0.25
+"""Seconds after which a host's next address is tried in parallel (RFC 8305)."""
+
+_LAST_BYTES = 24 * 3600
+"""Seconds that a paused receiver has to read the end of a closed connection. asyncio discards it afterwards."""
 
 _PIECE = 1 << 18
 
@@ -48,11 +58,13 @@ class Stream(asyncio.StreamReader):
 
     Attributes:
         dependents: connections that :meth:`abort` closes with this one.
+        error: why the connection has failed, unless its other end has closed or reset it.
     """
 
     def __init__(self, handle: Handler | None = None) -> None:
         super().__init__(_PIECE)
         self._handle = handle
+        self.error: object = None
         self.dependents: WeakSet[Stream] = WeakSet()
         self.protocol = asyncio.StreamReaderProtocol(self, self._connected)
 
@@ -63,6 +75,8 @@ class Stream(asyncio.StreamReader):
 
     def set_exception(self, exc: object) -> None:
         """Keep what has arrived before a reset, by which gloo closes its connections; asyncio would discard it."""
+        if not isinstance(exc, ConnectionError):
+            self.error = exc
         self.feed_eof()
 
     def is_closed(self) -> bool:
@@ -88,6 +102,8 @@ class Stream(asyncio.StreamReader):
                 other.writer.write(data)
                 with suppress(OSError):
                     await other.writer.drain()
+        if self.error is not None:
+            tell(f"a connection between two ranks has failed: {self.error}")
         other.close()
         with suppress(OSError):
             await other.writer.wait_closed()
@@ -109,14 +125,40 @@ async def splice(one: Stream, other: Stream) -> None:
     await asyncio.gather(one.copy_to(other), other.copy_to(one))
 
 
+def _keep_alive(connection: socket.socket, seconds: float) -> None:
+    """Let the system close an idle connection whose other end has not answered for about ``seconds``.
+
+    ``TCP_USER_TIMEOUT`` would also close a healthy connection whose receiver does not read for so long. A node that
+    fails during a transfer is detected by the silence of its control connection.
+    """
+    interval = min(max(2, math.ceil(seconds / _MOST_PROBES)), _LONGEST_INTERVAL)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, min(math.ceil(seconds / interval), _MOST_PROBES))
+
+
 async def dial(host: str, port: int, timeout: float | None = None, tls: SSLContext | None = None) -> Stream:
-    """Return a connection to that port; with ``tls``, one that ends after ``timeout`` seconds of silence."""
+    """Return a connection to that port; with ``timeout``, one that ends if it is idle and unanswered for so long."""
     loop, stream = asyncio.get_running_loop(), Stream()
     async with asyncio.timeout(HANDSHAKE):  # `wait_for` of Python 3.11 can swallow the cancellation of its caller
-        await loop.create_connection(lambda: stream.protocol, host, port, ssl=tls, ssl_shutdown_timeout=timeout)
+        await loop.create_connection(
+            lambda: stream.protocol,
+            host,
+            port,
+            ssl=tls,
+            ssl_shutdown_timeout=_LAST_BYTES if tls else None,
+            happy_eyeballs_delay=_NEXT_ADDRESS if tls else None,
+        )
     if timeout:
-        keep_alive(stream.socket, timeout, idle=_PROBE)
+        _keep_alive(stream.socket, timeout)
     return stream
+
+
+def is_refusal(error: OSError) -> bool:
+    """Whether :func:`dial` has reached a host that refused or closed the connection."""
+    # for a host with several addresses, asyncio joins the errors into one text
+    return isinstance(error, ConnectionError) or f"[Errno {errno.ECONNREFUSED}]" in str(error)
 
 
 async def serve(handle: Handler, host: str, port: int) -> asyncio.Server:
@@ -140,11 +182,12 @@ async def admit(listener: socket.socket, handle: Handler, timeout: float, tls: S
     processor time that strangers take, and leaves each handshake some round trips.
     """
     loop = asyncio.get_running_loop()
-    secure = partial(loop.connect_accepted_socket, ssl=tls, ssl_shutdown_timeout=timeout)
+    secure = partial(loop.connect_accepted_socket, ssl=tls, ssl_shutdown_timeout=_LAST_BYTES)
     pending: list[asyncio.Task[None]] = []
 
     async def shake_hands(connection: socket.socket) -> None:
         with suppress(OSError):
+            _keep_alive(connection, timeout)  # the other end sends no reset when it gives up
             await secure(lambda: Stream(handle).protocol, connection, ssl_handshake_timeout=HANDSHAKE)
 
     listener.setblocking(False)

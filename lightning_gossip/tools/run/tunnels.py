@@ -1,0 +1,93 @@
+"""Port forwarding: carries the connections between this node's ranks and those of other nodes through the relay."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+from lightning_gossip.host import forwarding
+from lightning_gossip.tools.run.messages import State
+from lightning_gossip.tools.run.streams import Stream, dial, serve, spawn, splice
+
+_SPARE = 6
+"""Connections for each direction that are opened in advance, so that ranks wait for no handshake."""
+
+
+def ports_at(address: str) -> list[int]:
+    """Return the ports at which something listens at exactly ``address``: not the services of all interfaces."""
+    own = f"{int.from_bytes(socket.inet_aton(address), sys.byteorder):08X}:"
+    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines() if own in line)
+    return [int(row[1].removeprefix(own), 16) for row in rows if row[1].startswith(own) and row[3] == "0A"]
+
+
+class Tunnels:
+    """The forwarded ports and connections of one node.
+
+    Args:
+        state: the first one that the relay has sent.
+        control: the control connection. All others are aborted with it.
+        connect: returns a further connection of the given kind that the relay has accepted.
+        publish: sends this node's current ports to all nodes.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        control: Stream,
+        connect: Callable[[str], Awaitable[Stream]],
+        publish: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._network, self._address = state.network, state.address
+        self._control, self._connect, self._publish = control, connect, publish
+        self._mirrors: dict[tuple[int, int], asyncio.Server] = {}
+        self._carrying: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._calls = deque(asyncio.ensure_future(connect("call")) for _ in range(_SPARE))
+        for _ in range(_SPARE):
+            spawn(self._offer())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all forwarded connections have closed."""
+        return all(task.done() for task in self._carrying)
+
+    async def mirror(self, ports: Sequence[tuple[int, list[int]]]) -> None:
+        """Listen at the ports of other nodes, and only there: a refusal tells ranks that a process has ended.
+
+        Ranks reach the ports of launchers on this host by themselves, and those launchers share the other ports.
+        """
+        here = Path("/proc/net/unix").read_text(errors="replace")
+        remote = [(k, some) for k, some in ports if forwarding.launcher_at(f"{self._network}.{k}")[1:] not in here]
+        wanted = {(node, port) for node, some in remote for port in some}
+        for place in self._mirrors.keys() - wanted:
+            self._mirrors.pop(place).close()
+        for node, port in wanted - self._mirrors.keys():
+            self._mirrors[node, port] = await serve(partial(self._call, node, port), f"{self._network}.{node}", port)
+
+    async def _call(self, node: int, port: int, rank: Stream) -> None:
+        """Carry the connection of a rank to a port of another node."""
+        self._control.dependents.add(rank)
+        while True:
+            self._calls.append(asyncio.ensure_future(self._connect("call")))
+            if not (line := await self._calls.popleft()).at_eof():  # a proxy may have closed an idle connection
+                break
+        line.say(node, port)
+        self._carrying.add(spawn(splice(rank, line)))
+
+    async def _offer(self) -> None:
+        """Wait with a connection until another node wants a port. Only the run's own ports are reached."""
+        line = await self._connect("offer")
+        call = await line.hear()
+        spawn(self._offer())
+        if call and call[0] in ports_at(self._address):
+            with suppress(OSError):
+                return self._carrying.add(spawn(splice(line, await dial(self._address, call[0]))))
+        await self._publish()  # so that the next attempt is refused where it starts
+        return line.close()
