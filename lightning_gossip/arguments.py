@@ -79,9 +79,6 @@ def make_folder(name: str, value: Path) -> None:
         ) from None
 
 
-WIRE_DTYPES = {name: getattr(torch, name) for name in ("float32", "bfloat16", "float16", "int8", "int4")}
-"""Dtypes in which parameters can be sent, by name."""
-
 NICKNAMES = {
     "bf16": "bfloat16",
     "fp16": "float16",
@@ -90,19 +87,19 @@ NICKNAMES = {
     "fp32": "float32",
     "32": "float32",
 }
+"""Other names for dtypes, each with the one that ``wire_dtype`` accepts."""
 
 
-def check_wire_dtype(name: str, value: Any) -> torch.dtype | None:
-    """Return ``value``, a dtype or its name, as a dtype in which parameters can be sent.
+def describe_object(value: object) -> str:
+    """Return a text for a user's object that is equal in all processes that construct it in the same way.
 
-    Raises:
-        ValueError: if they cannot.
+    That is its ``repr`` if its class defines one; otherwise the class name with the public numbers and strings.
     """
-    if isinstance(value, str) and (meant := NICKNAMES.get(value)):
-        raise ValueError(f"`{name}` must be a dtype or its name: use {meant!r} instead of {value!r}")
-    if value == "auto":
-        raise ValueError(
-            f"`{name}='auto'` is only for LocalSGD with `period='auto'`. Use that, or a dtype such as 'int4'."
-        )
-    check_choice(name, value, (None, *WIRE_DTYPES.values(), *WIRE_DTYPES))
-    return WIRE_DTYPES.get(value, value)
+    if type(value).__repr__ is not object.__repr__:
+        return repr(value)
+    settings = [
+        f"{name}={setting!r}"
+        for name, setting in getattr(value, "__dict__", {}).items()
+        if not name.startswith("_") and isinstance(setting, (int, float, str, torch.dtype))
+    ]
+    return f"{type(value).__qualname__}({', '.join(settings)})"

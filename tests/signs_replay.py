@@ -6,15 +6,14 @@ import numpy as np
 def as_signs(values, m):
     """Return what arrives of one tensor's values."""
     flat = np.asarray(values).ravel()
-    neighbours = np.pad(flat, (0, -len(flat) % m)).reshape(-1, m)
-    largest = np.abs(neighbours).max(1, initial=0)
-    signs = np.where(neighbours.max(1, initial=0) == largest, 1, -1)
-    places = m - 1 - (neighbours == (signs * largest)[:, None])[:, ::-1].argmax(1)
-    scales = [
-        np.full(len(block), np.float32(block.mean()))
-        for block in np.split(largest, range(128, len(largest), 128))
-        if len(block)
-    ]
-    sent = np.zeros_like(neighbours)
-    sent[np.arange(len(sent)), places] = signs * np.concatenate([[], *scales])
-    return sent.ravel()[: len(flat)].reshape(np.shape(values))
+    groups = np.pad(flat, (0, -len(flat) % (128 * m))).reshape(-1, 128, m)
+    decoded = np.zeros_like(groups)
+    for block, out in zip(groups, decoded, strict=True):
+        magnitudes = (np.abs(block).astype(np.float32).view(np.uint32) & 0xFFFF0000).view(np.float32)
+        largest = magnitudes.max(1).astype(np.float64)
+        if largest.any():
+            scale = np.float32(np.square(largest).sum() / largest.sum())
+            sent = np.flatnonzero(largest > scale / 2)
+            indices = m - 1 - magnitudes[sent, ::-1].argmax(1)
+            out[sent, indices] = np.sign(block[sent, indices]) * scale
+    return decoded.ravel()[: len(flat)].reshape(np.shape(values))

@@ -23,12 +23,14 @@ from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
+from lightning_gossip.compression.select import SIGN_LEVELS
+from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.exchange.outer_state import Cut, OuterState
-from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers, SignsStep
+from lightning_gossip.exchange.rounds.aggregation import BackgroundStep
+from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.replica.snapshots.flat import FlatLayout
 from lightning_gossip.replica.snapshots.pieces import HOST
-from lightning_gossip.replica.snapshots.signs import Signs
-from lightning_gossip.rules.clock import PARTS, SIGNS
+from lightning_gossip.rules.clock import PARTS
 from lightning_gossip.rules.fragments import rows_of
 from lightning_gossip.rules.outer import OuterStep
 
@@ -51,16 +53,16 @@ def cycle(parameters: dict[str, Tensor], state: OuterState, memory: RoundBuffers
 
     for part in range(PARTS):
         sent = Cut(parameters, rows := rows_of(shapes, part, part + 1, PARTS))
-        buffers = memory.for_weights(rows, partial(FlatLayout, sent, Signs(m)), m)
-        round_ = Round(1, 0, sent, buffers, (0, 1), weight=1.0, weights=(0.5, 0.5))
-        step = SignsStep(round_, state.of(sent), rank=0)
+        buffers = memory.for_weights(rows, partial(FlatLayout, sent, SparseSign(m)), m)
+        round_ = Round(step=1, part=0, parameters=sent, buffers=buffers, members=(0, 1), weight=1.0, weights=(0.5, 0.5))
+        step = BackgroundStep(round_, state.of(sent), rank=0)
         timed("snapshot", buffers.pseudo_gradient.pack, dict(sent))
         timed("encode", step.ready)
-        step.gathered.chunk(2)[1].copy_(buffers.sent)
-        timed("sum", step.copy_to_device, 1, step.gathered)
+        step.received.chunk(2)[1].copy_(buffers.sent)
+        timed("sum", step.copy_to_device, 1, step.received)
         timed("apply", round_.apply, state.global_parameters)
         other = Cut(parameters, rows_of(shapes, *((part + 4) % PARTS + k for k in (0, 1)), PARTS))  # not in the cache
-        places = memory.for_weights(other.rows, partial(FlatLayout, other, Signs(m)), m).pseudo_gradient.views
+        places = memory.for_weights(other.rows, partial(FlatLayout, other, SparseSign(m)), m).pseudo_gradient.views
         timed("copy", torch._foreach_copy_, [places[name] for name in other], list(other.values()))
     return {phase: total / sum(shape.numel() for shape in shapes.values()) for phase, total in spent.items()}
 
@@ -82,7 +84,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--models", type=listed(one_of(MODELS)), default=list(MODELS), help="by their parameters")
-    add("--codes", type=listed(int), default=list(SIGNS), help="one of so many differences is sent")
+    add("--codes", type=listed(int), default=list(SIGN_LEVELS), help="one of so many differences is sent")
     add("--repetitions", type=at_least(1), default=3, help="of the rounds of all parts")
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
     add("--table", action="store_true", help="print existing results without measuring")

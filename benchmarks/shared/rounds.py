@@ -8,9 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_gossip.arguments import check_wire_dtype
-from lightning_gossip.replica.snapshots import blocks
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.compression.select import codec_for
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
@@ -70,7 +68,7 @@ class AllReduced:
     def __init__(self, run: Run, start: Tensor, sizes: list[int]) -> None:
         self._outer = OuterStep(run.outer_lr, run.outer_momentum, run.outer_warmup)
         self._start, self._velocity = start, torch.zeros_like(start)
-        self._sizes, self._wire = sizes, check_wire_dtype("wire", run.wire)
+        self._sizes, self._codec = sizes, codec_for(run.wire)
 
     def moves(self, step: int, replicas: list[Tensor]) -> list[Tensor]:
         """Return the changes of all replicas in a round."""
@@ -79,19 +77,12 @@ class AllReduced:
         return [self._start - replica for replica in replicas]
 
     def _mean(self, changes: list[Tensor]) -> Tensor:
-        if self._wire not in blocks.BITS:
+        if not self._codec.applies_to(changes[0].dtype):
             return torch.stack(changes).mean(dim=0)
-        layout = FlatLayout(self._named(changes[0]), self._wire)
-        *sent, mean = (FlatBuffer.empty(layout, torch.device("cpu")) for _ in range(len(changes) + 1))
-        for change, buffer in zip(changes, sent, strict=True):
-            buffer.pack(self._named(change))
-        blocks.mean([buffer.storage for buffer in sent], mean.storage, self._wire, torch.float32)
-        result = torch.empty_like(changes[0])
-        mean.opened().copy_to(self._named(result))
-        return result
+        return self._received(sum(map(self._received, changes)) / len(changes))
 
-    def _named(self, values: Tensor) -> dict[str, Tensor]:
-        return {str(number): part for number, part in enumerate(values.split(self._sizes))}
+    def _received(self, values: Tensor) -> Tensor:
+        return torch.cat([self._codec.round_trip(part) for part in values.split(self._sizes)])
 
 
 class Pairs:

@@ -14,7 +14,7 @@ from lightning_gossip.rules import clock
 def test_the_callback_sends_signs_and_ends_with_one_trained_model(tmp_path, monkeypatch):
     monkeypatch.setattr(clock, "LEAST_PART", 8)
     monkeypatch.setattr(clock, "OWN_WORK", float("inf"))
-    monkeypatch.setattr(clock, "code_for", lambda *_: 4)
+    monkeypatch.setattr(clock, "code_for", lambda *_: 7)
 
     def body(rank):
         callback, codes = ReplicaCallback(LocalSGD, period="auto", wire_dtype="auto", independent=True), set()
@@ -29,5 +29,5 @@ def test_the_callback_sends_signs_and_ends_with_one_trained_model(tmp_path, monk
 
     (first, loss, codes), (second, _, _) = run_ranks(tmp_path, body)
     assert_equal(first, second)
-    assert codes == {1, 4}
+    assert codes == {3, 7}
     assert loss < 0.9 * loss_of(made())

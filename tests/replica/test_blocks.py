@@ -8,7 +8,7 @@ import torch
 from block_rounding import to_blocks
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.blocks import BITS
+from lightning_gossip.compression.select import CODECS
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 
 SHAPES = {"one": (1,), "partial": (3, 50), "whole": (4, 128), "many groups": (300, 129), "empty": (0,), "scalar": ()}
@@ -79,4 +79,4 @@ def test_dtypes_without_blocks_are_sent_as_they_are() -> None:
     values = {"complex": torch.randn(7, dtype=torch.complex64), "float": torch.randn(200)}
     _, _, read = sent(values, 8)
     assert torch.equal(read["complex"], values["complex"])
-    assert set(WIRE.values()) == set(BITS)
+    assert set(WIRE.values()) == {getattr(torch, name) for name, codec in CODECS.items() if codec.view_dtype is None}

@@ -12,11 +12,12 @@ import torch.distributed as dist
 from torch import nn
 from traffic import count_collectives, here
 
+from lightning_gossip.compression.select import codec_for
+from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.coordination.collectives import over
 from lightning_gossip.replica.consensus import mean, narrow
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
-from lightning_gossip.replica.snapshots.signs import Signs
 from lightning_gossip.replica.tensors import digest
 
 SHAPES = {"wide": (200, 501), "turned": (300, 100), "bias": (100,)}
@@ -64,7 +65,7 @@ def replica(rank, moved=0.01, dtype=torch.float32):
 def builder(module, wire_dtype=torch.int4, weight=1.0, reference=None, number=None):
     consensus = Consensus(module)
     reference = drawn(100) if reference is None else reference
-    consensus.averaging = Averaging(lambda: weight, number, lambda: (reference, wire_dtype), keeps=True)
+    consensus.averaging = Averaging(lambda: weight, number, lambda: (reference, codec_for(wire_dtype)), keeps=True)
     return consensus
 
 
@@ -162,7 +163,7 @@ def test_a_small_mean_waits_for_no_ring(weights, monkeypatch):
 def test_replaced_weights_do_not_travel_as_signs_if_the_collective_is_repeated():
     def body(rank):
         consensus = Consensus(module := replica(2 + rank), watches=True)
-        consensus.averaging = Averaging(reference=lambda: (drawn(100), Signs(16)))
+        consensus.averaging = Averaging(reference=lambda: (drawn(100), SparseSign(15)))
         consensus.note()
         module.load_state_dict(replica(rank).state_dict())
         consensus.build()

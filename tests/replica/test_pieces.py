@@ -10,6 +10,7 @@ from torch import nn
 
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.outer_state import OuterState
+from lightning_gossip.exchange.rounds.aggregation import ReducedMean
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
@@ -121,10 +122,10 @@ def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
     state.track_new(model)
     model["p"] -= 2
     buffers = RoundBuffers(layout := FlatLayout(model, wire_dtype), 1, HOST).for_weights(None, lambda: layout)
-    buffers.fill(state.global_parameters, model, 3.0)
+    round_ = Round(step=1, part=0, parameters=model, buffers=buffers, members=(0,), weight=3.0, scale=0.5)
+    ReducedMean().encode(round_, state.global_parameters, model)
     assert buffers.rounded.views["p"].tolist() == [6, 6, 6]
-    round_ = Round(1, 0, model, buffers, (0,), scale=0.5)
-    round_.make_step(buffers.sent, state)
+    ReducedMean().outer_step(round_, buffers.sent, state, rank=0)
     round_.apply(state.global_parameters)
     assert model["p"].tolist() == state.global_parameters["p"].tolist() == [5, 5, 5]
 

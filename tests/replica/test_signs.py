@@ -9,13 +9,14 @@ import torch
 from on_device import device, on_device
 from signs_replay import as_signs
 
+from lightning_gossip.compression.select import SIGN_LEVELS, bits_sent
+from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.exchange.outer_state import OuterState
-from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers, SignsStep
+from lightning_gossip.exchange.rounds.aggregation import BackgroundStep
+from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.replica.snapshots import pieces
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.pieces import HOST
-from lightning_gossip.replica.snapshots.signs import Signs
-from lightning_gossip.rules.clock import SIGNS, bits_sent
 from lightning_gossip.rules.outer import OuterStep
 
 DTYPES = torch.float32, torch.float64, torch.bfloat16, torch.float16
@@ -34,13 +35,13 @@ def tensors(seed, m):
 
 
 def sent(values, m):
-    buffer = FlatBuffer.empty(FlatLayout(values, Signs(m)), HOST)
+    buffer = FlatBuffer.empty(FlatLayout(values, SparseSign(m)), HOST)
     buffer.pack(values)
     return buffer, buffer.opened().views
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("m", SIGNS)
+@pytest.mark.parametrize("m", SIGN_LEVELS)
 def test_values_equal_the_definition_and_leave_a_shorter_rest(m, seed, monkeypatch):
     monkeypatch.setattr(pieces, "CPU_PIECE", 2**12 if seed % 2 else 2**19)
     values = tensors(100 * m + seed, m)
@@ -50,14 +51,14 @@ def test_values_equal_the_definition_and_leave_a_shorter_rest(m, seed, monkeypat
         assert np.linalg.norm(exact - read) < np.linalg.norm(exact) or not (exact.any() or read.any())
 
 
-@pytest.mark.parametrize("m", SIGNS)
+@pytest.mark.parametrize("m", SIGN_LEVELS)
 def test_the_size_is_that_by_which_the_code_is_chosen(m):
-    layout = FlatLayout({"weight": torch.empty(2**20, device="meta")}, Signs(m))
-    assert 8 * layout.nbytes / 2**20 == bits_sent(m, 2)
+    layout = FlatLayout({"weight": torch.empty(m * 2**20, device="meta")}, SparseSign(m))
+    assert 8 * layout.nbytes / (m * 2**20) == bits_sent(m, 2)
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("m", [1, 16])
+@pytest.mark.parametrize("m", [3, 15])
 def test_a_value_that_is_not_finite_shows_in_a_scale(m, value):
     values = {"weight": torch.randn(5000)}
     assert is_finite((buffer := sent(values, m)[0]).storage, buffer.layout)
@@ -68,7 +69,7 @@ def test_a_value_that_is_not_finite_shows_in_a_scale(m, value):
 def rounds(replicas, start, m, count):
     """Make rounds of replicas that do not train; return the global parameters of each."""
     states, where = [OuterState(OuterStep()) for _ in replicas], replicas[0]["p"].device
-    layout, members = FlatLayout(replicas[0], Signs(m)), tuple(range(len(replicas)))
+    layout, members = FlatLayout(replicas[0], SparseSign(m)), tuple(range(len(replicas)))
     for state in states:
         state.track_new({"p": start})
     for _ in range(count):
@@ -76,18 +77,20 @@ def rounds(replicas, start, m, count):
         for rank, (replica, state) in enumerate(zip(replicas, states, strict=True)):
             buffers = RoundBuffers(FlatLayout(replica, torch.int4), 2, where).for_weights(None, lambda: layout, m)
             buffers.pseudo_gradient.pack(replica)
-            round_ = Round(1, 0, replica, buffers, members, weight=1.0, weights=(0.75, 0.25))
-            posted.append((round_, step := SignsStep(round_, state, rank), state))
+            round_ = Round(
+                step=1, part=0, parameters=replica, buffers=buffers, members=members, weight=1.0, weights=(0.75, 0.25)
+            )
+            posted.append((round_, step := BackgroundStep(round_, state, rank), state))
             step.ready()
         everybody = torch.cat([round_.buffers.sent for round_, _, _ in posted])
         for round_, step, state in posted:
-            step.copy_to_device(1, step.gathered.copy_(everybody))
+            step.copy_to_device(1, step.received.copy_(everybody))
             round_.apply(state.global_parameters)
     return [state.global_parameters["p"] for state in states]
 
 
 @pytest.mark.parametrize(("dtype", "error"), [(torch.float32, 0.1), (torch.bfloat16, 0.2)])
-@pytest.mark.parametrize(("m", "length"), [(1, 3000), (16, 3000), (16, 1)])
+@pytest.mark.parametrize(("m", "length"), [(3, 3000), (15, 3000), (15, 1)])
 def test_what_replicas_keep_arrives_in_later_rounds(m, length, dtype, error):
     torch.manual_seed(0)
     start = torch.randn(length).to(dtype)
@@ -104,6 +107,6 @@ def test_rounds_on_another_device_equal_those_on_the_cpu():
     def train(where):
         torch.manual_seed(0)
         start, *ends = torch.randint(-64, 64, (3, 4096 + 128)) / 8  # sums are exact in any order
-        return [rounds([{"p": end.to(where, copy=True)} for end in ends], start, m, 1) for m in (1, 8)]
+        return [rounds([{"p": end.to(where, copy=True)} for end in ends], start, m, 1) for m in (3, 7)]
 
     torch.testing.assert_close(on_device(lambda: train(device())), train(HOST), rtol=0, atol=0)

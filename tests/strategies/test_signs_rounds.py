@@ -32,7 +32,7 @@ def _a_small_model_has_parts(monkeypatch):
 @pytest.fixture
 def slow(monkeypatch):
     """Let the code change as on a slow link whose rate changes."""
-    requests = cycle([4] * 5 + [16] * 5)
+    requests = cycle([7] * 5 + [15] * 5)
     monkeypatch.setattr(clock, "code_for", lambda *_: next(requests))
 
 
@@ -107,7 +107,7 @@ def replay(ranks, name):
 
 
 def check(ranks):
-    assert {entry["code"] for entry in ranks[0]["record"]} >= {4, 16}
+    assert {entry["code"] for entry in ranks[0]["record"]} >= {7, 15}
     check_equal(ranks)
     for name in SHAPES:
         common, final = replay(ranks, name)
@@ -148,7 +148,7 @@ def test_a_fast_link_gets_4_bits_after_a_first_round_of_signs(tmp_path, monkeypa
     monkeypatch.setattr(clock, "CYCLE", 1e9)
     ranks = train(tmp_path, Pulled(0.005, 0.005))
     first, *_, last = ranks[0]["record"]
-    assert (first["code"], first["range"], last.get("code")) == (1, [0, 1], None)
+    assert (first["code"], first["range"], last.get("code")) == (3, [0, 1], None)
     check_equal(ranks)
     np.testing.assert_equal(ranks[0]["final"], ranks[0]["common"])
 
@@ -261,7 +261,7 @@ def test_signs_continue_without_a_killed_rank_and_with_its_successor(tmp_path):
     module, own = UntilRejoined(0.01, 0.02, 0.03), {"min_replicas": 1, "restarts": 1}
     ranks = train(tmp_path, module, 120, own, max_epochs=50, limit_val_batches=0)
     check_equal(ranks)
-    assert sum(entry["code"] in (4, 16) and entry["ranks"] == [0, 1, 2] for entry in ranks[1]["record"]) >= 3
+    assert sum(entry["code"] in (7, 15) and entry["ranks"] == [0, 1, 2] for entry in ranks[1]["record"]) >= 3
 
 
 @pytest.mark.forks
@@ -274,7 +274,7 @@ def test_replicas_of_two_ranks_end_with_one_model(tmp_path):
             recorded(self)["record"] = getattr(self.trainer.strategy.exchange, "record", None)
 
     check_equal(ranks := train(tmp_path, OfFirst(*[0.005] * 4), own={"replica_size": 2, "dealt": None}))
-    assert ranks[0]["record"][-1]["code"] in (4, 16)
+    assert ranks[0]["record"][-1]["code"] in (7, 15)
 
 
 @pytest.mark.parametrize(

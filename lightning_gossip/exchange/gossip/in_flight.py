@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -11,12 +11,13 @@ from torch import Tensor
 from lightning_gossip.replica.snapshots.anchor import Anchor
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.pieces import HOST, piece_size
+from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing
 from lightning_gossip.transport.interface import Posted
 
 
-@dataclass
+@dataclass(kw_only=True)
 class InFlight:
     """An exchange that was posted and is not applied yet.
 
@@ -56,9 +57,7 @@ class InFlight:
         """Return the values in these snapshots of the exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
-    def mix(
-        self, received: Sequence[Tensor], weight: float, scratch: Callable[[torch.dtype, torch.device], Tensor]
-    ) -> bool:
+    def mix(self, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
         """Subtract weight · Σ_k (own − received_k) from the parameters.
 
         Args:
@@ -70,21 +69,10 @@ class InFlight:
             Whether all differences were finite. If not, the parameters are unchanged except for rounding.
         """
 
-        def mix(index: int, weight: float) -> bool:
-            segment = self.layout.segments[index]
-            targets = [self.parameters[name] for name in segment.names]
-            mine, *others = map(segment.of, (self.own, *received))
-            if not segment.blocks:
-                return mixing.mix(targets, mine, others, weight, scratch(segment.dtype, targets[0].device))
-            if not all(mixing.is_finite(segment.marks(snapshot)) for snapshot in (mine, *others)):
-                return False
-            self.layout.blocked(index, targets[0].device).mix(targets, mine, others, weight)
-            return True
-
-        for index in range(len(self.layout.segments)):
-            if not mix(index, weight):
-                for mixed in range(index):
-                    mix(mixed, -weight)
+        for index, segment in enumerate(self.layout.segments):
+            if not segment.mix(self.parameters, segment.of(self.own), list(map(segment.of, received)), weight, scratch):
+                for mixed in self.layout.segments[:index]:
+                    mixed.mix(self.parameters, mixed.of(self.own), list(map(mixed.of, received)), -weight, scratch)
                 return False
         return True
 

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
+from lightning_gossip.compression.select import bits_sent
 from lightning_gossip.rules import clock as rule
 from lightning_gossip.rules.clock import LEAST_STEPS, PARTS
 
@@ -18,7 +19,8 @@ class Timer:
     """Measures one replica's steps and rounds, and tells when its next round is due. Times are in seconds.
 
     Args:
-        ranks: number of replicas, if the code follows the link; else 0.
+        ranks: number of replicas.
+        chooses_code: whether the code follows the link's bandwidth.
         votes: whether the replicas vote on each round, which about doubles its round trips.
 
     Attributes:
@@ -32,8 +34,8 @@ class Timer:
             One from a checkpoint serves for the consensus model only: the link may be another one by now.
     """
 
-    def __init__(self, ranks: int = 0, votes: bool = False) -> None:
-        self.ranks, self.votes = ranks, votes
+    def __init__(self, ranks: int = 1, *, chooses_code: bool = False, votes: bool = False) -> None:
+        self.ranks, self.chooses_code, self.votes = ranks, chooses_code, votes
         self.request: int | None = None
         self._requests: deque[int] = deque(maxlen=3)
         self.steps = self.elements = 0
@@ -67,7 +69,7 @@ class Timer:
 
     def note_link(self, code: int, nbytes: int, seconds: float) -> None:
         """Note that the link has carried ``nbytes`` of a round with this code in ``seconds``, a round trip included."""
-        if not (self.ranks and self._reports):
+        if not (self.chooses_code and self._reports):
             return
         (steps, _, own), bit_seconds = self._times(), max(0.0, seconds - self._round_trip) / (8 * nbytes)
         self._least_own = min(self._least_own or own, own)  # the first rounds of each code take longer
@@ -75,7 +77,7 @@ class Timer:
         self.request = statistics.median_high(self._requests)
         if code:
             self._transfers.clear()
-            in_4_bits = self.elements * rule.bits_sent(0, len(steps)) * bit_seconds
+            in_4_bits = self.elements * bits_sent(0, len(steps)) * bit_seconds
             self.note_transfer(in_4_bits + rule.ROUND_TRIPS * self._latency)
 
     def interrupt(self, now: float) -> None:
@@ -112,7 +114,7 @@ class Timer:
     @property
     def code(self) -> int:
         """Code of the next round: the narrowest that a replica requests. The widest signs measure an unknown link."""
-        if not (self.ranks and self.elements):
+        if not (self.chooses_code and self.elements):
             return 0
         requests = [report["request"] for report in self._reports if report["request"] is not None]
         return max(requests) if requests else min(rule.signs_for(self.ranks, self.elements), default=0)

@@ -1,1 +1,1 @@
-"""Parameters in flat buffers: layout, rounding to 8 and 4 bits, and copies between GPU and host."""
+"""Parameters in flat buffers: layout, encoding in chunks, and copies between GPU and host."""

@@ -27,10 +27,10 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.blocks import BITS
+from lightning_gossip.compression.codec import Codec
+from lightning_gossip.compression.select import INT8, WireDtype, codec_for, name_of
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.pieces import HOST, host_copy
 from lightning_gossip.replica.tensors import digest
@@ -38,8 +38,8 @@ from lightning_gossip.rules.mixing import is_finite
 
 log = logging.getLogger(__name__)
 
-WITHOUT_ANCHOR = torch.int8
-"""Wire dtype of snapshots without an anchor."""
+WITHOUT_ANCHOR = INT8
+"""Codec of snapshots without an anchor."""
 
 OLD = 100
 """Rounds after which an anchor is old: the replicas have moved so far from it that rounding costs accuracy."""
@@ -61,23 +61,24 @@ class Anchor:
 
 
 class CurrentAnchor:
-    """The anchor for the next snapshot of a replica. There is none unless snapshots have 4 bits.
+    """The anchor for the next snapshot of a replica. There is none unless the codec needs one.
 
     Args:
         wire_dtype: dtype of snapshots.
     """
 
-    def __init__(self, wire_dtype: torch.dtype | None) -> None:
-        self.used = wire_dtype is not None and BITS.get(wire_dtype) == 4
+    def __init__(self, wire_dtype: WireDtype) -> None:
+        self._codec = codec_for(wire_dtype)
+        self.used = self._codec is not None and self._codec.needs_anchor
         self.value = Anchor()
-        self._wire_dtype = wire_dtype
+        self._name = name_of(wire_dtype)
         self._is_known = True
         self._rounds = 0  # since the anchor was renewed
 
     @property
-    def wire_dtype(self) -> torch.dtype | None:
-        """Dtype of the next snapshot."""
-        return self._wire_dtype if self._is_known else WITHOUT_ANCHOR
+    def codec(self) -> Codec | None:
+        """Codec of the next snapshot."""
+        return self._codec if self._is_known else WITHOUT_ANCHOR
 
     def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
         """Add new parameters of ``exchanged`` with their current values."""
@@ -91,8 +92,9 @@ class CurrentAnchor:
         self._rounds += 1
         if rank == 0 and self.used and self._is_known and self._rounds == OLD:
             log.warning(
-                "`wire_dtype='int4'`: there were %d rounds without a consensus model, so rounding errors grow. Validate"
+                "`wire_dtype=%r`: there were %d rounds without a consensus model, so rounding errors grow. Validate"
                 " or save at least every 30 rounds, or set `wire_dtype='int8'`.",
+                self._name,
                 OLD,
             )
 

@@ -17,7 +17,8 @@ from pathlib import Path
 import numpy as np
 
 from lightning_gossip.arguments import check_integer, check_number
-from lightning_gossip.rules.clock import PARTS, bits_sent, code_for, seconds_between_rounds
+from lightning_gossip.compression.select import bits_sent
+from lightning_gossip.rules.clock import PARTS, code_for, seconds_between_rounds
 from lightning_gossip.tools.plan.predict import Workload
 from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short, with_wire_dtype
 

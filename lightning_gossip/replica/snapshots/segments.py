@@ -1,0 +1,154 @@
+"""The sections of a flat buffer. Each holds all tensors of one dtype, encoded by one codec.
+
+There are two kinds. The payload of a :class:`PlainSegment` is an array of numbers, so all arithmetic works on views of
+it. That of an :class:`~.blocks.EncodedSegment` is decoded in chunks. A *payload* is a segment's part of a buffer, 1-D.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+from typing_extensions import override
+
+from lightning_gossip.compression.codec import Codec
+from lightning_gossip.replica.snapshots.pieces import Batch, Pieces, batches, copy_all, piece_size
+from lightning_gossip.replica.tensors import wide
+from lightning_gossip.rules import mixing
+
+Named = Mapping[str, Tensor]
+
+Scratch = Callable[[torch.dtype, torch.device], Tensor]
+"""Returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.mix`."""
+
+AddPayload = Callable[[Tensor, float], None]
+"""Adds the current chunk of a payload, times a weight, to the totals of :meth:`Segment.totals`."""
+
+
+class Segment(ABC):
+    """The position and the format of the tensors of one dtype in a flat buffer.
+
+    Args:
+        dtype: dtype of the tensors.
+        codec: encodes them.
+        shapes: shapes of the tensors by name, in the order of the buffer.
+        start: offset in bytes.
+    """
+
+    def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
+        self.dtype, self.codec, self.shapes, self.start = dtype, codec, shapes, start
+        self.names = tuple(shapes)
+        self.sizes = [shape.numel() for shape in shapes.values()]
+        self.numel = sum(self.sizes)
+        self.nbytes = codec.payload_bytes(*self.sizes)
+        self.payload_dtype = codec.view_dtype or torch.uint8
+
+    def stored_description(self) -> str:
+        """Return the text whose hash identifies the layout in checkpoints. Any change to it breaks resuming."""
+        return (
+            f"(Segment(dtype={self.dtype}, wire_dtype={self.codec.format_name}, names={self.names!r},"
+            f" start={self.start}, numel={self.numel}), {[tuple(shape) for shape in self.shapes.values()]})"
+        )
+
+    def of(self, storage: Tensor) -> Tensor:
+        """Return this segment's payload in ``storage`` (1-D, uint8), as a view of ``payload_dtype``."""
+        return storage[self.start : self.start + self.nbytes].view(self.payload_dtype)
+
+    @abstractmethod
+    def views(self, payload: Tensor) -> dict[str, Tensor]:
+        """Return views of the tensors in ``payload`` by name; none if they must be decoded."""
+
+    @abstractmethod
+    def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
+        """Encode ``tensors`` to ``payload``, which has these :meth:`views`. Plain segments ignore the ``anchor``."""
+
+    @abstractmethod
+    def chunks(
+        self, payload: Tensor, views: Named, device: torch.device, fills: bool
+    ) -> Iterator[tuple[Batch, list[Tensor]]]:
+        """Yield the values on ``device`` in chunks; see :meth:`~.flat.FlatBuffer.pieces`."""
+
+    @abstractmethod
+    def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
+        """Yield each chunk with zeroed totals for it, float32 or wider, and a function that adds a payload to them."""
+
+    @abstractmethod
+    def is_finite(self, payload: Tensor) -> bool:
+        """Return whether all values are finite in a payload, or in whole frames of it."""
+
+    @abstractmethod
+    def mix(self, tensors: Named, own: Tensor, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
+        """Subtract weight · Σ_k (own − received_k) from ``tensors`` if that is finite, and return whether it is."""
+
+    @abstractmethod
+    def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
+        """Encode the mean of ``terms``, summed in order in float32 or wider. All are whole frames in host memory."""
+
+    def is_finite_mean(self, mean: Tensor) -> bool:
+        """Return whether the result of one call of :meth:`mean` is finite."""
+        return self.is_finite(mean)
+
+
+class PlainSegment(Segment):
+    """A segment of ordinary numbers, in the tensors' dtype or cast to a narrower one."""
+
+    @override
+    def views(self, payload: Tensor) -> dict[str, Tensor]:
+        parts = zip(self.shapes.items(), payload.split(self.sizes), strict=True)
+        return {name: part.view(shape) for (name, shape), part in parts}
+
+    @override
+    def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
+        copy_all(views, tensors)
+
+    @override
+    def chunks(
+        self, payload: Tensor, views: Named, device: torch.device, fills: bool
+    ) -> Iterator[tuple[Batch, list[Tensor]]]:
+        for batch in batches(views, piece_size(device)):
+            with Pieces(device) as pieces:
+                yield batch, pieces.changed_all(views, batch, reads=False) if fills else pieces.read_all(views, batch)
+
+    @override
+    def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
+        def add(payload: Tensor, weight: float) -> None:
+            total.add_(Pieces(device).read(payload, elements).to(total.dtype) * weight)
+
+        elements = slice(0, 0)
+        for batch in batches(self.views(torch.empty(self.numel, device="meta")), piece_size(device)):
+            sizes = [where.stop - where.start for _, where in batch]
+            elements = slice(elements.stop, elements.stop + sum(sizes))
+            total = torch.zeros(sum(sizes), dtype=wide(self.dtype), device=device)
+            yield batch, list(total.split(sizes)), add
+
+    @override
+    def is_finite(self, payload: Tensor) -> bool:
+        return mixing.is_finite(payload)
+
+    @override
+    def mix(self, tensors: Named, own: Tensor, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
+        targets = [tensors[name] for name in self.names]
+        return mixing.mix(targets, own, received, weight, scratch(self.dtype, targets[0].device))
+
+    @override
+    def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
+        """Sum on the host, which is faster than copying to ``device``.
+
+        Each chunk is checked while it is in the cache. A non-finite mean gets NaN as its first element, so that
+        receivers only need to look at that one.
+        """
+        dtype, finite = wide(self.dtype), True
+        for target, first, *others in zip(*[each.split(mixing.CHUNK) for each in (out, *terms)], strict=True):
+            total = target.copy_(first) if target.dtype == dtype else first.to(dtype)
+            for other in others:
+                total += other
+            target.copy_(total.div_(len(terms)))
+            finite = finite and mixing.is_finite(total)
+        if not finite:
+            out[0] = float("nan")
+
+    @override
+    def is_finite_mean(self, mean: Tensor) -> bool:
+        return mixing.is_finite(mean[:1])
