@@ -1,81 +1,37 @@
 """Ranks with different batch sizes in a ``fit``: all take every step, and divide its rows in that proportion.
 
 :mod:`~lightning_gossip.batches.share` has the rule. It applies to the order of a ``DistributedSampler``, Lightning's or
-the program's own. Other loaders stay as they are.
+the program's own. Other loaders stay as they are. Checkpoints record the position in that order, so a resumed epoch
+continues with any batch sizes and any number of ranks.
 """
 
 from __future__ import annotations
 
-import copy
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import chain
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+from torch.utils.data import DistributedSampler
 
-from lightning_gossip.batches.sampler import drawn, padded
-from lightning_gossip.batches.share import Share, SharedBatches
-from lightning_gossip.host.attributes import changed
+from lightning_gossip.batches.share import Share
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.pace import FASTER
+from lightning_gossip.trainer.epochs.samplers import (
+    ResumedBatches,
+    SharedRows,
+    distributed_sampler_of,
+    with_batch_sampler,
+    with_batches,
+)
 from lightning_gossip.trainer.internals import loaders
-from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.internals.names import pl, rank_zero_warn
 
 KEY = "rows"
 """Key of an epoch's remaining rows in this package's entry in a checkpoint."""
 
 _UNKNOWN_SIZE = 50
 """Stands for the size of batches that have none, in advice on their proportion."""
-
-
-@dataclass
-class SharedRows:
-    """A sampler of one rank's share of the rows.
-
-    Args:
-        sampler: gives the order, with ``seed`` in place of its own.
-        drop_last: whether a short last step is left out.
-        rest: of a resumed ``epoch``: the rows in ``left``, and the order from the place ``first`` on.
-    """
-
-    sampler: Any
-    seed: int
-    share: Share
-    drop_last: bool
-    rest: Mapping[str, Any] = field(default_factory=dict)
-
-    def set_epoch(self, epoch: int) -> None:
-        """Pass the epoch on."""
-        self.sampler.set_epoch(epoch)
-
-    def __len__(self) -> int:
-        total = len(self.sampler.dataset)
-        if self._pads:
-            total += -total % len(self.share.sizes)
-        return self.share.count(total, self.drop_last)
-
-    @property
-    def _pads(self) -> bool:
-        """Whether the samples that ``DistributedSampler`` repeats count: they may complete a last step."""
-        return self.drop_last and not self.sampler.drop_last
-
-    def __iter__(self) -> Iterator[Any]:
-        total, epoch = len(self.sampler.dataset), self.sampler.epoch
-        with changed(self.sampler, num_replicas=1, rank=0, num_samples=total, total_size=total, seed=self.seed):
-            order = drawn(self.sampler, self.seed + epoch)  # batches of other sizes leave other random states
-        yield from chain.from_iterable(SharedBatches(self.steps(order, epoch), self.share))
-
-    def steps(self, order: Sequence[Any], epoch: int | None) -> BatchSampler:
-        """Return the rows of all ranks in each step that an epoch has left; at least one step."""
-        size = sum(self.share.rows)
-        if self.rest and self.rest["epoch"] == epoch:
-            order = [*self.rest["left"], *order[min(self.rest["first"], len(order) - size * self.drop_last) :]]
-        if self._pads:
-            order = padded(order, len(self.share.sizes))
-        return BatchSampler(order, size, self.drop_last)
 
 
 class BatchSizes:
@@ -98,11 +54,13 @@ class BatchSizes:
         self.differ = False
         self._loaders: list[SharedRows | None] = []  # None for one whose rows cannot be divided
         self._sizes: dict[int, int] = {}  # of the last loader; 0 if unknown
+        self._resumed_batches: ResumedBatches | None = None
         self._before = 0  # batches that count as trained before the rest of a resumed epoch
 
     def begin_loading(self) -> None:
         """Forget the earlier loaders. Called on all ranks before Lightning loads the training data."""
         self._loaders.clear()
+        self._resumed_batches = None
 
     def divide(self, loader: Any, joins_queue: bool = False) -> Any:
         """Return a training loader with this rank's share of the rows, if the batch sizes differ; a collective.
@@ -111,7 +69,7 @@ class BatchSizes:
         """
         if not self._applies:
             return loader
-        rank, sampler = self._membership.place.rank, self._sampler_of(loader)
+        rank, sampler = self._membership.place.rank, distributed_sampler_of(loader, self._membership)
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
         rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
         order = {"rows": 0} if sampler is None else {"rows": len(sampler.dataset), "seed": sampler.seed} | rest
@@ -119,6 +77,8 @@ class BatchSizes:
         own["differ"] = self.differ or rest.get("differ", False)
         found = self._membership.gather(own, f"the batch sizes of loader {len(self._loaders)}")
         self._sizes = {each["rank"]: each["size"] for each in found}
+        if sampler is None:
+            self._warn_of_undivided(loader)
         if sampler is None or any(each["rows"] != own["rows"] for each in found):
             self._loaders.append(None)
             return loader
@@ -126,30 +86,39 @@ class BatchSizes:
         share = Share.among(rank, self._sizes | {rank: size})
         self._loaders.append(rows := SharedRows(sampler, found[0]["seed"], share, loader.batch_sampler.drop_last))
         if not self.differ:
-            return _with(loader, batch_size=found[0]["size"]) if joins_queue else loader
+            return with_batches(loader, batch_size=found[0]["size"]) if joins_queue else loader
         if "epoch" in found[0] and not self._membership.joining:
             rows.rest = found[0]
-        return _with(loader, sampler=rows)
+        return with_batches(loader, sampler=rows)
 
-    def for_validation(self, loader: Any) -> Any:
-        """Return a loader with the smallest batch size of all ranks, so that they take the same steps; a collective."""
-        if not self._applies:
+    def continue_epoch(self, loader: Any) -> Any:
+        """Return a loader for equal steps and equal batch sizes that skips what a resumed epoch has trained."""
+        rows = self._loaders[0] if len(self._loaders) == 1 else None
+        rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
+        if rows is None or not rest.get("first") or self._membership.joining:
             return loader
-        size = 0 if self._sampler_of(loader) is None else loader.batch_sampler.batch_size
-        smallest = min(self._membership.gather(size))
-        return _with(loader, batch_size=smallest) if 0 < smallest < size else loader
+        if any(map(loaders.is_stateful, (loader, loader.batch_sampler, loaders.wrapped_by(rows.sampler)))):
+            return loader  # it restores its own position
+        total = len(rows.sampler.dataset)
+        if rest.get("samples", total) != total:
+            return loader  # the position refers to another dataset
+        rows.rest, rows.seed = rest | {"rows": total}, rest["seed"]
+        self._resumed_batches = ResumedBatches(loader.batch_sampler, rows)
+        return with_batch_sampler(loader, self._resumed_batches)
 
-    def _sampler_of(self, loader: Any) -> Any:
-        """Return the sampler that gives this rank an equal share of all rows; None if the loader has no such one."""
-        batches = loader.batch_sampler if isinstance(loader, DataLoader) else None
-        sampler: Any = getattr(batches, "sampler", None)
-        if not (isinstance(batches, BatchSampler) and isinstance(sampler, DistributedSampler)):
-            return None
-        if type(sampler).__module__.partition(".")[0] not in ("torch", "lightning", "lightning_fabric"):
-            return None
-        place, members = self._membership.place, self._membership.members
-        places = (place.world_size, place.rank), (len(members), members.index(place.rank))
-        return sampler if (sampler.num_replicas, sampler.rank) in places else None
+    @property
+    def are_unequal(self) -> bool:
+        """Whether the ranks have different batch sizes, also if their samples cannot be divided accordingly."""
+        return self.differ or len(set(self._sizes.values())) > 1
+
+    def _warn_of_undivided(self, loader: Any) -> None:
+        sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+        if isinstance(sampler, DistributedSampler) and self.are_unequal:
+            rank_zero_warn(
+                f"The ranks have the batch sizes {list(self._sizes.values())}, but `{type(sampler).__name__}` chooses"
+                " each rank's samples itself, so they are not divided in that proportion. Use torch's"
+                " `DistributedSampler`, or give each rank samples in proportion to its batch size."
+            )
 
     def advice(self, seconds: Mapping[int, float], reason: str, may_deal: bool) -> str:
         """Return a warning with the batch sizes that suit the ``seconds`` of each rank's steps; empty if these do.
@@ -164,7 +133,9 @@ class BatchSizes:
         suited = {rank: max(1, round(sizes[rank] * step / seconds[rank])) for rank in sorted(sizes)}
         each = ", ".join(f"{size} on rank {rank}" for rank, size in suited.items())
         how = "set `batch_size` to" if any(self._loaders) else "give data and batch sizes in the proportion"
-        remedies = [f"{how} {each}"] * (suited != sizes) + ["set `dealt=True`"] * (may_deal and not self.differ)
+        remedies = [f"{how} {each}"] if suited != sizes else []
+        if may_deal and not self.differ:
+            remedies.append("set `dealt=True`")
         remedy = "; or ".join(remedies)
         return remedy and (
             f"Waiting for rank {slowest} costs {1 - step / seconds[slowest]:.0%} of the time, because every rank takes"
@@ -187,6 +158,10 @@ class BatchSizes:
             done = (progress.current.processed - self._before) * sum(rows.share.rows)
             first, left = (rows.rest["first"], rows.rest["left"]) if rows.rest.get("epoch") == epoch else (0, [])
             first, left, has_ended = first + max(0, done - len(left)), left[done:], progress.is_last_batch
+            if done and not (has_ended or self.differ) and loaders.wrapped_by(rows.sampler) is not None:
+                # the script's own sampler drew from random numbers that a resumed run does not have
+                left = np.asarray([*left, *rows.last_order()[first:]]).tolist()
+                first = len(rows.sampler.dataset)
         else:
             # only the batches of whole steps cover a contiguous range of the order
             step = math.lcm(queue["shards"], len(self._sizes))
@@ -195,25 +170,28 @@ class BatchSizes:
             left = np.asarray([row for number in numbers for row in batches[number]]).tolist()
             first, has_ended = end * rows.share.sizes[0], queue["first"] >= len(batches) and not left
         rest = {"epoch": epoch, "seed": rows.seed, "first": first, "left": left, "differ": self.differ}
-        return {} if has_ended else {KEY: rest}
+        return {} if has_ended else {KEY: rest | {"samples": len(rows.sampler.dataset)}}
 
-    def begin_epoch(self) -> None:
+    def begin_epoch(self, on_demand: bool) -> None:
         """Set the batch counter of a resumed epoch, which has another length if its steps have more or fewer rows."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         self._before, length = 0, self._trainer.num_training_batches
-        if not (self.differ and self._trainer.fit_loop.restarting and (rows := self._loaders[0])):
+        if not (self._trainer.fit_loop.restarting and self._loaders and (rows := self._loaders[0])):
             return
         if rows.rest:
-            order, progress.is_last_batch = range(rows.rest["rows"]), False
-            skipped = len(rows.steps(order, None)) - len(rows.steps(order, rows.rest["epoch"]))
-            self._before = min(skipped, int(length) - 1)
-        if rows.rest or progress.is_last_batch:
-            progress.current.increment_by((self._before if rows.rest else int(length)) - progress.current.processed)
+            self._before, progress.is_last_batch = min(self._skipped(rows), int(length) - 1), False
+            progress.current.increment_by(self._before - progress.current.processed)
+        elif progress.is_last_batch and not on_demand:
+            progress.current.increment_by(int(length) - progress.current.processed)
 
-
-def _with(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
-    """Return a copy of a loader whose batch sampler has other attributes."""
-    twin, batches = copy.copy(loader), copy.copy(loader.batch_sampler)
-    vars(batches).update(attributes)
-    vars(twin).update(batch_sampler=batches, _iterator=None)
-    return twin
+    def _skipped(self, rows: SharedRows) -> int:
+        """Return the number of batches that count as trained when a resumed epoch continues."""
+        trainer, resumed = self._trainer, self._resumed_batches
+        if resumed is None:
+            order = range(rows.rest["rows"])
+            return len(rows.steps(order, None)) - len(rows.steps(order, rows.rest["epoch"]))
+        if isinstance(limit := trainer.limit_train_batches, int) and limit < len(resumed):
+            # the epoch has this many steps on any number of ranks
+            progress: Any = trainer.fit_loop.epoch_loop.batch_progress.current
+            return max(int(progress.processed), limit - (len(resumed) - resumed.skipped))
+        return resumed.skipped

@@ -8,7 +8,7 @@ rows are left.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
@@ -21,6 +21,16 @@ from lightning_gossip.trainer.internals.names import pl
 NO_LENGTH = "its sampler has no length"
 
 Placed = DistributedSampler[Any] | None
+
+
+class _Findings(NamedTuple):
+    """What one rank has found. It travels as a plain tuple, which a barrier can carry."""
+
+    obstacle: str
+    doubt: str
+    resumes: bool
+    mark: int | None
+    seed: int
 
 
 def choose(
@@ -48,15 +58,18 @@ def choose(
         doubt = doubt or doubt_in_loader(loader, sampler)
         if required or resumes or not doubt:  # else the program's sampler is not even copied
             mark = _mark(loader, sampler, placed, membership)
-    own = obstacle, doubt, resumes, mark, 0 if placed is None else placed.seed
-    obstacles, doubts, resumed, marks, seeds = zip(*membership.gather(own, "the way through an epoch"), strict=True)
-    obstacle, doubt = (next(filter(None, found), "") for found in (obstacles, doubts))
-    if not obstacle and (required or any(resumed) or not doubt):
-        if len(set(marks)) > 1 or None in marks:
+    own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)
+    ranks = [_Findings(*each) for each in membership.gather(tuple(own), "the way through an epoch")]
+    obstacle = next((rank.obstacle for rank in ranks if rank.obstacle), "")
+    doubt = next((rank.doubt for rank in ranks if rank.doubt), "")
+    resumes = any(rank.resumes for rank in ranks)
+    if not obstacle and (required or resumes or not doubt):
+        marks = {rank.mark for rank in ranks}
+        if len(marks) > 1 or None in marks:
             obstacle = "the samplers of the ranks draw in different orders"
         elif placed is not None:
-            placed.seed = seeds[0]
-    return obstacle, doubt, any(resumed)
+            placed.seed = ranks[0].seed
+    return obstacle, doubt, resumes
 
 
 def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, ranks: int) -> str:

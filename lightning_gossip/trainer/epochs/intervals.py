@@ -104,7 +104,7 @@ class Intervals:
         progress.is_last_batch, self.is_validated, steps.is_finite = all(lasts), all(validated), any(dry)
         self.run_due(steps, max(reached))
         with steps.at(max(reached), max(steps.vote[1], *most)):
-            self._run([VALIDATION] * (any(wanted) and not self.is_validated))
+            self._run([VALIDATION] if any(wanted) and not self.is_validated else [])
         steps.show_end()
 
     # -- by the clock -------------------------------------------------------------------------------------------------
@@ -135,7 +135,9 @@ class Intervals:
         batches, step, logged = astuple(counts.counts_of(trainer))
         # the loggers' step as it was within the batch
         here = (batches, step, logged - (not counts.is_accumulating(trainer))) if steps is None else steps.vote
-        wanted, self._stops = self._timers.due() + [_SHOULD_STOP] * self._stops, False
+        wanted = self._timers.due()
+        if self._stops:
+            wanted, self._stops = [*wanted, _SHOULD_STOP], False
         own = wanted, here, counts.is_last_batch(trainer), self.is_validated, self._actions.called
         dues, places, lasts, validated, called = zip(*self._membership.collect(own, BY_CLOCK), strict=True)
         if BY_CLOCK in called:
@@ -148,4 +150,4 @@ class Intervals:
                 self._timers.stop_and_save(due)
                 trainer.should_stop |= _SHOULD_STOP in due
                 stops = bool(due & {STOP, _SHOULD_STOP}) and counts.validates_at_end(trainer) and not all(validated)
-                self._run([VALIDATION] * (stops or VALIDATION in due))
+                self._run([VALIDATION] if stops or VALIDATION in due else [])

@@ -206,7 +206,7 @@ class TrainingSteps:
         every, earlier = self._validates_every
         saves = counts.checkpoints_at(self._trainer, steps) if steps > before else []
         validates = (earlier + position) % every == 0 and counts.validates_in_epoch(self._trainer)
-        return saves + [counts.VALIDATION] * validates
+        return [*saves, counts.VALIDATION] if validates else saves
 
     @property
     def pending(self) -> list[str]:

@@ -112,7 +112,7 @@ class UnequalShares(_Way):
     def __init__(self, parts: Parts, together: bool, may_deal: bool) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
         super().__init__(parts, together, remedy)
-        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " * may_deal
+        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_deal else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time

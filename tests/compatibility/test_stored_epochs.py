@@ -1,0 +1,32 @@
+"""A mid-epoch checkpoint of an earlier version finishes its epoch with the batches that this version had left."""
+
+import json
+import shutil
+
+import pytest
+from awkward_sizes import EqualSteps, batches_of, train
+from write_awkward_sizes import SCRIPTS, STORED
+
+pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint")]
+
+
+def stored(folder, name):
+    shutil.unpack_archive(STORED / "awkward_sizes_fc192f1.zip", folder)
+    return folder / name / "step=4.ckpt", json.loads((folder / name / "left.json").read_text())
+
+
+@pytest.mark.cases("drop_last")
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_the_epoch_ends_as_it_was_saved(tmp_path, name):
+    path, left = stored(tmp_path, name)
+    ranks = train(tmp_path / "run", SCRIPTS[name](), ckpt_path=path)
+    assert batches_of(ranks, 0) == left
+    assert len(batches_of(ranks, 1)) == (20 if name == "drop_last" else 22), "the next epoch has DDP's batches"
+
+
+@pytest.mark.long
+def test_so_does_it_after_a_second_resume_of_a_script_that_now_gets_equal_steps(tmp_path):
+    path, left = stored(tmp_path, "balanced")
+    first = train(tmp_path / "first", SCRIPTS["balanced"](EqualSteps), ckpt_path=path, save_every=8, max_epochs=1)
+    second = train(tmp_path / "second", SCRIPTS["balanced"](EqualSteps), ckpt_path=tmp_path / "first/step=8.ckpt")
+    assert sorted(batches_of(first, 0, until=8) + batches_of(second, 0)) == left
