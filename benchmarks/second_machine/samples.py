@@ -34,6 +34,7 @@ from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
 from benchmarks.shared.rows import Row, append, find, read, write
 from benchmarks.shared.tables import median_and_range, show
+from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.tools.plan.gain import Training, gains
 from lightning_gossip.tools.plan.predict import Workload
 
@@ -47,7 +48,8 @@ class Case:
         link: of each machine.
         falls: whether the rate falls to a quarter half-way.
         program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas", "counts" for a
-            step that reads the counters, and "dealt" for ``dealt=True``.
+            step that reads the counters, "dealt" for ``dealt=True``, "metrics" for ``RankTensorBoardLogger`` and
+            ``GossipMonitor`` in every step, and "local" to keep those metrics on each node.
         sizes: the batch size of each machine; empty for 1 on all.
         layers: of a million weights each.
         epochs, batches: number of epochs, and of batches in each.
@@ -77,6 +79,8 @@ CASES = {
     "far:plain": FAR,
     "far:counts": replace(FAR, program=("counts", "logger", "sync_dist")),
     "far:logger": replace(FAR, program=("logger", "sync_dist")),
+    "far:local_metrics": replace(FAR, program=("metrics", "local")),
+    "far:shipped_metrics": replace(FAR, program=("metrics",)),
     "far:min_replicas": replace(FAR, program=("min_replicas",)),
     "far:loss": Case(link=Link(100, 40, 0.001)),
     "far:150ms": Case(link=Link(100, 150)),
@@ -163,6 +167,13 @@ class Counting(Layers):
         return super().training_step(batch, index)
 
 
+class LocalLogger(RankTensorBoardLogger):
+    """Keeps each rank's scalars on its own node: the baseline for the cost of sending them to rank 0."""
+
+    def _start_shipping(self, strategy: Any) -> None:
+        pass
+
+
 def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     """Train one rank."""
     torch.manual_seed(0)
@@ -173,6 +184,9 @@ def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     sampler = WeightedRandomSampler([1.0] * case.batches, case.batches) if "sampler" in case.program else None
     loader: DataLoader[Any] = DataLoader(torch.zeros(case.batches * largest), size, sampler=sampler)
     options = options | {"max_epochs": case.epochs, "logger": "logger" in case.program}
+    if "metrics" in case.program:
+        logger = (LocalLogger if "local" in case.program else RankTensorBoardLogger)("logs")
+        options |= {"logger": logger, "log_every_n_steps": 1, "callbacks": [GossipMonitor(every_n_steps=1)]}
     if "max_time" in case.program:
         options["max_time"] = {"hours": 10}
     if "stream" in case.program:

@@ -1,0 +1,242 @@
+"""Sends the scalars of all ranks to rank 0, so that one TensorBoard shows the whole run.
+
+Logging only appends to a bounded queue. A helper thread moves the queue's content into the rank's slot in the run's
+store whenever that slot is empty, and a helper thread of rank 0 empties the slots into event files. If rank 0 is slow
+or has failed, the store therefore holds one batch per rank, and the queues drop their oldest scalars.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+import time
+import uuid
+import zlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+from fsspec.core import url_to_fs
+from torch.distributed import DistError, PrefixStore, Store
+from torch.utils.tensorboard import SummaryWriter
+from typing_extensions import override
+
+from lightning_gossip.coordination.store.server import value_of
+from lightning_gossip.host.helper_thread import HelperThread
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 1.0
+"""Seconds between two transfers."""
+
+QUEUE_LENGTH = 20_000
+"""Maximum number of scalars that wait on one rank."""
+
+FLUSH_TIMEOUT = 10.0
+"""Seconds that the end of a run waits for the last transfer."""
+
+
+class Scalar(NamedTuple):
+    """The arguments of one call of ``add_scalar``, or of ``add_scalars`` if the value is a dictionary."""
+
+    tag: str
+    value: float | dict[str, float]
+    step: int | None
+    walltime: float
+
+
+class QueueingWriter(SummaryWriter):
+    """A ``SummaryWriter`` that also queues its scalars.
+
+    Attributes:
+        queue: the scalars that were not sent yet.
+    """
+
+    def __init__(self, log_dir: str, **kwargs: Any) -> None:
+        # rank 0 looks for this suffix to find out whether it can see the original files
+        super().__init__(log_dir, filename_suffix=f".{uuid.uuid4().hex[:12]}", **kwargs)
+        self.queue: deque[Scalar] = deque(maxlen=QUEUE_LENGTH)
+
+    @override
+    def add_scalar(
+        self, tag: str, scalar_value: Any, global_step: Any = None, walltime: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        super().add_scalar(tag, scalar_value, global_step, walltime, *args, **kwargs)
+        self._enqueue(tag, _as_float(scalar_value), global_step, walltime)
+
+    @override
+    def add_scalars(self, main_tag: str, tag_scalar_dict: Any, global_step: Any = None, walltime: Any = None) -> None:
+        super().add_scalars(main_tag, tag_scalar_dict, global_step, walltime)
+        values = {name: _as_float(value) for name, value in tag_scalar_dict.items()}
+        self._enqueue(main_tag, values, global_step, walltime)
+
+    def _enqueue(self, tag: str, value: float | dict[str, float], step: Any, walltime: Any) -> None:
+        walltime = time.time() if walltime is None else float(walltime)
+        self.queue.append(Scalar(tag, value, None if step is None else int(step), walltime))
+
+
+def _as_float(value: Any) -> float:
+    return float(value.item() if hasattr(value, "item") else value)
+
+
+class Endpoint(Protocol):
+    """The sending or the receiving side. Only the helper thread calls it."""
+
+    def transfer(self, store: Store) -> None:
+        """Move the scalars that are waiting."""
+
+    def finish(self, store: Store) -> None:
+        """Move the last scalars of the run."""
+
+    def close(self) -> None:
+        """Release all resources, also after an error."""
+
+
+class Sender:
+    """Sends the scalars that ``rank`` has logged with ``writer``."""
+
+    def __init__(self, rank: int, writer: QueueingWriter) -> None:
+        self._rank, self._writer = rank, writer
+        self._has_warned = False
+
+    def transfer(self, store: Store) -> None:
+        """Send the queued scalars if rank 0 has taken the previous batch."""
+        if self._writer.queue and not store.check([key := f"next/{self._rank}"]):
+            store.set(key, self._take_batch())
+
+    def finish(self, store: Store) -> None:
+        """Send the remaining scalars through a second slot, which avoids waiting for rank 0."""
+        store.set(key := f"last/{self._rank}", self._take_batch())
+        store.check([key])  # `set` does not wait until the store has the value
+
+    def close(self) -> None:
+        """Do nothing: the writer belongs to the logger."""
+
+    def _take_batch(self) -> Any:
+        queue = self._writer.queue
+        if len(queue) == queue.maxlen and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "Rank %d logged more than %d scalars before rank 0 could receive them, so its curves have a gap on rank"
+                " 0's node. The event files in %s on this node are complete.",
+                self._rank,
+                queue.maxlen,
+                self._writer.log_dir,
+            )
+        scalars = [queue.popleft() for _ in range(len(queue))]
+        return zlib.compress(json.dumps({"suffix": self._writer.filename_suffix, "scalars": scalars}).encode())
+
+
+class Receiver:
+    """Writes the scalars of the other ranks to ``log_dir/rank_<k>``, unless their own event files are there."""
+
+    def __init__(self, log_dir: str, world_size: int) -> None:
+        self._log_dir, self._ranks = log_dir, range(1, world_size)
+        self._copies: dict[int, _Copy] = {}
+
+    def transfer(self, store: Store) -> None:
+        """Write the batches that have arrived."""
+        for rank in self._ranks:
+            keys = f"next/{rank}", f"last/{rank}"
+            # read in reverse, so that a sender's last batch is never written before its previous one
+            payloads = {key: value_of(store, key) for key in reversed(keys)}
+            for key in keys:
+                if (payload := payloads[key]) is not None:
+                    batch = json.loads(zlib.decompress(payload))
+                    self._copy_of(rank, batch["suffix"]).write([Scalar(*scalar) for scalar in batch["scalars"]])
+                    store.delete_key(key)
+
+    def finish(self, store: Store) -> None:
+        """Write the remaining batches, after all senders have finished."""
+        self.transfer(store)
+
+    def close(self) -> None:
+        """Close the event files."""
+        for copy in self._copies.values():
+            copy.close()
+
+    def _copy_of(self, rank: int, suffix: str) -> _Copy:
+        if rank in self._copies and self._copies[rank].suffix != suffix:  # the rank has restarted
+            self._copies.pop(rank).close()
+        if rank not in self._copies:
+            self._copies[rank] = _Copy(os.path.join(self._log_dir, f"rank_{rank}"), suffix)
+        return self._copies[rank]
+
+
+class _Copy:
+    """Rank 0's copy of the event files in ``folder`` whose names end in ``suffix``."""
+
+    def __init__(self, folder: str, suffix: str) -> None:
+        self.suffix, self._folder = suffix, folder
+        self._copy_suffix = f"{suffix}.copy"
+        self._writer: SummaryWriter | None = None
+        self._is_shared = False
+
+    def write(self, scalars: list[Scalar]) -> None:
+        if not self._is_shared:
+            self._look_for_original()
+        if self._is_shared or not scalars:
+            return
+        if self._writer is None:
+            self._writer = SummaryWriter(self._folder, filename_suffix=self._copy_suffix)
+        for scalar in scalars:
+            if isinstance(scalar.value, dict):
+                self._writer.add_scalars(*scalar)
+            else:
+                self._writer.add_scalar(*scalar)
+        self._writer.flush()
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+
+    def _look_for_original(self) -> None:
+        """Remove the copy if the original is visible. A network file system may show a new file a minute late."""
+        fs, path = url_to_fs(self._folder)
+        fs.invalidate_cache(path)
+        files = fs.find(path)
+        if any(file.endswith(self.suffix) for file in files):
+            self._is_shared = True
+            self.close()
+            for file in files:
+                if file.endswith(self._copy_suffix):
+                    fs.rm(file)
+
+
+class Shipping:
+    """Runs one endpoint in a helper thread. An error ends the shipping, and never the training.
+
+    Args:
+        endpoint: the side of this rank.
+        connect: returns a new connection to the run's store.
+        prefix: of the keys; the same on all ranks, and different for each logger.
+    """
+
+    def __init__(self, endpoint: Endpoint, connect: Callable[[], Store], prefix: str) -> None:
+        self._endpoint, self._connect, self._prefix = endpoint, connect, prefix
+        self._ending = threading.Event()
+        self._thread = HelperThread(self._run, "metrics", self._ending.set)
+
+    def finish(self) -> None:
+        """Make the last transfer, and wait up to :data:`FLUSH_TIMEOUT` for it. Further calls do nothing."""
+        if self._ending.is_set():
+            return
+        self._ending.set()
+        self._thread.join(FLUSH_TIMEOUT)
+        if self._thread.is_alive():
+            log.warning("The last scalars did not reach rank 0 within %g s. Each node has its own.", FLUSH_TIMEOUT)
+
+    def _run(self) -> None:
+        try:
+            store = PrefixStore(self._prefix, self._connect())
+            while not self._ending.wait(INTERVAL):
+                self._endpoint.transfer(store)
+            self._endpoint.finish(store)
+        except DistError as error:  # the training reports that the store is gone
+            log.debug("scalars no longer reach rank 0: %s", error)
+        except OSError as error:
+            log.warning("Rank 0 cannot write the scalars of other nodes: %s. Each node has its own.", error)
+        finally:
+            self._endpoint.close()
