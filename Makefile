@@ -19,31 +19,35 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: demo demo-faults test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
+.PHONY: help demo demo-faults test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
 
-demo: $(INSTALLED)
+demo: $(INSTALLED) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
 
-demo-faults: $(INSTALLED)
+help: ## list these targets
+	@echo "Usage: make TARGET [PYTHON=/path/to/python]. Targets install what they need on first use."
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+demo-faults: $(INSTALLED) ## kill and restart two of 4 ranks during a run
 	$(BIN)/python examples/faults.py
 
-test: $(INSTALLED)
+test: $(INSTALLED) ## run the standard test suite
 	$(BIN)/python -m pytest $(IN_ORDER)
 
-test-quick: $(INSTALLED)
+test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(INSTALLED)
+test-long: $(INSTALLED) ## run the standard and the long tests (about an hour)
 	$(BIN)/python -m pytest --long $(IN_ORDER)
 
 # The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
-test-gpu: $(INSTALLED)
+test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs
 	TEST_DEVICE=$(TEST_DEVICE) PYTORCH_NVML_BASED_CUDA_CHECK=1 PYTHONPATH=tests \
 	  $(BIN)/python -m pytest -p gpu_table --long -m device --minutes 9 $(IN_ORDER)
 
 # The tests that need no Linux, with Windows' own Python and torch; tests/wine.sh says what it needs.
 # Wine 8 cannot load libraries that are written in Rust: cryptography, and those of Hugging Face.
-test-wine:
+test-wine: ## run tests with Windows' Python and torch under Wine (needs root)
 	tests/wine.sh $(WINE_FOLDER) -m pytest -m "not processes and not slow" \
 	  --ignore tests/hugging_face --ignore tests/libraries --ignore tests/loops/test_accelerate.py --ignore tests/tools/test_run.py
 	tests/wine.sh $(WINE_FOLDER) -m pytest --long tests/test_any_system.py
@@ -51,37 +55,37 @@ test-wine:
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
 soak: export SEED ?= $(shell date +%j%H)
 soak: QUARTER = $(shell $(BIN)/python -c 'print($(MINUTES) / 4)')
-soak: $(INSTALLED)
+soak: $(INSTALLED) ## run randomized and chaos tests for MINUTES=60
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "processes and not storm" $(IN_ORDER)
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "not processes" $(IN_ORDER)
 	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
 
 # The oldest versions that are supported, without torchvision and so without the examples.
-test-oldest: $(OLDEST)/.installed
+test-oldest: $(OLDEST)/.installed ## run the tests with the oldest supported dependencies
 	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks $(IN_ORDER)
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python -m pip install --quiet --constraint constraints-oldest.txt --editable '.[huggingface,report,test]' peft
+	$(OLDEST)/bin/python -m pip install --constraint constraints-oldest.txt --editable '.[huggingface,report,test]' peft
 	touch $@
 
-lint: $(INSTALLED)
+lint: $(INSTALLED) ## check formatting and lint with ruff
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 
-types: $(INSTALLED)
+types: $(INSTALLED) ## check types with mypy
 	$(BIN)/mypy
 
 # The site, in build/site. A warning fails it, and so does a link that leads nowhere.
-docs: $(DOCS)
+docs: $(DOCS) ## build the manual in build/site
 	$(BIN)/python -m sphinx -W --keep-going --nitpicky -c docs -b html . build/site
 	@echo "build/site/index.html"
 
 $(DOCS): $(INSTALLED)
-	$(BIN)/python -m pip install --quiet --editable '.[docs]'
+	$(BIN)/python -m pip install --editable '.[docs]'
 	touch $@
 
-build: $(INSTALLED)
+build: $(INSTALLED) ## build and check the wheel and the sdist in dist/
 	rm -rf dist
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
@@ -90,9 +94,10 @@ $(INSTALLED): pyproject.toml
 	@test -x $(BIN)/python || test -n "$(PYTHON)" || { \
 	  echo "make needs Python 3.11 or newer with its venv and ensurepip modules (Debian: apt install python3-venv);" \
 	    "none of $(CANDIDATES) is one. Name another: make PYTHON=/path/to/python $(MAKECMDGOALS)" >&2; exit 1; }
+	@echo "Installing PyTorch and the other dependencies into $(VENV). The first time takes a few minutes (about 7 GB on Linux)."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --editable '.[dev]'
+	$(BIN)/python -m pip install --editable '.[dev]'
 	touch $@
 
-clean:
+clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) $(OLDEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache

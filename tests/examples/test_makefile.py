@@ -1,0 +1,24 @@
+"""What a new user sees of the Makefile."""
+
+import re
+import shutil
+import subprocess
+
+import pytest
+from pages import ROOT
+
+pytestmark = [pytest.mark.linux, pytest.mark.skipif(not shutil.which("make"), reason="needs make")]
+
+
+def make(*arguments):
+    return subprocess.run(["make", *arguments], cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
+
+
+def test_help_describes_every_target():
+    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(re.findall(r"^  ([a-z-]+) +\w", make("help"), re.MULTILINE)) == set(targets)
+
+
+def test_the_demo_shows_the_progress_of_its_installation():
+    [install] = re.findall(r".*pip install.*", make("--dry-run", "--always-make", "demo", "PYTHON=python3"))
+    assert "--quiet" not in install
