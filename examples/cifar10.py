@@ -17,12 +17,14 @@ from typing import Any
 
 import lightning.pytorch as pl
 from classifier import Classifier
-from command_line import add_image_options, downpour_lr, make_parser, parse
+from command_line import add_image_options, downpour_lr, make_parser, make_strategy, parse
 from image_data import ImageData
 from models import alexnet, crop_and_flip, preact_resnet18
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import MultiStepLR, ReduceLROnPlateau
-from training import train_and_test
+from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+
+from lightning_gossip import RankTensorBoardLogger
 
 MODELS = {"alexnet": alexnet, "preact_resnet18": preact_resnet18}
 SCHEDULES = ("constant", "milestones", "plateau")
@@ -74,7 +76,21 @@ def main() -> None:
         augment=crop_and_flip if args.augment else None,
         schedule=make_schedule(args.schedule),
     )
-    train_and_test(args, "cifar10", model, ImageData(args, "cifar10"))
+    data = ImageData(args, "cifar10")
+    prepare_before_launch(data)
+
+    logger = RankTensorBoardLogger(args.log_dir, name="cifar10", version=args.run_id)
+    trainer = pl.Trainer(
+        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        accelerator=args.accelerator,
+        devices=args.devices,
+        num_nodes=args.num_nodes,
+        max_epochs=args.epochs,
+        logger=logger,
+        **shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
+    )
+    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
+    evaluate_and_report(args, trainer, model, data)
 
 
 if __name__ == "__main__":

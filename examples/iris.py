@@ -13,11 +13,13 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 from classifier import Classifier
-from command_line import make_parser, parse, sgd_by_strategy
+from command_line import make_parser, make_strategy, parse, sgd_by_strategy
 from sklearn.datasets import load_iris
 from tensor_data import Labelled, Sets, TensorData
 from torch import nn
-from training import train_and_test
+from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+
+from lightning_gossip import RankTensorBoardLogger
 
 TRAIN, VALIDATION = 100, 25  # of 150; the rest is the test set
 
@@ -41,7 +43,22 @@ def main() -> None:
     args = parse(parser, default_to_strategy)
     pl.seed_everything(args.seed, verbose=False)
     network = nn.Sequential(nn.Linear(4, 10), nn.ReLU(), nn.Linear(10, 3))
-    train_and_test(args, "iris", Classifier(network, args.lr, args.momentum, args.seed), Iris(args))
+    model = Classifier(network, args.lr, args.momentum, args.seed)
+    data = Iris(args)
+    prepare_before_launch(data)
+
+    logger = RankTensorBoardLogger(args.log_dir, name="iris", version=args.run_id)
+    trainer = pl.Trainer(
+        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        accelerator=args.accelerator,
+        devices=args.devices,
+        num_nodes=args.num_nodes,
+        max_epochs=args.epochs,
+        logger=logger,
+        **shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
+    )
+    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
+    evaluate_and_report(args, trainer, model, data)
 
 
 if __name__ == "__main__":

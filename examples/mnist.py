@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import lightning.pytorch as pl
 from classifier import Classifier
-from command_line import add_image_options, make_parser, parse, sgd_by_strategy
+from command_line import add_image_options, make_parser, make_strategy, parse, sgd_by_strategy
 from image_data import ImageData
 from models import mlp
-from training import train_and_test
+from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+
+from lightning_gossip import RankTensorBoardLogger
 
 default_to_strategy = sgd_by_strategy(usual=(0.001, 0.99), downpour=(0.1, 0.0))
 
@@ -23,7 +25,22 @@ def main() -> None:
     add_image_options(parser, validation=8800, models=("mlp",))
     args = parse(parser, default_to_strategy)
     pl.seed_everything(args.seed, verbose=False)
-    train_and_test(args, "mnist", Classifier(mlp(), args.lr, args.momentum, args.seed), ImageData(args, "mnist"))
+    model = Classifier(mlp(), args.lr, args.momentum, args.seed)
+    data = ImageData(args, "mnist")
+    prepare_before_launch(data)
+
+    logger = RankTensorBoardLogger(args.log_dir, name="mnist", version=args.run_id)
+    trainer = pl.Trainer(
+        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        accelerator=args.accelerator,
+        devices=args.devices,
+        num_nodes=args.num_nodes,
+        max_epochs=args.epochs,
+        logger=logger,
+        **shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
+    )
+    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
+    evaluate_and_report(args, trainer, model, data)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import sys
 from importlib import import_module
 from pathlib import PureWindowsPath
@@ -11,6 +12,8 @@ import torch
 from fake_images import EXAMPLES
 from processes import run_program
 from tiny_language import tiny_model
+
+from lightning_gossip import RankTensorBoardLogger
 
 NODE = """
 import os, runpy, sys, sysconfig
@@ -125,6 +128,20 @@ def test_defaults_use_the_available_gpus_unless_options_need_more_ranks(parsed, 
 def test_ranks_that_are_already_started_keep_their_number(parsed, ranks, accelerator):
     args = parsed(gpus=2, LOCAL_RANK=1, WORLD_SIZE=ranks)
     assert (args.accelerator, args.devices) == (accelerator, ranks)
+
+
+@pytest.mark.parametrize(
+    ("options", "index"), [("--run-id a --resume", 1), ("--run-id a --ckpt-path last", 1), ("--ckpt-path last", 2)]
+)
+def test_the_newest_checkpoint_is_resumed(parsed, tmp_path, options, index):
+    names = ["a/checkpoints/last.ckpt", "a/checkpoints/last-emergency-1-host.ckpt", "version_0/checkpoints/last.ckpt"]
+    files = [tmp_path / "iris" / name for name in names]
+    for age, file in enumerate(files):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+        os.utime(file, (age, age))
+    logger = RankTensorBoardLogger(tmp_path, name="iris")
+    assert import_module("training").checkpoint_to_resume(parsed(options), logger) == files[index]
 
 
 def test_the_default_text_has_its_documented_checksum(monkeypatch):

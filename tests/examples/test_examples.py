@@ -249,9 +249,9 @@ def test_a_resumed_run_equals_an_uninterrupted_one(
         run("parts", 2)
     assert refused.value.code == 2
     logs = tmp_path / "logs" / "mnist"
-    assert f"there is a run parts in {logs / 'parts'}: go on with it by --resume" in capsys.readouterr().err
+    assert f"there is a run parts in {logs / 'parts'}: continue it with --resume" in capsys.readouterr().err
     run("new", 1, "--resume")
-    assert f"Nothing to resume: there is no {logs / 'new/checkpoints/last.ckpt'}" in capsys.readouterr().out
+    assert f"Nothing to resume: there is no checkpoint in {logs / 'new'}" in capsys.readouterr().out
 
 
 @pytest.mark.forks
