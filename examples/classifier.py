@@ -18,10 +18,10 @@ class Classifier(pl.LightningModule):
     Args:
         network: inputs to logits of shape ``(batch, classes)``.
         lr: learning rate.
-        momentum: Nesterov's, 0 for plain SGD.
+        momentum: Nesterov momentum; 0 for plain SGD.
         seed: each rank draws its own dropout and augmentation, from this, its number and the epoch.
         augment: applied to the inputs of a whole training batch.
-        schedule: of the learning rate: makes a scheduler for an optimizer; None keeps it.
+        schedule: creates a learning rate scheduler for an optimizer; None for a constant learning rate.
     """
 
     def __init__(

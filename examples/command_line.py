@@ -31,7 +31,7 @@ ROUNDS = ("local-sgd", "diloco")
 
 
 class Nobody:
-    """A peer selection without peers: replicas never exchange."""
+    """A topology without edges: replicas never exchange."""
 
     def choices(self, step: int, world_size: int) -> NDArray[np.int64]:
         return np.full(world_size, -1)
@@ -48,34 +48,60 @@ def period(text: str) -> int | str:
 def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
     """Return a parser with the options shared by all examples; ``defaults`` override their default values."""
     parser = argparse.ArgumentParser(description=description, formatter_class=_Formatter, allow_abbrev=False)
-    scheme = parser.add_argument_group("scheme")
+    scheme = parser.add_argument_group("strategy")
     add = scheme.add_argument
     add(
         "--strategy",
         choices=STRATEGIES,
         default="elastic-gossip",
-        help="local: one process; none: replicas that never exchange",
+        help="local trains in a single process, all-reduce is DDP, and none trains replicas that never communicate",
     )
-    add("--devices", type=int, default=4, help="replicas on each machine")
-    add("--num-nodes", type=int, default=1, help="number of machines; start the ranks with torchrun or SLURM")
-    add("--alpha", type=float, default=0.5, help="weight of the difference between two replicas in elastic gossip")
-    add("--variant", choices=("pull", "push"), default="pull", help="variant of gossip")
+    add(
+        "--devices",
+        type=int,
+        default=4,
+        help="ranks per node. If omitted, it follows the launcher, or is lowered to the number of GPUs",
+    )
+    add(
+        "--num-nodes",
+        type=int,
+        default=1,
+        help="number of nodes. If omitted, it follows lightning-gossip run, torchrun or SLURM",
+    )
+    add(
+        "--alpha",
+        type=float,
+        default=0.5,
+        help="elastic-gossip: mixing weight; 0.5 moves both partners to their average",
+    )
+    add(
+        "--variant",
+        choices=("pull", "push"),
+        default="pull",
+        help="gossip: whether a rank pulls its peer's parameters or pushes its own",
+    )
     add("--probability", type=float, default=1.0, help="probability that a rank or pair takes part in a round")
     add(
         "--period",
         type=period,
         default=1,
-        help="steps between rounds; auto: local-sgd and diloco follow the link and each machine's speed",
+        help="sync interval in steps. With auto, local-sgd and diloco adapt it to the bandwidth and the step times",
     )
-    add("--peers", choices=tuple(SELECTORS), default="matching", help="who exchanges with whom")
-    add("--delay", type=int, default=0, help="steps from posting an exchange to applying it")
+    add("--peers", choices=tuple(SELECTORS), default="matching", help="gossip topology")
+    add(
+        "--delay",
+        type=int,
+        default=0,
+        help="steps between sending and applying an update, which overlaps communication with computation",
+    )
     add(
         "--wire-dtype",
         choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
-        help="numbers that replicas send; not for all-reduce and downpour. auto follows the link, with --period auto",
+        help="compression of the updates, except with all-reduce and downpour. auto adapts it to the bandwidth, and"
+        " needs --period auto",
     )
-    add("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits for a slow one")
+    add("--asynchronous", action="store_true", help="gossip asynchronously, so that no rank waits for a straggler")
     add(
         "--outer-lr",
         type=float,
@@ -86,16 +112,16 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         type=float,
         help="momentum of the outer step: diloco (default 0.9), elastic-gossip (default 0)",
     )
-    add("--outer-warmup", type=int, help="steps at the start in which that momentum rises from 0; None: 0")
+    add("--outer-warmup", type=int, help="steps over which the outer momentum rises from 0; None: no warm-up")
     add(
         "--fragments",
         type=int,
         default=1,
-        help="parts of the model that are exchanged in separate rounds: local-sgd, diloco",
+        help="local-sgd, diloco: split the model into this many fragments, which are synchronized in turn",
     )
-    add("--n-push", type=int, default=5, help="steps between two pushes: downpour")
-    add("--n-pull", type=int, default=5, help="steps between two pulls: downpour")
-    add("--shards", type=int, default=1, help="processes of the parameter server: downpour")
+    add("--n-push", type=int, default=5, help="downpour: steps between pushes to the parameter server")
+    add("--n-pull", type=int, default=5, help="downpour: steps between pulls from the parameter server")
+    add("--shards", type=int, default=1, help="downpour: number of parameter server processes")
     add(
         "--timeout", type=float, default=TIMEOUT.total_seconds(), help="seconds to wait for a rank that does not answer"
     )
@@ -103,54 +129,74 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         "--min-replicas",
         type=int,
         metavar="N",
-        help="continue without lost ranks as long as at least N are left; not for local, all-reduce and none. None: the"
-        " run ends when a rank is lost",
+        help="fault tolerance: keep training while at least N replicas are alive; not for local, all-reduce and none."
+        " None: the first failure ends the run",
     )
     add(
         "--restarts",
         type=int,
         default=0,
         metavar="N",
-        help="restarts of each lost rank, which then rejoins; needs --min-replicas",
+        help="restart each failed rank up to N times; needs --min-replicas",
     )
     add_accelerator_option(scheme)
     add(
         "--process-group-backend",
         choices=("gloo", "nccl"),
-        help="None: the strategy's; gloo with --accelerator auto on several machines",
+        help="torch.distributed backend. None: the strategy's default, or gloo with --accelerator auto on several"
+        " nodes",
     )
     add = parser.add_argument_group("training").add_argument
     add("--epochs", type=int, default=20, help="passes over the training data")
-    add("--batch-size", type=int, default=128, help="samples per step over all devices")
+    add(
+        "--batch-size",
+        type=int,
+        default=128,
+        help="global batch size. The default is rounded to a multiple of the world size",
+    )
     add("--lr", type=float, default=0.01, help="learning rate")
     add("--momentum", type=float, default=0.9, help="Nesterov momentum of SGD, or the first beta of AdamW")
-    add("--seed", type=int, default=1234, help="seed of data, initial weights, dropout and the schedule")
+    add("--seed", type=int, default=1234, help="seed for the data, initial weights, dropout and topology")
     add = parser.add_argument_group("data").add_argument
     add(
         "--data-shares",
         choices=DATA_SHARES,
         default="fixed",
-        help="fixed: each worker keeps one disjoint, equal share; reshuffled: a new one in each epoch"
-        " (DistributedSampler); whole: each worker uses all samples in each epoch, in its own order; contiguous: like"
-        " fixed, but with adjacent samples; dealt: each worker requests batches on demand, so that faster ones process"
-        " more; with --period auto it is the default",
+        help="how the training set is sharded. fixed: each rank keeps one random shard; reshuffled: new shards in each"
+        " epoch (DistributedSampler); whole: each rank uses all samples, in its own order; contiguous: like fixed,"
+        " but with adjacent samples; dealt: dynamic load balancing, where faster ranks take more batches (the"
+        " default with --period auto)",
     )
     add(
         "--non-iid",
         type=float,
         metavar="ALPHA",
-        help="distribute the classes unevenly over fixed shares of equal size, with Dirichlet(ALPHA) for each worker:"
-        " 0.1 gives a worker few classes, 100 all classes equally",
+        help="draw each rank's class distribution from Dirichlet(ALPHA), with fixed shards of equal size: 0.1 gives a"
+        " rank few classes, and 100 is almost IID",
     )
     add = parser.add_argument_group("results").add_argument
     add("--log-dir", default="logs", help="folder of the TensorBoard event files and checkpoints")
     add(
         "--run-id", default=None, help="name of the run's folder, which must be new without --resume; None: version_<n>"
     )
-    add("--log-every", type=int, default=50, help="steps between two logged losses and measured exchanges")
-    add("--resume", action="store_true", help="continue the run named by --run-id from its last epoch, if it has one")
-    add("--ckpt-path", metavar="FILE", help="resume from this checkpoint, such as one saved after a node failure")
-    add("--summary", type=Path, metavar="FILE.json", help="write accuracies, seconds and bytes to this file")
+    add("--log-every", type=int, default=50, help="logging interval in steps, for losses and communication statistics")
+    add(
+        "--resume",
+        action="store_true",
+        help="continue the run named by --run-id from its newest checkpoint, if it has one",
+    )
+    add(
+        "--ckpt-path",
+        metavar="FILE",
+        help="resume from this checkpoint, such as one saved after a node failure. last: the newest one of this script"
+        " in --log-dir, or of --run-id",
+    )
+    add(
+        "--summary",
+        type=Path,
+        metavar="FILE.json",
+        help="write the test metrics, training time and traffic to this file",
+    )
     parser.set_defaults(**defaults)
     return parser
 
@@ -158,7 +204,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
 def add_image_options(parser: argparse.ArgumentParser, validation: int, models: tuple[str, ...]) -> None:
     """Add the options of examples on images; the first of ``models`` is the default."""
     add = parser.add_argument_group("images").add_argument
-    add("--model", choices=models, default=models[0])
+    add("--model", choices=models, default=models[0], help="network architecture")
     add(
         "--data-dir",
         type=Path,
@@ -249,7 +295,7 @@ def check(args: argparse.Namespace) -> None:
     ranks = world_size(args)
     if args.batch_size % ranks:
         raise ValueError(
-            "--batch-size is over all devices and must be a multiple of their number:"
+            "--batch-size is the global batch size and must be a multiple of the world size:"
             f" {args.batch_size} is not divisible by {ranks}"
         )
     for name, value in (("lr", args.lr), ("timeout", args.timeout), ("non-iid", args.non_iid)):
@@ -260,11 +306,9 @@ def check(args: argparse.Namespace) -> None:
     if not 0 <= args.seed < 2**32:
         raise ValueError(f"--seed must be from 0 to {2**32 - 1}, got {args.seed}")
     if args.non_iid is not None and args.data_shares != "fixed":
-        raise ValueError(f"--non-iid deals out fixed shares, and --data-shares is {args.data_shares}")
+        raise ValueError(f"--non-iid needs --data-shares fixed, got {args.data_shares}")
     if args.data_shares == "dealt" and args.strategy == "all-reduce":
-        raise ValueError(
-            f"--data-shares dealt is of replicas with steps of their own, not of --strategy {args.strategy}"
-        )
+        raise ValueError(f"--data-shares dealt (dynamic load balancing) does not work with --strategy {args.strategy}")
     if args.min_replicas is not None and args.strategy in ("local", "all-reduce", "none"):
         raise ValueError(
             f"--min-replicas needs replicas that exchange; it does not work with --strategy {args.strategy}"
@@ -274,7 +318,7 @@ def check(args: argparse.Namespace) -> None:
             f"--restarts {args.restarts} needs --min-replicas: without it the first lost rank ends the run"
         )
     if args.asynchronous and args.strategy not in ("gossip", "elastic-gossip"):
-        raise ValueError(f"--asynchronous is of gossip and elastic-gossip, and --strategy is {args.strategy}")
+        raise ValueError(f"--asynchronous needs --strategy gossip or elastic-gossip, got {args.strategy}")
     if args.period == "auto" and args.strategy in ("gossip", "elastic-gossip"):
         raise ValueError(f"--period auto needs --strategy local-sgd or diloco, got {args.strategy}")
     if args.resume and not args.run_id:

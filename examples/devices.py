@@ -16,7 +16,7 @@ def add_accelerator_option(parser: argparse.ArgumentParser | argparse._ArgumentG
 
 
 def choose_accelerator(given: str, gpus: int) -> str:
-    """Return ``given`` unless it is "auto". Then return "cuda" if this machine has ``gpus`` GPUs, or say why not.
+    """Return ``given`` unless it is "auto". Then return "cuda" if this node has ``gpus`` GPUs, or say why not.
 
     This does not initialize CUDA, so ranks can still be forked.
     """
@@ -36,7 +36,7 @@ def choose_accelerator(given: str, gpus: int) -> str:
 
 
 def choose_device(given: str, local_rank: int, ranks: int) -> torch.device:
-    """Return the device of one of this machine's ``ranks`` in a plain loop, and make it the current one."""
+    """Return the device of one of this node's ``ranks`` in a plain loop, and make it the current one."""
     if (accelerator := choose_accelerator(given, ranks)) != "cuda":
         return torch.device(accelerator)
     torch.cuda.set_device(local_rank)

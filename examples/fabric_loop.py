@@ -2,7 +2,7 @@
 
     python examples/fabric_loop.py --devices 4 --epochs 5
 
-To continue the training, run it again with `--epochs 10 --resume`. The program prints the test accuracy of the
+To resume, run it again with `--epochs 10 --resume`. The script prints the test accuracy of the
 consensus model, and the consensus distance.
 """
 
@@ -23,11 +23,11 @@ from lightning_gossip import Gossip, ReplicaFabricStrategy
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--devices", type=int, default=4)
-    parser.add_argument("--epochs", type=int, default=5)
-    parser.add_argument("--period", type=int, default=4)
-    parser.add_argument("--folder", type=Path, default=Path("runs/fabric_loop"))
-    parser.add_argument("--resume", action="store_true")
+    parser.add_argument("--devices", type=int, default=4, help="number of ranks")
+    parser.add_argument("--epochs", type=int, default=5, help="total number of epochs, including those before --resume")
+    parser.add_argument("--period", type=int, default=4, help="sync interval in steps")
+    parser.add_argument("--folder", type=Path, default=Path("runs/fabric_loop"), help="folder for the checkpoints")
+    parser.add_argument("--resume", action="store_true", help="continue from the checkpoints in --folder")
     add_accelerator_option(parser)
     args = parser.parse_args()
 

@@ -1,15 +1,15 @@
-"""Fine-tune a pretrained language model with replicas that exchange rarely, and save it for `transformers` and `peft`.
+"""Fine-tune a pretrained language model with LocalSGD, and save it for `transformers` and `peft`.
 
-python examples/finetune.py --devices 2                                # LoRA on Tiny Shakespeare
-python examples/finetune.py --devices 2 --data-dir ~/notes --model openai-community/gpt2
-python examples/finetune.py --devices 2 --lora 0                       # all weights
+python examples/finetune.py                                # LoRA on Tiny Shakespeare
+python examples/finetune.py --data-dir ~/notes --model openai-community/gpt2
+python examples/finetune.py --lora 0                       # full fine-tuning
 
-For two machines, start `lightning-gossip run --machines 2 examples/finetune.py --period auto` on the first. Each
-machine then trains at its own pace, and rounds in 4 bits follow the speed of the link.
+For two nodes, run `lightning-gossip run --machines 2 examples/finetune.py --period auto` on the first one. Faster nodes
+then take more batches, updates are quantized to 4 bits, and the sync interval adapts to the bandwidth. To resume after
+a node failure, start the run again from any surviving node and add `--ckpt-path last`.
 
-It ends with the losses of the pretrained and of the saved model on held-out text, in nats a token. The optimizer is
-AdamW with --momentum as its first beta, a warm-up, and a cosine over the whole training; --lr is 4e-3 by default, and
-2e-4 for all weights.
+At the end, the script prints the held-out loss before and after fine-tuning, in nats per token. The optimizer is AdamW
+with warm-up and cosine decay, and --momentum is its beta1. --lr defaults to 4e-3 for LoRA, and to 2e-4 with --lora 0.
 """
 
 from __future__ import annotations
@@ -55,9 +55,13 @@ def main() -> None:
     parser = make_parser(__doc__, strategy="local-sgd", devices=2, epochs=1, batch_size=16, lr=None)
     parser.set_defaults(period=15, wire_dtype="int4", outer_warmup=300)
     add = parser.add_argument_group("this example").add_argument
-    add("--model", default="distilbert/distilgpt2", help="name at Hugging Face, or folder, of a causal language model")
-    add("--lora", type=int, default=8, metavar="RANK", help="train adapters of this rank; 0: all weights")
-    add("--context", type=int, default=128, help="tokens of a training sequence")
+    add(
+        "--model",
+        default="distilbert/distilgpt2",
+        help="Hugging Face model ID or local folder of a causal language model",
+    )
+    add("--lora", type=int, default=8, metavar="RANK", help="LoRA rank; 0 fine-tunes all weights")
+    add("--context", type=int, default=128, help="sequence length in tokens")
     add_text_options(parser, text_bytes=2**19)
     args = parse(parser, fill_in)
     pl.seed_everything(args.seed, verbose=False)

@@ -1,18 +1,16 @@
-"""Train a byte-level GPT on text with replicas that exchange rarely.
+"""Train a byte-level GPT from scratch, with infrequent communication between the replicas.
 
 python examples/gpt.py --devices 4 --strategy diloco --momentum 0.5
 python examples/gpt.py --devices 4 --strategy elastic-gossip --outer-lr 0.7 --outer-momentum 0.9 --momentum 0.5
 python examples/gpt.py --devices 4 --strategy local-sgd --data-dir ~/books --model micro
 
-Rare exchanges work best for a model that already has some training. Train the first epoch with all-reduce, and continue
-from there:
+Long sync intervals work best once the model is partly trained. Train the first epoch with all-reduce, then switch:
 
 python examples/gpt.py --devices 4 --strategy all-reduce --run-id text
 python examples/gpt.py --devices 4 --strategy diloco --run-id text --resume --epochs 3
 
-The text comes from --data-dir, and by default it is Tiny Shakespeare. Losses are in nats
-per byte. The optimizer is AdamW, with --momentum as its first beta, a warm-up, and a cosine over the whole training.
-With an outer momentum, 0.5 is better than the default of 0.9.
+The dataset is Tiny Shakespeare unless you pass --data-dir. Losses are in nats per byte. The optimizer is AdamW with
+warm-up and cosine decay, and --momentum is its beta1. With outer momentum, 0.5 works better than the default of 0.9.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ def fill_in(args: argparse.Namespace) -> None:
     args.lr = SIZES[args.model].lr if args.lr is None else args.lr
     if args.non_iid is not None:
         raise ValueError(
-            "--non-iid distributes classes, and text has none. Use --data-shares contiguous for uneven shares"
+            "--non-iid distributes classes, and text has none. Use --data-shares contiguous for non-IID shards"
         )
     if args.text_bytes is not None and args.text_bytes < 1:
         raise ValueError(f"--text-bytes must be at least 1, got {args.text_bytes}")

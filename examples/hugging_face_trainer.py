@@ -37,7 +37,7 @@ if __name__ == "__main__":
         learning_rate=args.lr,
         logging_steps=5,
         use_cpu=torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", 1)),
-        ddp_backend="gloo" if "RANK" in os.environ else None,  # `lightning-gossip run` does not support NCCL
+        ddp_backend="gloo" if "RANK" in os.environ else None,  # also connects CPU nodes with GPU nodes
     )
     # Average the replicas every 5 steps, and send the updates quantized to 4 bits.
     local_sgd = ReplicaCallback(LocalSGD, period=5, wire_dtype="int4", independent=True)

@@ -31,14 +31,14 @@ class DataNotFoundError(Exception):
 
 @dataclass(frozen=True)
 class Source:
-    """A data set of torchvision: its class, a folder that exists if it was downloaded, and its image mode in Pillow."""
+    """A dataset of torchvision: its class, a folder that exists if it was downloaded, and its image mode in Pillow."""
 
     name: str
     mark: str
     mode: str
 
     def dataset(self, folder: Path, **options: bool) -> Any:
-        """Return torchvision's data set in ``folder``.
+        """Return torchvision's dataset in ``folder``.
 
         Raises:
             DataNotFoundError: if torchvision is not installed.
@@ -64,7 +64,7 @@ def _needed(module: str, purpose: str) -> Any:
 
 
 class ImageData(TensorData):
-    """A data set of images, uint8, of shape ``(samples, channels, height, width)``.
+    """A dataset of images, uint8, of shape ``(samples, channels, height, width)``.
 
     Args:
         args: as for :class:`TensorData`, and ``data_dir``, ``validation`` (images of the training set that are held
@@ -77,7 +77,7 @@ class ImageData(TensorData):
         self.source = SOURCES[source]
 
     def prepare_data(self) -> None:
-        """Prepare the data on this machine; Lightning calls it on rank 0 of each node while the others wait."""
+        """Prepare the data on this node; Lightning calls it on rank 0 of each node while the others wait."""
         prepare(self.source, self.args.data_dir)
 
     def load(self) -> Sets:
@@ -95,7 +95,7 @@ class ImageData(TensorData):
 
 
 def prepare(source: Source, data_dir: Path | None) -> None:
-    """Download or decode the data if needed; call it once on each machine, before :func:`read`.
+    """Download or decode the data if needed; call it once on each node, before :func:`read`.
 
     Raises:
         DataNotFoundError: if there is nothing to read.
@@ -123,7 +123,7 @@ def read(source: Source, data_dir: Path | None) -> tuple[Labelled, Labelled]:
 
 
 def _tensors(dataset: Any) -> Labelled:
-    """Return the tensors of a torchvision data set, which has all its data in memory."""
+    """Return the tensors of a torchvision dataset, which has all its data in memory."""
     pixels = torch.as_tensor(dataset.data)  # MNIST (samples, 28, 28), CIFAR-10 (samples, 32, 32, 3)
     pixels = pixels.unsqueeze(1) if pixels.dim() == 3 else pixels.permute(0, 3, 1, 2)
     return Labelled(pixels.contiguous(), torch.as_tensor(dataset.targets))

@@ -27,7 +27,7 @@ default_to_strategy = sgd_by_strategy(usual=(0.01, 0.99), downpour=(0.03, 0.9))
 
 
 class Iris(TensorData):
-    """Standardised Iris, 4 features a flower."""
+    """The Iris dataset, with its 4 features standardized."""
 
     def load(self) -> Sets:
         data: Any = load_iris()

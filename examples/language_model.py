@@ -34,7 +34,7 @@ SIZES = {
 
 
 class Block(nn.Module):
-    """Attention and a perceptron; each gets normalised inputs, and its output is added to them."""
+    """A pre-norm transformer block: attention and an MLP, each with a residual connection."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -79,18 +79,18 @@ class GPT(nn.Module):
 
 
 def cosine(part: float, final: float) -> float:
-    """Return the learning rate after ``part`` of its fall, relative to the highest; it ends at ``final``."""
+    """Return the learning rate after ``part`` of its decay, relative to the peak; it ends at ``final``."""
     return final + (1 - final) / 2 * (1 + math.cos(math.pi * part))
 
 
 class TokenPredictor(pl.LightningModule):
-    """Trains a network with AdamW, a warm-up and a cosine; losses are in nats a token, of this replica.
+    """Trains a network with AdamW, warm-up and cosine decay; losses are in nats per token.
 
     Args:
         network: maps tokens, shape ``(batch, length)``, to logits of the next ones, shape ``(batch, length, tokens)``.
         lr: learning rate after the warm-up.
-        beta: AdamW's first.
-        warmup: part of all steps, from 0 to 1.
+        beta: AdamW's beta1.
+        warmup: fraction of all steps used for the warm-up.
         final: learning rate at the end, relative to ``lr``.
         decay: AdamW's weight decay, of matrices.
     """
@@ -140,7 +140,7 @@ class TokenPredictor(pl.LightningModule):
 
 
 class LanguageModel(TokenPredictor):
-    """Trains a GPT from random weights on bytes.
+    """Trains a GPT from scratch on bytes.
 
     Args:
         size: of the network.

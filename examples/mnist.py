@@ -1,4 +1,4 @@
-"""Train a perceptron on MNIST with replicas that gossip, with the settings of arXiv:1812.02407.
+"""Train an MLP on MNIST with replicas that gossip, with the settings of arXiv:1812.02407.
 
 python examples/mnist.py --devices 4 --strategy elastic-gossip --probability 0.125 --peers uniform
 

@@ -2,7 +2,7 @@
 
     torchrun --nproc-per-node 4 examples/plain_loop.py --epochs 5
 
-To continue the training, run it again with `--epochs 10 --resume`. The program prints the test accuracy of the
+To resume, run it again with `--epochs 10 --resume`. The script prints the test accuracy of the
 consensus model, and the consensus distance.
 
 On Windows, where torchrun fails, start each rank with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set.
@@ -40,11 +40,11 @@ def accuracy(model: nn.Module, data: TensorDataset) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--epochs", type=int, default=5)
-    parser.add_argument("--period", type=int, default=4)
-    parser.add_argument("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits")
-    parser.add_argument("--folder", type=Path, default=Path("runs/plain_loop"))
-    parser.add_argument("--resume", action="store_true")
+    parser.add_argument("--epochs", type=int, default=5, help="total number of epochs, including those before --resume")
+    parser.add_argument("--period", type=int, default=4, help="sync interval in steps")
+    parser.add_argument("--asynchronous", action="store_true", help="gossip without waiting for stragglers")
+    parser.add_argument("--folder", type=Path, default=Path("runs/plain_loop"), help="folder for the checkpoints")
+    parser.add_argument("--resume", action="store_true", help="continue from the checkpoints in --folder")
     add_accelerator_option(parser)
     args = parser.parse_args()
 

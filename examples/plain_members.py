@@ -1,6 +1,6 @@
-"""Train with elastic gossip in a plain PyTorch loop, without Lightning, where ranks may be lost and restarted.
+"""Train with elastic gossip in a plain PyTorch loop, without Lightning, where ranks can fail and rejoin.
 
-    lightning-gossip store --port 29500 &                              # on a machine that keeps running
+    lightning-gossip store --port 29500 &                              # on a node that keeps running
     for rank in 0 1 2; do python examples/plain_members.py --rank $rank & done; wait
 
 Kill any of the ranks: the others continue. Start it again with the same arguments: it joins with the state of one of
@@ -22,16 +22,16 @@ from lightning_gossip import Gossip
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rank", type=int, required=True)
-    parser.add_argument("--ranks", type=int, default=3)
+    parser.add_argument("--rank", type=int, required=True, help="rank of this process")
+    parser.add_argument("--ranks", type=int, default=3, help="world size")
     parser.add_argument("--min-replicas", type=int, default=1, help="end if fewer ranks are left")
     parser.add_argument("--store", default="127.0.0.1:29500", help="address of the store, default: %(default)s")
-    parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--steps", type=int, default=400, help="number of optimizer steps")
     parser.add_argument(
         "--until", type=int, default=0, help="continue after --steps until this number of ranks is active"
     )
-    parser.add_argument("--period", type=int, default=4)
-    parser.add_argument("--asynchronous", action="store_true", help="gossip at each rank's own pace: no rank waits")
+    parser.add_argument("--period", type=int, default=4, help="sync interval in steps")
+    parser.add_argument("--asynchronous", action="store_true", help="gossip without waiting for stragglers")
     add_accelerator_option(parser)
     args = parser.parse_args()
 

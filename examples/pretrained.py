@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 
 
 def load(name: str) -> Any:
-    """Return a pretrained model in float32; ``name`` is one of Hugging Face, or a folder."""
+    """Return a pretrained model in float32; ``name`` is a Hugging Face model ID or a folder."""
     return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
 
 
@@ -29,7 +29,7 @@ def logits(model: Any, tokens: Tensor) -> Tensor:
 
 
 class FineTuned(TokenPredictor):
-    """Trains a pretrained model without dropout and weight decay; losses are in nats a token, of this replica.
+    """Trains a pretrained model without dropout and weight decay; losses are in nats per token.
 
     Args:
         model: see :func:`load` and :func:`with_adapters`.

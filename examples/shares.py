@@ -19,7 +19,7 @@ DATA_SHARES = ("fixed", "reshuffled", "whole", "contiguous", "dealt")
 
 
 def place_of(trainer: pl.Trainer | None) -> tuple[int, int, int]:
-    """Return the index of this worker's share, the number of shares, and the original number of workers."""
+    """Return the index of this worker's shard, the number of shards, and the original number of workers."""
     if trainer is None:
         return 0, 1, 1
     members: tuple[int, ...] = getattr(trainer.strategy, "members", tuple(range(trainer.world_size)))
@@ -105,7 +105,7 @@ def make_sampler(
     """Return the sampler of a worker's training samples.
 
     Args:
-        scheme: ``"fixed"``: one disjoint, equal share for the whole training; ``"reshuffled"``: a new one in each
+        scheme: ``"fixed"``: one disjoint, equal shard for the whole run; ``"reshuffled"``: a new one in each
             epoch, by torch's ``DistributedSampler``; ``"whole"``: all samples, in the worker's own order;
             ``"contiguous"``: as fixed, but of adjacent samples.
         labels: of the training set, shape ``(samples,)``.
@@ -128,20 +128,20 @@ def make_sampler(
 
 
 def deal(samples: int, world_size: int, seed: int) -> list[Tensor]:
-    """Return disjoint random shares of equal size; up to ``world_size - 1`` samples are not used."""
+    """Return disjoint random shards of equal size; up to ``world_size - 1`` samples are not used."""
     order = torch.randperm(samples, generator=torch.Generator().manual_seed(seed))
     return list(order[: samples // world_size * world_size].chunk(world_size))
 
 
 def deal_unevenly(labels: Tensor, world_size: int, seed: int, alpha: float) -> list[Tensor]:
-    """Return disjoint shares of equal size with uneven classes: each worker's mixture is a draw from Dirichlet(α).
+    """Return disjoint shards of equal size with uneven classes: each worker's mixture is a draw from Dirichlet(α).
 
     With small α a worker gets few classes, with large α all classes equally (Hsu et al. 2019, arXiv:1909.06335, §3). If
     a class has fewer samples left than a worker needs, the worker gets the rest from the others, by its own mixture.
 
     Args:
         labels: shape ``(samples,)``, integers.
-        world_size: number of shares.
+        world_size: number of shards.
         seed: of the draws.
         alpha: α > 0, the same for all classes.
     """

@@ -1,4 +1,4 @@
-"""Complete data sets as tensors in memory; batches are cut by indexing, without worker processes or collating."""
+"""Complete datasets as tensors in memory; batches are cut by indexing, without worker processes or collating."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Labelled(NamedTuple):
 
 
 class Sets(NamedTuple):
-    """The three parts of a data set."""
+    """The three parts of a dataset."""
 
     train: Labelled
     validation: Labelled
@@ -73,7 +73,7 @@ class TensorLoader:
 
 
 class TensorData(pl.LightningDataModule):
-    """Gives each rank its share of the training set, and the complete sets for validation and test.
+    """Gives each rank its shard of the training set, and the complete sets for validation and test.
 
     Args:
         args: the options ``batch_size`` (over all ranks), ``data_shares``, ``non_iid`` and ``seed``.

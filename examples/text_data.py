@@ -1,4 +1,4 @@
-"""Text as bytes in one memory-mapped file, cut into windows; each worker reads the windows of its share."""
+"""Text as bytes in one memory-mapped file, cut into windows; each worker reads the windows of its shard."""
 
 from __future__ import annotations
 
@@ -52,8 +52,12 @@ def add_text_options(parser: argparse.ArgumentParser, text_bytes: int) -> None:
         " it must have the same content on all nodes. None: examples/data/tiny_shakespeare.txt",
     )
     add("--text-bytes", type=int, default=text_bytes, help="maximum size of the text, including the held-out part")
-    add("--text-field", metavar="NAME", help="another key or column that holds the text")
-    add("--encoding", type=known_encoding, help="of files that are not Unicode, such as cp1250; None: a guess")
+    add("--text-field", metavar="NAME", help="the JSON key or CSV column that holds the text")
+    add(
+        "--encoding",
+        type=known_encoding,
+        help="encoding of files that are not Unicode, such as cp1250; None: detect it",
+    )
 
 
 def known_encoding(name: str) -> str:
@@ -88,7 +92,7 @@ def cached(name: Path, texts: Texts, settings: object, write: Callable[[BinaryIO
 
 
 def print_sources(file: Path) -> None:
-    """Print what was read for a :func:`cached` file and what was left out, once on each machine."""
+    """Print what was read for a :func:`cached` file and what was left out, once on each node."""
     if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":
         print(file.with_suffix(".txt").read_text(encoding="utf-8"), flush=True)
 
@@ -161,7 +165,7 @@ class WindowLoader:
 
 
 class TextData(pl.LightningDataModule):
-    """Gives each rank its share of the training text, and all held-out text for validation and test.
+    """Gives each rank its shard of the training text, and all held-out text for validation and test.
 
     Args:
         args: the options ``data_dir``, ``text_bytes``, ``batch_size`` (over all ranks), ``data_shares`` and ``seed``.

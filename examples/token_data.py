@@ -75,7 +75,7 @@ def _by_template(tokenizer: Any, messages: list[dict[str, Any]]) -> str:
 
 
 class TokenData(TensorData):
-    """Gives each rank its share of the training windows, and all held-out windows for validation and test.
+    """Gives each rank its shard of the training windows, and all held-out windows for validation and test.
 
     Args:
         args: as for :class:`TensorData`, and ``data_dir``, ``text_bytes`` and ``context``.
