@@ -60,7 +60,7 @@ def test_rates_of_a_sound_network_fit_into_the_plan(machines):
     [plan] = re.findall("^lightning-gossip (plan .*)", printed[0], re.MULTILINE)
     assert float(plan.split()[4]) == pytest.approx(min(float(rate) for _, rate in rates), abs=0.06)
     assert main([*plan.split(), "--parameters", "1M", "--step-ms", "50"]) == 0
-    [(trips, seconds)] = re.findall(r"(\d+) at the start \((\S+) s\)", printed[0])
+    [(trips, seconds)] = re.findall(r"(\d+) round trips at startup \((\S+) s\)", printed[0])
     assert float(seconds) == pytest.approx(int(trips) * 2 * float(plan.split()[6]) / 1e3, abs=0.06)
 
 

@@ -264,18 +264,18 @@ def test_the_fast_scheme_with_the_nearest_replicas_is_recommended(workload: Work
 def test_the_fastest_scheme_is_recommended_if_all_are_too_slow() -> None:
     plan = make_plan(SLOW_LINK, [AllReduced(), Gossip(1), Gossip(8)])
     assert plan.recommended == Gossip(8)
-    assert plan.reason == "all lose more than 5 % of the steps, and it is the fastest"
+    assert plan.reason == "it is the fastest, although its communication overhead exceeds 5%"
 
 
 def test_ties_are_resolved_by_bytes_sent_then_by_memory() -> None:
     plan = make_plan(LAN, [Outer("DiLoCo", 2, 32), Outer("LocalSGD", 1, 32)])
     assert plan.recommended == Outer("LocalSGD", 1, 32)
-    assert plan.reason.endswith(", and sends and stores least")
+    assert plan.reason.endswith(", with ties broken by traffic and then memory")
 
 
 def test_a_link_that_is_much_too_slow_is_reported() -> None:
     plan = make_plan(Workload(10**9, 8, 10, 500), [Asynchronous(8), Downpour(8)])
-    assert "but one payload takes 6,692 steps on this link" in plan.reason
+    assert "however, sending the model takes 6,692 steps on this link" in plan.reason
 
 
 # Output
@@ -322,5 +322,5 @@ def test_a_checkpoint_and_a_measured_step(
     monkeypatch.setattr(plan_inputs, "measure_step", lambda parameters: 28.4 * parameters / 2.9e6)
     assert main(["plan", "--checkpoint", str(tmp_path / "model.pt"), *OPTIONS[:4], "--measure"]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("measured: 28.4 ms a step\n")
+    assert out.startswith("measured: 28.4 ms per step\n")
     assert "| 2,002 |" in out.replace("  ", "")

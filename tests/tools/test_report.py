@@ -296,7 +296,7 @@ def test_missing_folders_and_missing_ranks_are_named(
     assert capsys.readouterr().err.splitlines() == [
         f"lightning-gossip report: skipped {tmp_path / 'absent'}: no such folder",
         f"lightning-gossip report: skipped {tmp_path / 'nothing'}: no event files",
-        f"lightning-gossip report: {gossip_run}: scalars of 2 ranks, of 4 that ran",
+        f"lightning-gossip report: {gossip_run}: found logs of only 2 of 4 ranks",
         f"lightning-gossip report: skipped {tmp_path / 'logs' / 'version_7'}: no event files",
     ]
 

@@ -84,7 +84,7 @@ class Findings:
         remedy = f"Read the check's output there, and open TCP port {self.port} on node 0."
         if is_loopback(self.main):
             remedy = (
-                f"The main address leads to {self.main} on node 0, which no other machine reaches. Use that machine's"
+                f"The main address leads to {self.main} on node 0, which no other node can reach. Use that node's"
                 f" IP address as the main address, or set {INTERFACE} there."
             )
         yield f"{_nodes(missing)} did not reach the store at {self.main}:{self.port}. {remedy}"
@@ -101,13 +101,13 @@ class Findings:
                 continue
             if not any(self.routes[node, source].error for source in errors):
                 text += ", but the other direction works"
-            yield f"{text}. Open all TCP ports of node {node} for the other machines; behind NAT, use a tunnel."
+            yield f"{text}. Open all TCP ports of node {node} to the other nodes; behind NAT, use a tunnel."
 
     def _stalled(self) -> Iterator[str]:
         for (source, target), route in self.routes.items():
             if not route.error and not route.mbit:
                 yield (
-                    f"small messages from node {source} reach node {target}, but a transfer stalls. Try smaller packets"
+                    f"small messages from node {source} reach node {target}, but a transfer stalls. Try a lower MTU"
                     f" on node {source}: `ip link set {self.machines[source].interface} mtu 1280`."
                 )
 
@@ -132,7 +132,7 @@ class Findings:
                     " in its logs. Run `timedatectl set-ntp true` on both."
                 )
             if machine.free_gib < _MEMORY:
-                yield f"node {node} has only {machine.free_gib:.1f} GiB of free memory. End other programs there."
+                yield f"node {node} has only {machine.free_gib:.1f} GiB of free memory. Stop other processes there."
 
     def as_text(self) -> str:
         """Return the tables, the arguments for ``lightning-gossip plan``, and the problems."""
@@ -143,22 +143,22 @@ class Findings:
             row = [str(node), machine.name, machine.interface, machine.address]
             row += [machine.versions.get(package, "none") for package in packages]
             machines.append([*row, "?" if route.error else f"{route.ahead:+z.2f} s", f"{machine.free_gib:.1f} GiB"])
-        routes = [["from", "to", "round trip", "rate"]]
+        routes = [["from", "to", "round trip", "bandwidth"]]
         for (source, target), route in sorted(self.routes.items()):
             measured = [f"{1000 * route.round_trip:.2f} ms", f"{route.mbit:.1f} Mbit/s"]
             routes.append([str(source), str(target), *([route.error, ""] if route.error else measured)])
-        parts = [f"store: {self.main}:{self.port}; links: any free TCP port at these addresses", _table(machines)]
+        parts = [f"store: {self.main}:{self.port}; ranks use any free TCP port at these addresses", _table(machines)]
         if self.routes:
             parts.append(_table(routes))
         if slowest := min((route.mbit for route in self.routes.values()), default=0):
             one_way = 500 * max(route.round_trip for route in self.routes.values())
             parts.append(
-                f"round trips with period='auto': {START_TRIPS} at the start ({START_TRIPS * one_way / 500:.1f} s),"
-                f" {VALIDATION_TRIPS} for a validation with its checkpoint ({VALIDATION_TRIPS * one_way / 500:.1f} s),"
-                " none in a step"
+                f"Latency cost with period='auto': {START_TRIPS} round trips at startup"
+                f" ({START_TRIPS * one_way / 500:.1f} s), {VALIDATION_TRIPS} per validation and checkpoint"
+                f" ({VALIDATION_TRIPS * one_way / 500:.1f} s), and none in a training step."
             )
             parts.append(
-                "for the slowest pair, with one rank a machine; add --parameters, --step-ms and --steps:\n"
+                "For a speedup estimate (slowest link, one rank per node), add --parameters, --step-ms and --steps:\n"
                 f"lightning-gossip plan --ranks {self.nodes} --mbit {slowest:.2f} --latency-ms {one_way:.2f}"
             )
         parts.append("\n".join(f"problem: {problem}" for problem in self.problems()) or "no problem found")

@@ -15,7 +15,7 @@ from lightning_gossip.tools.plan.predict import Workload
 
 
 def run_plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
-    """Print the gain over one machine if the training's length is given, else the schemes; return the exit status."""
+    """Print the gain over one machine if the length of the run is given, else the schemes; return the exit status."""
     out = arguments.out
     try:
         workload = _workload(arguments)
@@ -25,7 +25,7 @@ def run_plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> 
     except ValueError as error:
         parser.error(str(error))
     if arguments.measure:
-        print(f"measured: {workload.step_ms:.3g} ms a step\n")
+        print(f"measured: {workload.step_ms:.3g} ms per step\n")
     if training is None:
         _compare_schemes(workload, out)
         return 0
@@ -40,11 +40,11 @@ def _workload(arguments: argparse.Namespace) -> Workload:
     step_ms = arguments.step_ms or [1.0]
     ranks = len(step_ms) if arguments.ranks is None else arguments.ranks
     if arguments.ranks is None and ranks == 1:
-        raise ValueError("`ranks` is needed. Give it, or a value of `step_ms` for each machine.")
+        raise ValueError("`ranks` is needed. Give it, or a value of `step_ms` for each node.")
     if len(step_ms) not in (1, ranks):
         raise ValueError(f"`step_ms` must have one value, or one for each of {ranks} ranks, got {len(step_ms)}")
     if len(step_ms) > 1 and arguments.straggler != 1:
-        raise ValueError(f"`straggler` must be 1 with a `step_ms` for each machine, got {arguments.straggler:g}")
+        raise ValueError(f"`straggler` must be 1 with a `step_ms` for each node, got {arguments.straggler:g}")
     if arguments.checkpoint is None:
         parameters, nbytes = plan_inputs.parse_parameters(arguments.parameters), None
     else:
@@ -63,9 +63,9 @@ def _training(arguments: argparse.Namespace, workload: Workload) -> plan_gain.Tr
     step_ms = arguments.step_ms or []
     if arguments.steps is None:
         if given or len(step_ms) > 1:
-            raise ValueError("`steps` is needed with validations or several step times. Give the training's length.")
+            raise ValueError("`steps` is needed with validations or several step times. Give the length of the run.")
         if workload.wire_dtype == "auto":
-            raise ValueError("`steps` is needed with `wire_dtype='auto'`. Give the training's length, or a dtype.")
+            raise ValueError("`steps` is needed with `wire_dtype='auto'`. Give the length of the run, or a dtype.")
         return None
     check_integer("ranks", workload.ranks, low=2, high=plan_gain.MOST_MACHINES, why="with `steps`")
     if len(step_ms) <= 1:

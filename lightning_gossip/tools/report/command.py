@@ -114,7 +114,7 @@ def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
                 continue
             expected = run.metadata.get("world_size")
             if isinstance(expected, int) and expected > len(run.ranks):
-                _complain(f"{folder}: scalars of {len(run.ranks)} ranks, of {expected} that ran")
+                _complain(f"{folder}: found logs of only {len(run.ranks)} of {expected} ranks")
             runs[folder.resolve()] = run
     return {_label(path, list(runs), run): run for path, run in runs.items()}
 
@@ -164,9 +164,9 @@ def as_markdown(table: pd.DataFrame) -> str:
     lines += ["| " + " | ".join(_MARKUP.sub(r"\\\g<0>", cell) for cell in row) + " |" for row in rows]
     lines += [
         "",
-        "Updates: up to the last one logged. Accuracy, loss, consensus distance and bytes: each rank's last value,"
-        " and the mean over the ranks (min and max: over the ranks). Waiting and staleness: the mean over all logged "
-        "steps and ranks.",
+        "Updates is the last logged optimizer step. Accuracy, loss, consensus distance and traffic are each rank's last"
+        " value, averaged over the ranks; min and max are taken over the ranks. Waiting time and staleness are averaged"
+        " over all logged steps and ranks.",
     ]
     return "\n".join(lines) + "\n"
 

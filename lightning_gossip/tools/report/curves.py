@@ -79,15 +79,15 @@ def network(runs: Mapping[str, Run]) -> list[Plot]:
     partners, staleness, lags = (
         _logged(runs, name, _WINDOWS) for name in ("partner_distance", "staleness", "partner_step_lag")
     )
-    averaged = f"averaged over {_WINDOWS} spans of steps"
+    averaged = f"averaged over {_WINDOWS} windows of steps"
     return [
         Plot("consensus_distance", "Consensus distance (relative)", distance, log=True),
-        Plot("partner_distance", "Distance of partners (relative)", partners, log=True, note=averaged),
-        Plot("bytes_sent", f"Sent by a rank since the start ({unit})", sent, from_zero=True),
-        Plot("wait_seconds", "Waiting in a step (ms)", waits, from_zero=True, note=averaged),
+        Plot("partner_distance", "Distance between peers (relative)", partners, log=True, note=averaged),
+        Plot("bytes_sent", f"Cumulative traffic per rank ({unit})", sent, from_zero=True),
+        Plot("wait_seconds", "Waiting time per step (ms)", waits, from_zero=True, note=averaged),
         Plot("staleness", "Staleness (server updates by others)", staleness, from_zero=True, note=averaged),
-        Plot("partner_step_lag", "Steps by which partners are behind", lags, note=averaged),
-        Plot("busy", "Share of rounds without a partner", busy, from_zero=True),
+        Plot("partner_step_lag", "Peer lag (steps)", lags, note=averaged),
+        Plot("busy", "Fraction of rounds without a peer", busy, from_zero=True),
     ]
 
 
