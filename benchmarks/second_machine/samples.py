@@ -185,7 +185,8 @@ def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
     loader: DataLoader[Any] = DataLoader(torch.zeros(case.batches * largest), size, sampler=sampler)
     options = options | {"max_epochs": case.epochs, "logger": "logger" in case.program}
     if "metrics" in case.program:
-        logger = (LocalLogger if "local" in case.program else RankTensorBoardLogger)("logs")
+        os.environ["NODE_FOLDER"] = str(options["default_root_dir"])  # a plain path would become that of rank 0
+        logger = (LocalLogger if "local" in case.program else RankTensorBoardLogger)("$NODE_FOLDER")
         options |= {"logger": logger, "log_every_n_steps": 1, "callbacks": [GossipMonitor(every_n_steps=1)]}
     if "max_time" in case.program:
         options["max_time"] = {"hours": 10}
