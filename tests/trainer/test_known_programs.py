@@ -99,7 +99,7 @@ MODULES = {
     "object": (lambda: module_with(beta=Annealer(), loss=lambda self, _: self.beta.value(self)), "`global_step`"),
     "getattr": (lambda: module_with(loss=lambda self, _: getattr(self, "global_step", 0)), "reads `global_step`"),
     "collective": (lambda: module_with(loss=lambda self, batch: self.all_gather(batch)), "reads `all_gather`"),
-    "layer": (lambda: Plain(Counts()), "updates `calls`"),
+    "layer": (lambda: Plain(Counts()), "updates `self.calls`"),
     "mixin": (lambda: module_with(Mixin), "`Module` has `on_after_backward`"),
     "instance hook": (lambda: with_attributes(Plain(), on_train_batch_end=print), "has `on_train_batch_end`"),
     "manual": (lambda: module_with(automatic_optimization=False), "manual"),

@@ -1,8 +1,9 @@
-"""Whether a program is of a known kind: one that trains the same if a rank passes steps, or stays on some.
+"""A heuristic for whether a script trains the same if a slow rank skips steps, and a fast one repeats some.
 
-Programs count steps in more ways than can be followed. So this module only looks for reasons to doubt, in the program's
-hooks and in the bytecode that ``training_step`` can reach by names. A needless doubt costs speed, and never a result.
-It does not see into installed libraries, other than the one that defines the LightningModule.
+Scripts count steps in more ways than can be followed, so this module only looks for reasons to doubt: hooks in each
+step, reads of Lightning's counters, and state that outlives a step (:mod:`.side_effects`). A failure of the analysis is
+such a reason too. A needless doubt costs speed, and never a result. The heuristic does not read datasets, or installed
+libraries other than the one that defines the LightningModule.
 """
 
 from __future__ import annotations
@@ -12,15 +13,18 @@ import inspect
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from torch import nn
+from torch.optim import Optimizer
 from torch.utils import data
 
+from lightning_gossip.trainer.epochs.side_effects.calls import Analysis
+from lightning_gossip.trainer.epochs.side_effects.libraries import is_installed
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.patches import original
 
@@ -34,18 +38,24 @@ _CALLBACKS = "ModelCheckpoint Timer LearningRateMonitor DeviceStatsMonitor TQDMP
 _KNOWN = (pl.LightningModule, pl.Callback, *(getattr(pl.callbacks, name) for name in _CALLBACKS))
 """The classes whose hooks in each step do nothing, or follow the steps of the training."""
 
+_TORCH_HOOKS = re.compile("(_global)?_(forward|backward|optimizer|optimizer_step)(_pre|_post)?_hooks")
+
 _SAMPLERS = "Batch Sequential Random SubsetRandom WeightedRandom Distributed".split()
 
 _COUNTERS = re.compile(
     "global_step|(total_)?batch_idx|num_training_batches|is_last_batch|fit_loop|lr_schedulers|last_epoch|locals"
     r"|strategy|should_stop|save_checkpoint|all_gather\w*|all_reduce|broadcast|barrier"
+    "|num_batches_tracked|_?update_count|metric_state|_step_count|n_averaged"
 )
 """Names by which code learns its step, or does what all ranks must do in the same step."""
 
 
 def doubt_in_steps(trainer: pl.Trainer) -> str:
     """Return the first reason why every rank must take every step of this program; empty if there is none."""
-    return next(_doubts(trainer), "")
+    try:
+        return next(_doubts(trainer), "")
+    except Exception as error:  # noqa: BLE001 - inspecting a script's objects can raise anything
+        return f"the analysis of `training_step` failed with {type(error).__name__}: {str(error)[:100]}"
 
 
 def doubt_in_loader(loader: Any, sampler: Any) -> str:
@@ -59,6 +69,13 @@ def doubt_in_loader(loader: Any, sampler: Any) -> str:
 
 def monitored_in_steps(trainer: pl.Trainer) -> set[str] | None:
     """Return the names of the logged values that the program reads after each step; None if it may read any."""
+    try:
+        return _monitored(trainer)
+    except Exception:  # noqa: BLE001 - as in `doubt_in_steps`
+        return None
+
+
+def _monitored(trainer: pl.Trainer) -> set[str] | None:
     hooks = list(_unknown_hooks(trainer))
     functions = [trainer.lightning_module.training_step, *(original(owner, hook) for owner, hook in hooks)]
     if any({"callback_metrics", "logged_metrics"} & set(code.co_names) for code in _reached(trainer, functions)):
@@ -78,15 +95,42 @@ def _doubts(trainer: pl.Trainer) -> Iterator[str]:
     for config in _plateaus_by_step(trainer):
         yield f"`{type(config.scheduler).__name__}` monitors `{config.monitor}` by steps"
     yield from _reads_of_arguments(module.training_step)
-    for code in _reached(trainer, [module.training_step, *(type(each).step for each in trainer.optimizers)]):
-        read = set()
+    hooks = _torch_hooks(trainer)
+    optimizer_steps = [type(each).step for each in trainer.optimizers]
+    for code in _reached(trainer, [module.training_step, *optimizer_steps, *hooks]):
         for where, operation, name in _names_in(code):
-            if operation.startswith("LOAD") and not re.search("FAST|DEREF|CLOSURE", operation):
-                read.add(name)
-                if _COUNTERS.fullmatch(name):
-                    yield f"{where} reads `{name}`"
-            elif operation in ("STORE_ATTR", "STORE_GLOBAL") and name in read:
-                yield f"{where} updates `{name}`"  # as in `self.steps += 1`
+            if _is_read(operation) and _COUNTERS.fullmatch(name):
+                yield f"{where} reads `{name}`"
+    # an optimizer exists to write to parameters and to its state, so only a counter beside them is a reason
+    for code in _reached(trainer, optimizer_steps):
+        yield from _updates(code)
+    if doubt := Analysis(_own_modules(trainer)).doubt(module, hooks):
+        yield doubt
+
+
+def _is_read(operation: str) -> bool:
+    """Whether an instruction loads an attribute, a global variable or a constant."""
+    return operation.startswith("LOAD") and not re.search("FAST|DEREF|CLOSURE", operation)
+
+
+def _updates(code: CodeType) -> Iterator[str]:
+    """Yield where code sets an attribute or a global variable that it has read, as in ``self.steps += 1``."""
+    read = set()
+    for where, operation, name in _names_in(code):
+        if _is_read(operation):
+            read.add(name)
+        elif operation in ("STORE_ATTR", "STORE_GLOBAL") and name in read:
+            yield f"{where} updates `{name}`"
+
+
+def _torch_hooks(trainer: pl.Trainer) -> list[Any]:
+    """Return the hooks that torch calls in each step: on layers, parameters and optimizers, and the global ones."""
+    module = trainer.lightning_module
+    owners = [*module.modules(), *trainer.optimizers, inspect.getmodule(nn.Module), inspect.getmodule(Optimizer)]
+    tables = [table for owner in owners for name, table in vars(owner).items() if _TORCH_HOOKS.fullmatch(name)]
+    for parameter in module.parameters():
+        tables += [parameter._backward_hooks, parameter._post_accumulate_grad_hooks]
+    return [hook for table in tables if table for hook in table.values()]
 
 
 def _unknown_hooks(trainer: pl.Trainer) -> Iterator[tuple[Any, str]]:
@@ -109,7 +153,7 @@ def _reads_of_arguments(step: Any, known: int = 1) -> Iterator[str]:
         yield from _reads_of_arguments(step.__func__, known + 1)
     elif not isinstance(step, FunctionType):
         yield f"`training_step` is a `{type(step).__name__}`"
-    elif hasattr(step, "__wrapped__") and _is_installed(step.__globals__.get("__name__", "")):
+    elif hasattr(step, "__wrapped__") and is_installed(step.__globals__.get("__name__", "")):
         yield from _reads_of_arguments(step.__wrapped__, known)
     else:
         names, *starred = inspect.getargs(step.__code__)
@@ -127,21 +171,23 @@ def _names_in(code: CodeType) -> Iterator[tuple[str, str, str]]:
         yield from ((where, each.opname, value) for value in values if isinstance(value, str))
 
 
-def _is_installed(module: str) -> bool:
-    """Whether the module with this name belongs to Python, to this package or to an installed library."""
-    package = module.partition(".")[0]
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    return package in sys.stdlib_module_names or package == "lightning_gossip" or "-packages" in file
+def _own_modules(trainer: pl.Trainer) -> Callable[[str], bool]:
+    """Return a test for the names of the script's modules, and of the library that defines its LightningModule."""
+    kinds = set(type(trainer.lightning_module).__mro__) - set(pl.LightningModule.__mro__)
+    packages = {kind.__module__.partition(".")[0] for kind in kinds} - {"torch", *sys.stdlib_module_names}
+    libraries = {kind.__module__.partition(".")[0] for kind in pl.LightningModule.__mro__}  # also if run from source
+
+    @cache
+    def is_own(module: str) -> bool:
+        package = module.partition(".")[0]
+        return package in packages or not (package in libraries or is_installed(module))
+
+    return is_own
 
 
 def _reached(trainer: pl.Trainer, pending: list[Any]) -> Iterator[CodeType]:
     """Yield the program's code that these functions may run: each name in it is looked up in all objects found."""
-    kinds = set(type(trainer.lightning_module).__mro__) - set(pl.LightningModule.__mro__)
-    packages = {kind.__module__.partition(".")[0] for kind in kinds} - {"torch"}
-
-    def is_own(module: str) -> bool:
-        return module.partition(".")[0] in packages or not _is_installed(module)
-
+    is_own, pending = _own_modules(trainer), list(pending)
     names, seen = {"__call__", "forward"}, {}
     spaces: list[Mapping[str, Any]] = []
     while pending := [each for each in pending if id(each) not in seen]:
@@ -159,7 +205,8 @@ def _reached(trainer: pl.Trainer, pending: list[Any]) -> Iterator[CodeType]:
                 with suppress(ValueError):  # a variable of the closure has no value yet
                     pending += [cell.cell_contents for cell in thing.__closure__ or ()]
             elif isinstance(thing, ModuleType | type):
-                spaces += [vars(thing)] * is_own(thing.__module__ if isinstance(thing, type) else thing.__name__)
+                if is_own(thing.__module__ if isinstance(thing, type) else thing.__name__):
+                    spaces.append(vars(thing))
             elif is_own(type(thing).__module__):
                 spaces.append(getattr(thing, "__dict__", {}))
                 pending += type(thing).__mro__
@@ -172,6 +219,7 @@ def _parts_of(thing: Any) -> list[Any]:
         return [each for each in thing.co_consts if isinstance(each, CodeType)]
     if isinstance(thing, nn.Module):
         return [*thing.children(), *thing._forward_pre_hooks.values(), *thing._forward_hooks.values()]
-    is_wrapper = isinstance(thing, FunctionType | MethodType | partial | property | staticmethod | classmethod)
-    names = ("__func__", "__self__", "__wrapped__", "func", "fget") * is_wrapper
+    if not isinstance(thing, FunctionType | MethodType | partial | property | staticmethod | classmethod):
+        return []
+    names = ("__func__", "__self__", "__wrapped__", "func", "fget")
     return [getattr(thing, name) for name in names if hasattr(thing, name)]
