@@ -105,6 +105,8 @@ def _gather_rows(strategy: RunStrategy, tensor: Tensor, lengths: list[int]) -> T
 
 def decide(strategy: RunStrategy, decision: bool, needs_all: bool) -> bool:
     """Return whether the decision is True on all ranks, or on any. Lightning's own method counts lost ranks too."""
+    if strategy.is_alone:
+        return decision
     if not strategy.survives:  # Lightning's own `ReduceOp` would need a collective
         votes = int(strategy.reduce(torch.tensor(int(decision), device=strategy.root_device), reduce_op="sum"))
         return votes == strategy.world_size if needs_all else votes > 0
