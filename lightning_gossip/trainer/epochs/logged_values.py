@@ -2,10 +2,14 @@
 
 A step's value is reduced with the latest values of the other ranks, so it differs between ranks. Before anything
 decides by it, the ranks *settle* it: they reduce their own last values, and correct the tensors that Lightning keeps.
+
+An epoch's values are reduced by all ranks. Before that, the ranks *align* them: a rank that trained no batch, or none
+in which some value was logged, gets an empty entry for it.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -14,12 +18,13 @@ from torch import Tensor
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
-from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals import loaders, results
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around
+from lightning_gossip.trainer.internals.patches import around, before
 from lightning_gossip.trainer.logged_numbers import is_number, reduced, reduced_with
 
 SETTLE = "the values that steps have logged with `sync_dist=True`"
+ALIGN = "the names of the values that an epoch has logged"
 
 
 class LoggedValues:
@@ -45,6 +50,8 @@ class LoggedValues:
         if runs_ahead:
             membership.actions.register(SETTLE, self._settle)
             around(self._results, "log", torch.compiler.disable(self._log))
+        if membership.elastic:
+            before(trainer.fit_loop, "on_advance_end", self._align_with_joined_ranks)
 
     def _log(self, log: Callable[..., None], hook: str, name: str, *arguments: Any, **options: Any) -> None:
         with changed(self, _name=f"{hook}.{name}"):
@@ -81,3 +88,23 @@ class LoggedValues:
         everybody = self._membership.collect({name: own.item() for name, (own, _, _) in unsettled.items()}, SETTLE)
         for name, (own, result, reduce_op) in unsettled.items():
             result.copy_(reduced([values[name] for values in everybody if name in values], own, reduce_op))
+
+    def fingerprint(self) -> tuple[bool, int]:
+        """Return whether this rank has trained in the epoch, and a checksum of the values that it will reduce."""
+        return results.has_trained(self._trainer), zlib.crc32(repr(results.reduced_keys(self._trainer)).encode())
+
+    def align(self, fingerprints: list[Any] | None) -> None:
+        """Let all ranks reduce the same values in the same order; a collective, unless all ``fingerprints`` agree."""
+        if fingerprints is not None and len(set(fingerprints)) == 1:
+            return
+        trainer, has_trained = self._trainer, results.has_trained(self._trainer)
+        own = (results.entries(trainer), results.callback_metrics(trainer)) if has_trained else None
+        of_trained = list(filter(None, self._membership.collect(own, ALIGN)))
+        if of_trained and not has_trained:
+            results.add_callback_metrics(trainer, of_trained[0][1])
+        results.complete(trainer, {key: entry for entries, _ in of_trained for key, entry in entries.items()})
+
+    def _align_with_joined_ranks(self) -> None:
+        """With equal steps, only a rank that has joined during the epoch may lack values."""
+        if self.equal_steps:
+            self.align(self._membership.collect(self.fingerprint(), "the end of an epoch"))
