@@ -10,7 +10,7 @@ from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.replica.frozen import Held
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
-from lightning_gossip.trainer.internals import ranks
+from lightning_gossip.trainer.internals import patches, ranks, results
 from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
@@ -25,9 +25,10 @@ def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
     """Return the complete checkpoint of a donor, and its position in the epoch."""
     with changed(strategy.running, serves=True):
         state = {"checkpoint": checkpoints.dump(), "training": strategy.running.state_to_join()}
-    return (
-        state | {"saved": dict(checkpoints.saved)} | ({} if strategy.batches is None else strategy.batches.position())
-    )
+    trainer = strategy.module.trainer
+    state |= {"metrics": results.callback_metrics(trainer), "last_saves": ranks.last_saves(trainer)}
+    state["saved"] = dict(checkpoints.saved)
+    return state | ({} if strategy.batches is None else strategy.batches.position())
 
 
 def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: ElasticMembership) -> dict[str, Any]:
@@ -44,4 +45,8 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
         strategy.batches.continue_at(state)
         membership.take_place_among(state["dealt"])
     checkpoints.saved, checkpoints.entry = dict(state["saved"]), {"state": state["training"]}
+    trainer = strategy.module.trainer
+    ranks.restore_last_saves(trainer, state["last_saves"])
+    # not now: Lightning clears the metrics after it has loaded a checkpoint
+    patches.before(trainer.fit_loop, "run", partial(results.add_callback_metrics, trainer, state["metrics"]))
     return state["checkpoint"]
