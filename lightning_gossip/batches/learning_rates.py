@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import takewhile
 from numbers import Real
 
 from torch import Tensor
@@ -107,7 +108,7 @@ class LearningRateCheck:
         return set_once(self._store, key, json.dumps([self._rank, window.mean]))
 
     def _compare(self) -> None:
-        for request in [request for request in self._requests if request.done()]:
+        for request in list(takewhile(Future.done, self._requests)):  # in order, to report the first difference
             window = self._requests.pop(request)
             if self._has_warned or request.exception() is not None:  # the coordinator reports a store that is gone
                 continue
