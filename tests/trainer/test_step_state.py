@@ -491,6 +491,21 @@ def test_the_examples_and_benchmarks_keep_load_balancing(monkeypatch):
     assert doubt_of(Program((0, 0))) == ""
 
 
+@pytest.mark.long
+def test_the_pretrained_and_image_models_of_the_examples_keep_load_balancing(monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    from models import crop_and_flip, mlp, preact_resnet18
+    from pretrained import FineTuned
+
+    config = transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1)
+    assert doubt_of(FineTuned(transformers.GPT2LMHeadModel(config), 0.1, 0.9)) == ""
+    module = module_with(lambda self, x: self.layer(crop_and_flip(x)))
+    for network in (mlp, preact_resnet18):
+        module.layer = network()
+        assert doubt_of(module) == ""
+
+
 @pytest.mark.linux
 def test_the_benchmark_of_a_second_machine_keeps_load_balancing():
     from benchmarks.second_machine.samples import Layers
