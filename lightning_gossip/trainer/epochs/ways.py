@@ -74,8 +74,9 @@ class _Way:
 
     def _await_end(self) -> None:
         """Wait until all ranks have ended their last batch."""
-        self._parts.logged_values.settle()
-        self._wait_for_all("the end of an epoch")
+        values = self._parts.logged_values
+        values.settle()
+        values.align(self._wait_for_all("the end of an epoch", values.fingerprint))
         self._all_are_last = False
 
     def _wait_for_all(self, reason: str, own: Callable[[], Any] = tuple) -> list[Any] | None:
