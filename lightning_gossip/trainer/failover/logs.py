@@ -51,6 +51,7 @@ class SharedLogs:
             own = loggers.open_runs(self._loggers) if self._trainer.is_global_zero else None
             runs = self._membership.gather(own, "the versions of the loggers")[0]
         for name, logger in self._loggers.items():
+            loggers.rewrite_csv_atomically(logger)
             if name in runs:
                 self._versions[name], _opened[id(logger)] = runs[name]["version"], logger
                 if not self._trainer.is_global_zero:

@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.names import CSVLogger, TensorBoardLogger, fabric, pl, rank_zero_only
-from lightning_gossip.trainer.internals.patches import after, assign
+from lightning_gossip.trainer.internals.patches import after, assign, within
 
 
 def before_opening(trainer: pl.Trainer, function: Callable[[], None]) -> None:
@@ -64,6 +64,22 @@ def reopen(logger: pl.loggers.Logger) -> None:
         experiment = getattr(logger, "experiment", None)
     if isinstance(experiment, fabric.loggers.csv_logs._ExperimentWriter):
         _continue_csv(experiment)
+
+
+def rewrite_csv_atomically(logger: pl.loggers.Logger) -> None:
+    """Let a ``CSVLogger`` add columns in a copy of its file: a rank that is killed meanwhile would lose all rows."""
+    kind = fabric.loggers.csv_logs._ExperimentWriter
+    rewrite = kind._rewrite_with_new_header
+
+    def rewrite_copy(writer: Any, fieldnames: list[str]) -> None:
+        path = writer.metrics_file_path
+        writer._fs.cp_file(path, copy := f"{path}.part")
+        with changed(writer, metrics_file_path=copy):
+            rewrite(writer, fieldnames)
+        writer._fs.mv(copy, path)
+
+    if isinstance(logger, CSVLogger):
+        within(logger, "save", lambda: changed(kind, _rewrite_with_new_header=rewrite_copy))
 
 
 def _continue_csv(writer: Any) -> None:
