@@ -2,6 +2,9 @@
 
 A machine keeps a save if a file in its directory contains the save id, whatever its name, or if the first rank says so
 of a file on its own disk. Folders that another run may still be writing stay too.
+
+The replica files of another run are removed only if their checkpoint was on this disk or on the first rank's, and is
+gone from there. If it was on a node that has been lost, they may be all that is left of that run.
 """
 
 from __future__ import annotations
@@ -20,14 +23,19 @@ from lightning_gossip.saves.disk import (
     Disk,
     local_path,
     names_in,
+    number_in,
     remove_save,
     replica_folder,
+    replica_path,
     save_ids_in,
     temporary_of,
 )
 
 Users = dict[str, set[str]]
-"""Paths of the checkpoints that refer to a save, by its id."""
+"""Paths of the checkpoints that refer to a save, by its id; none if they are known to be gone."""
+
+FIRST_RANK = "first_rank"
+"""Key, in the entry of a replica file, of the rank that writes the checkpoint."""
 
 _UNWRITTEN = ""
 """Stands for the path of a checkpoint that is being written."""
@@ -46,6 +54,8 @@ class Removal:
         self._loaded: set[Path] = set()
         self._keeps_earlier = False
         self._own: set[str] = set()  # the ids of this run's saves
+        self._led_here: dict[str, bool] = {}  # `was_led_here` for the saves of other runs
+        self._known_to_first: set[str] = set()  # saves whose checkpoints a first rank has or had
         self._read: dict[Path, tuple[tuple[int, ...], frozenset[str] | None]] = {}
 
     def begin(self, path: str, save_id: str) -> None:
@@ -80,6 +90,7 @@ class Removal:
 
         What a lost first rank has told stays, because its disk may come back.
         """
+        self._known_to_first.update(users)
         self._told[first] = {each: {name and _name(name) for name in names} for each, names in users.items()}
 
     def has_saved_beside(self, path: str) -> bool:
@@ -95,7 +106,7 @@ class Removal:
                     paths.discard(name)
 
     def tidy(self, disk: Disk, beside: str) -> Users:
-        """Remove unused saves ``beside`` a path and where this run has saved; return those in use."""
+        """Remove unused saves ``beside`` a path and where this run has saved; return the users of the known ones."""
         with self._lock:
             paths = {beside, *self._latest.values()}
             names = set(map(_name, paths))
@@ -105,6 +116,8 @@ class Removal:
             saves = {name: [each for each in names_in(replica_folder(name)) if _is_id(each)] for name in names}
             users = self._users(saves, {*files, *self._loaded}) if any(saves.values()) else {}
             for name, save_ids in saves.items():
+                for each in set(save_ids) - self._own - self._led_here.keys():
+                    self._led_here[each] = each in users or was_led_here(f"{replica_folder(name)}/{each}")
                 unneeded = (each for each in save_ids if not _is_needed(name, each, users.get(each, ())))
                 unused = [each for each in unneeded if self._may_remove(name, each)]
                 for save_id in unused:
@@ -113,6 +126,7 @@ class Removal:
                 if unused and name not in self._pending.values() and (local := local_path(name)) is not None:
                     with contextlib.suppress(OSError):  # fails unless the folder is empty
                         os.rmdir(replica_folder(local))
+            users = {each: set() for each, is_led in self._led_here.items() if is_led} | users
             # relative paths stay relative: another machine may work in another directory
             given = {_directory(path): os.path.dirname(path) for path in paths}
             return {each: {name and _within(name, given) for name in found} for each, found in users.items()}
@@ -152,6 +166,8 @@ class Removal:
         """Whether this run saves to the path ``name``, or nobody has written to this save since the run began."""
         if self._keeps_earlier:
             return save_id in self._own
+        if not (save_id in self._own or save_id in self._known_to_first or self._led_here[save_id]):
+            return False
         if name in self._written:
             return True
         folder = Path(replica_folder(name), save_id)
@@ -159,6 +175,16 @@ class Removal:
             newest = max(file.stat().st_mtime for file in (folder, *folder.iterdir()))
             return newest < self._began and not temporary_of(Path(name)).exists()
         return False
+
+
+def was_led_here(folder: str) -> bool:
+    """Whether the checkpoint of the save in ``folder`` was to be written to this disk, or the folder has no state."""
+    names = names_in(folder)
+    if (complete := next((name for name in names if name.endswith(".pt")), None)) is None:
+        return True
+    first = number_in(f"{folder}/{complete}", FIRST_RANK) or 0  # earlier versions did not record it
+    file = Path(replica_path(folder, first))
+    return file.name in names or temporary_of(file).name in names
 
 
 def _is_needed(name: str, save_id: str, users: Collection[str]) -> bool:
