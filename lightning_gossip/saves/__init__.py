@@ -11,4 +11,5 @@
 * The first rank's checkpoint decides from which save all resume. A rank gets what its disk lacks from the others.
 * A tensor that several files of a save would contain is in one of them. The others have None, and a reference.
 * Replica files are found by their save id, and stay while a checkpoint in their directory contains it.
+* When a run ends early, each node saves its own replica as a checkpoint that needs no other file (``emergency``).
 """
