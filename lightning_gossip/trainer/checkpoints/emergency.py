@@ -8,12 +8,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from torch.utils._pytree import tree_leaves
+
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.saves.disk import KEY, local_path, names_in
 from lightning_gossip.saves.emergency import EmergencyCheckpoint, newest, save_after
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
-from lightning_gossip.trainer.internals import counters, interruptions
+from lightning_gossip.trainer.epochs.samplers import ResumedBatches
+from lightning_gossip.trainer.epochs.shares import BatchDistribution
+from lightning_gossip.trainer.internals import counters, interruptions, loaders
 from lightning_gossip.trainer.internals.names import _PATH, ModelCheckpoint, pl
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
@@ -48,7 +52,7 @@ class EmergencySaver:
         self._counts_as_last = trainer.num_nodes > 1 or resumes_emergency
         interruptions.handle_missed_exceptions(trainer, self.save, options.start_method == "popen" or options.elastic)
         if resumes_emergency and batches is not None:
-            interruptions.skip_trained_batches(trainer, lambda: batches.is_on_demand or batches.sizes.differ)
+            interruptions.skip_trained_batches(trainer, partial(_is_positioned, trainer, batches))
 
     def newest_checkpoint(self, trainer: pl.Trainer) -> tuple[int, str] | None:
         """Return the step and the path of the newest checkpoint, of any kind, in this node's directory."""
@@ -72,7 +76,9 @@ class EmergencySaver:
     def _write(self, trainer: pl.Trainer, callback: ModelCheckpoint) -> None:
         strategy = self._strategy
         checkpoint = interruptions.dump_interrupted(trainer)
-        position = {} if strategy.batches is None else strategy.batches.local_state()
+        progress = trainer.fit_loop.epoch_loop.batch_progress
+        with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
+            position = {} if strategy.batches is None else strategy.batches.local_state()
         checkpoint[KEY] = self._entry() | position | {EMERGENCY: True}
         EmergencyCheckpoint(
             directory=self._directory(trainer, callback),
@@ -93,6 +99,12 @@ class EmergencySaver:
             return os.path.join(trainer.default_root_dir, "checkpoints")
         version = os.path.basename(os.path.dirname(shared))  # `logger.version` may count on, or start an experiment
         return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version, "checkpoints")
+
+
+def _is_positioned(trainer: pl.Trainer, batches: BatchDistribution) -> bool:
+    """Whether the training loader already yields only what a resumed epoch has left."""
+    samplers = [getattr(loader, "batch_sampler", None) for loader in tree_leaves(trainer.train_dataloader)]
+    return batches.is_on_demand or batches.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)
 
 
 def _callback_of(trainer: pl.Trainer) -> ModelCheckpoint | None:
