@@ -204,8 +204,11 @@ def test_after_a_kill_in_a_save_all_resume_from_that_save_or_the_one_before(tmp_
         [first] = {rank["first"] for rank in resumed}
         firsts.append(first)
         save_id = torch.load(folder / "a/saved/checkpoint.pt")[KEY]["save_id"]
-        for name in "ab":
-            assert os.listdir(folder / name / "saved/checkpoint.pt.replicas") == [save_id], "nothing is left over"
+        on_first, on_second = (os.listdir(folder / name / "saved/checkpoint.pt.replicas") for name in "ab")
+        assert on_first == [save_id], "nothing is left over"
+        # a save of which node 0 has no trace could be that of a lost node, so node 1 keeps it
+        assert save_id in on_second
+        assert len(on_second) <= 2
         shutil.rmtree(folder)
     assert firsts == sorted(firsts)
     assert set(firsts) == ({4, 5} if len(numbers) > 1 else {4})

@@ -237,7 +237,9 @@ def test_after_a_kill_in_a_save_all_resume_from_one_save(tmp_path, train, file, 
     epoch = torch.load(tmp_path / "a/saved/last.ckpt", weights_only=True)["epoch"] + 1
     assert epoch == (2 if (file, after) == ("last.ckpt", True) else 1)
     assert_continues(train("ab", 3, "last", saving=saving), unbroken, epoch)
-    assert save_ids(tmp_path / "a") == save_ids(tmp_path / "b") == referred(tmp_path / "a")
+    assert save_ids(tmp_path / "a") == referred(tmp_path / "a") <= save_ids(tmp_path / "b")
+    # a save of which node 0 has no trace could be that of a lost node, so node 1 keeps it
+    assert len(save_ids(tmp_path / "b")) <= (1 if file == "last.ckpt" and after else 2)
 
 
 @pytest.mark.long
