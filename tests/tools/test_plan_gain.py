@@ -55,7 +55,7 @@ def test_the_worth_in_loss_follows_the_simulation(plan, machines, transfer_steps
     latency = transfer_steps * 100 / 2
     rows, text = plan(f"--parameters 1k --mbit 1000 --latency-ms {latency} --step-ms {machines} --steps 6000000")
     assert float(rows[1]["same_loss"]) == pytest.approx(measured, abs=0.02)
-    assert "estimate from a small simulation" in " ".join(text.split())
+    assert "estimated from a small simulation" in " ".join(text.split())
 
 
 @pytest.mark.parametrize(("transfer", "steps", "simulated"), [(200, 330, 1.53), (400, 240, 1.10)])
@@ -83,13 +83,13 @@ def test_a_slow_machine_delays_validations(plan):
     (alone, both), text = plan(options)
     assert float(alone["seconds"]) == pytest.approx(100 + 10 * 20)
     assert float(both["seconds"]) == pytest.approx(80 + 10 * 40, rel=0.01), "each evaluates half of the data"
-    assert "recommended: the fastest machine alone" in text
+    assert "recommended: the fastest node alone" in text
 
 
 @pytest.mark.parametrize(
     ("options", "machines", "advice"),
     [
-        ("21M --mbit 1000 --step-ms 100 100 2000 --steps 9000", 2, "Leave out the machine with steps of 2,000 ms"),
+        ("21M --mbit 1000 --step-ms 100 100 2000 --steps 9000", 2, "Leave out the node with a step time of 2,000 ms"),
         ("21M --mbit 1000 --step-ms 100 --ranks 3 --steps 9000", 3, 'LocalSGDStrategy(period="auto")'),
         ("21M --mbit 1000 --step-ms 100 --ranks 2 --straggler 10 --steps 9000", 1, "the others are too slow"),
         ("135M --mbit 100 --step-ms 300 300 --steps 1500 --validations 3", 1, "With `--wire-dtype int4`"),

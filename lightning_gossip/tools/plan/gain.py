@@ -140,14 +140,14 @@ def best_of(found: Sequence[Gain]) -> Gain:
 def as_text(workload: Workload, training: Training) -> str:
     """Return a table in Markdown, and which machines to use."""
     found = gains(workload, training)
-    rows = [("machines", "slowest step, ms", "a round every", "training", "same samples", "same loss")]
+    rows = [("nodes", "slowest step, ms", "sync interval", "run time", "throughput", "speedup")]
     for gain in found:
         between = "-" if gain.between is None else _duration(gain.between)
         times = (short(gain.slowest_ms), between, _duration(gain.seconds))
         rows.append((str(gain.machines), *times, f"{gain.same_samples:.2f}", _loss(gain)))
     legend = (
-        f"{workload.parameters:,} trained parameters. The last two columns: times as fast as the fastest machine alone."
-        " Same loss: an estimate from a small simulation (-: too few rounds to tell)."
+        f"{workload.parameters:,} trainable parameters. Throughput and speedup are relative to the fastest node alone."
+        " Speedup is in time to target loss, estimated from a small simulation (-: too few syncs for an estimate)."
     )
     paragraphs = (textwrap.fill(text, WIDTH) for text in (legend, _advice(workload, training, found)))
     return "\n\n".join([as_table(rows), *paragraphs])
@@ -159,23 +159,24 @@ def _advice(workload: Workload, training: Training, found: Sequence[Gain]) -> st
         code = with_wire_dtype('LocalSGDStrategy(period="auto")', workload)
         memory = workload.memory(fragments=1, period="auto")
         text = (
-            f"recommended: {best.machines} machines with {code}. Each needs {short(memory.training / 1e6)} MB more host"
+            f"recommended: {best.machines} nodes with {code}. Each needs {short(memory.training / 1e6)} MB more host"
             f" memory, and up to {short(memory.checkpoint / 1e6)} MB for a checkpoint."
         )
         if left := sorted(training.step_ms)[best.machines :]:
-            which = "machine" if len(left) == 1 else f"{len(left)} machines"
-            text += f" Leave out the {which} with steps of {short(left[0])} ms{' or more' * (len(left) > 1)}."
+            which = "node" if len(left) == 1 else f"{len(left)} nodes"
+            text += f" Leave out the {which} with a step time of {short(left[0])} ms"
+            text += " or more." if len(left) > 1 else "."
     else:
         free = replace(workload, parameters=1, nbytes=None, mbit=1e12, latency_ms=0.0)
         if best_of(gains(free, training)).machines > 1:
-            why = "the link is too slow for this training. Train fewer parameters, such as adapters, or validate less"
+            why = "the link is too slow. Train fewer parameters (for example with LoRA), or validate less often"
         else:
-            why = "the others are too slow, or the training is too short"
-        text = f"recommended: the fastest machine alone, because {why}."
+            why = "the others are too slow, or the run is too short"
+        text = f"recommended: the fastest node alone, because {why}."
     for dtype in ("int4", "auto"):
         narrow = best_of(gains(replace(workload, wire_dtype=dtype), training))
         if (narrow.same_loss or 0) >= WORTHWHILE * (best.same_loss or 0):
-            text += f" With `--wire-dtype {dtype}`, the estimate for {narrow.machines} machines is {_loss(narrow)}."
+            text += f" With `--wire-dtype {dtype}`, the speedup on {narrow.machines} nodes is {_loss(narrow)}."
             best = narrow
     return text
 
