@@ -32,6 +32,7 @@ def _a_small_model_has_parts(monkeypatch):
 @pytest.fixture
 def slow(monkeypatch):
     """Let the code change as on a slow link whose rate changes."""
+    monkeypatch.setattr(clock, "FINAL_SHARE", 0)
     requests = cycle([7] * 5 + [15] * 5)
     monkeypatch.setattr(clock, "code_for", lambda *_: next(requests))
 

@@ -38,6 +38,7 @@ class Timer:
         self.ranks, self.chooses_code, self.votes = ranks, chooses_code, votes
         self.request: int | None = None
         self._requests: deque[int] = deque(maxlen=3)
+        self._bit_seconds: deque[float] = deque(maxlen=3)  # of the last transfers
         self.steps = self.elements = 0
         self.transfer = self.own = self._least_own = 0.0
         self.to_rest = math.inf
@@ -74,11 +75,20 @@ class Timer:
         (steps, _, own), bit_seconds = self._times(), max(0.0, seconds - self._round_trip) / (8 * nbytes)
         self._least_own = min(self._least_own or own, own)  # the first rounds of each code take longer
         self._requests.append(rule.code_for(len(steps), self.elements, bit_seconds, min(steps), self._least_own, code))
+        self._bit_seconds.append(bit_seconds)
         self.request = statistics.median_high(self._requests)
         if code:
             self._transfers.clear()
             in_4_bits = self.elements * bits_sent(0, len(steps)) * bit_seconds
             self.note_transfer(in_4_bits + rule.ROUND_TRIPS * self._latency)
+
+    def final_request(self, steps: int) -> int | None:
+        """Return the code for the average that ends ``steps`` steps of training; at least as precise as ``request``."""
+        if not (self.request and self._bit_seconds):
+            return self.request
+        seconds = steps * statistics.median(self._durations or [0.0])
+        # the slowest measurement, because a short transfer may pass in a burst
+        return min(self.request, rule.final_code(len(self._reports), self.elements, max(self._bit_seconds), seconds))
 
     def interrupt(self, now: float) -> None:
         """Do not count the time until the next step, in which all ranks validate or save."""
