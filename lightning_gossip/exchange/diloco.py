@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from lightning_gossip.arguments import check_integer
+from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
 from lightning_gossip.rules.outer import OuterStep
@@ -27,7 +28,7 @@ def diloco(
     outer_momentum: float,
     delay: int,
     fragments: int,
-    wire_dtype: torch.dtype | str | None,
+    wire_dtype: torch.dtype | str | Codec | None,
     outer_warmup: int | None,
     own_pace: bool = False,
 ) -> PeriodicAveraging:

@@ -7,6 +7,7 @@ from typing import Unpack
 import torch
 from torch import nn
 
+from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.diloco import diloco
 from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
 from lightning_gossip.loops.replicas import LoopOptions, Replicas
@@ -47,7 +48,7 @@ class LocalSGD(Replicas):
         *,
         delay: int = 0,
         fragments: int = 1,
-        wire_dtype: torch.dtype | str | None = None,
+        wire_dtype: torch.dtype | str | Codec | None = None,
         **options: Unpack[LoopOptions],
     ) -> None:
         super().__init__(module, PeriodicAveraging(period, delay, fragments, wire_dtype, None), **options)
@@ -77,7 +78,7 @@ class DiLoCo(Replicas):
         outer_momentum: float = 0.9,
         delay: int = 0,
         fragments: int = 1,
-        wire_dtype: torch.dtype | str | None = "auto",
+        wire_dtype: torch.dtype | str | Codec | None = "auto",
         outer_warmup: int | None = None,
         **options: Unpack[LoopOptions],
     ) -> None:

@@ -1,13 +1,14 @@
 """Mixing rules: pure functions that update a replica with received snapshots.
 
-A rule gets the choices of all ranks, and returns the transfers of one rank and the weight of the received snapshots:
+A rule gets the choices of all ranks, and returns the transfers of one rank and a weight for each received snapshot:
 
-    θ_i(t+1) = θ_i(t) + u_i(t) − weight · Σ_{k ∈ receive_from} (s_i − s_k)
+    θ_i(t+1) = θ_i(t) + u_i(t) − Σ_{k ∈ receive_from} w_k (s_i − s_k)
 """
 
 from __future__ import annotations
 
 import cmath
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -35,11 +36,54 @@ class Transfers:
 
 
 class MixingRule(ABC):
-    """Determines transfers from the ranks' choices, and the weight of the differences."""
+    """Base class for how far a replica moves towards its gossip partners. Pass an instance as ``mixing``.
+
+    With the snapshots s, replica i subtracts Σ_k w_k (s_i − s_k) from its weights. The mean of the replicas is
+    preserved if both partners of each pair use the same weight.
+    """
 
     @abstractmethod
+    def weights(self, step: int, rank: int, partners: Sequence[int]) -> Sequence[float]:
+        """Return the weight w_k of each partner. It must be a pure function, and is also called at start-up.
+
+        Args:
+            step: the step at which the exchange began, counted from 1 and restored from checkpoints. In asynchronous
+                gossip it is the larger of the partners' steps, so both see the same one.
+            rank: global rank of this replica.
+            partners: global ranks whose snapshots have arrived, in ascending order; at least one.
+        """
+
     def transfers(self, choices: Choices, rank: int) -> Transfers:
-        """Return the transfers of ``rank``, given the choices of all ranks (shape ``(world_size,)``, -1 for none)."""
+        """Return the transfers of ``rank``, given the choices of all ranks; by default, both ways with each partner."""
+        partners = tuple(sorted({*_chosen(choices, rank), *_choosers(choices, rank)}))
+        return Transfers(send_to=partners, receive_from=partners)
+
+
+def checked_weights(rule: MixingRule, step: int, rank: int, partners: Sequence[int]) -> list[float]:
+    """Return the result of :meth:`MixingRule.weights`.
+
+    Raises:
+        ValueError: if it is not one finite number for each partner.
+    """
+    returned = rule.weights(step, rank, partners)
+    try:
+        weights = list(map(float, returned))
+    except (TypeError, ValueError):
+        weights = []
+    if len(weights) != len(partners) or not all(map(math.isfinite, weights)):
+        raise ValueError(
+            f"`{type(rule).__name__}.weights` must return a list with one finite number for each of the partners"
+            f" {list(partners)}; at step {step} on rank {rank} it returned {returned!r}"
+        )
+    return weights
+
+
+class UniformMixing(MixingRule):
+    """A rule whose weight depends only on the number of partners."""
+
+    def weights(self, step: int, rank: int, partners: Sequence[int]) -> Sequence[float]:
+        """Return :meth:`weight` for each partner."""
+        return [self.weight(len(partners))] * len(partners)
 
     @abstractmethod
     def weight(self, received: int) -> float:
@@ -47,7 +91,7 @@ class MixingRule(ABC):
 
 
 @dataclass(frozen=True, slots=True)
-class ElasticMixing(MixingRule):
+class ElasticMixing(UniformMixing):
     """Elastic gossip (Pramod 2018, arXiv:1812.02407): symmetric, so the mean of the replicas does not change.
 
     θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k), where K_i contains the rank that i chose and the ranks that chose i.
@@ -55,17 +99,12 @@ class ElasticMixing(MixingRule):
 
     alpha: float
 
-    def transfers(self, choices: Choices, rank: int) -> Transfers:
-        """Return transfers in both directions with every partner."""
-        partners = tuple(sorted({*_chosen(choices, rank), *_choosers(choices, rank)}))
-        return Transfers(send_to=partners, receive_from=partners)
-
     def weight(self, received: int) -> float:
         """Return α, for any number of partners."""
         return self.alpha
 
 
-class PullMixing(MixingRule):
+class PullMixing(UniformMixing):
     """Gossiping SGD, pull (Jin et al. 2016, arXiv:1611.04581): θ_i ← θ_i + u_i − ½ (s_i − s_k), k chosen by i."""
 
     def transfers(self, choices: Choices, rank: int) -> Transfers:
@@ -77,7 +116,7 @@ class PullMixing(MixingRule):
         return 0.5
 
 
-class PushMixing(MixingRule):
+class PushMixing(UniformMixing):
     """Gossiping SGD, push (Jin et al. 2016): θ_i ← θ_i + u_i − 1/(c+1) Σ_{k ∈ C} (s_i − s_k), C chose i, |C| = c."""
 
     def transfers(self, choices: Choices, rank: int) -> Transfers:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Protocol, runtime_checkable
@@ -46,7 +48,7 @@ class Round:
 
 
 class Peers(ABC):
-    """Base class of the built-in selectors, which choose partners in one round."""
+    """Base class of the topologies that draw each round's partners with the run's random generator."""
 
     @abstractmethod
     def draw(self, rng: np.random.Generator, round_: Round) -> Choices:
@@ -192,6 +194,11 @@ class Schedule:
         """Number of rounds whose choices may be drawn at once, in advance; 1 for a custom object."""
         return 64 if isinstance(self.peers, Peers) else 1
 
+    @property
+    def is_custom(self) -> bool:
+        """Whether the topology is user-defined, which includes subclasses of the built-in ones."""
+        return type(self.peers) not in SELECTORS.values()
+
     def is_round(self, step: int) -> bool:
         """Whether ``step`` (counted from 1) has a round, in which ranks choose partners."""
         return step % self.period == 0
@@ -200,14 +207,15 @@ class Schedule:
         """Return the choice of each of ``world_size`` ranks at ``step`` (counted from 1): a rank, or -1 for none.
 
         Raises:
-            ValueError: if a custom :class:`Chooser` returns an invalid value, or the world size is not supported.
+            ValueError: if a custom topology returns an invalid value, or the world size is not supported.
         """
         if world_size == 1 or not self.is_round(step):
             return np.full(world_size, -1, dtype=np.int64)
         if not isinstance(self.peers, Peers):
             return _checked(self.peers.choices(step, world_size), self.peers, step, world_size)
         self._rewind(step)
-        return self.peers.draw(self._rng, Round(step // self.period, world_size, self.probability, self.seed))
+        drawn = self.peers.draw(self._rng, Round(step // self.period, world_size, self.probability, self.seed))
+        return _checked(drawn, self.peers, step, world_size) if self.is_custom else drawn
 
     def check_world_size(self, world_size: int) -> None:
         """Raise ``ValueError`` if the selector does not support ``world_size`` ranks."""
@@ -246,6 +254,17 @@ def stability_limit(schedule: Schedule, world_size: int, draws: int = 2**18) -> 
         trace += int(degrees.sum())
         trace_of_square += int((degrees * (degrees + 1)).sum())
     return 2 * trace / trace_of_square if trace else 1.0
+
+
+def first_choices(schedule: Schedule, world_size: int, rounds: int) -> list[list[int]]:
+    """Return the choices of up to ``rounds`` first rounds, drawn from a copy of the schedule."""
+    found = []
+    # A topology may be a short table, or not be ready yet. Training raises its error if it reaches that round.
+    with suppress(Exception):
+        copy = Schedule(deepcopy(schedule.peers), schedule.probability, schedule.period, schedule.seed)
+        for number in range(1, rounds + 1):
+            found.append(copy.choices(number * schedule.period, world_size).tolist())
+    return found
 
 
 def _first_rounds(schedule: Schedule, world_size: int, count: int) -> Iterator[Choices]:
@@ -310,13 +329,14 @@ def _pair_up(first: NDArray[np.int64], second: NDArray[np.int64], rng: np.random
     return choices
 
 
-def _checked(choices: Any, peers: Chooser, step: int, world_size: int) -> Choices:
+def _checked(choices: Any, peers: Peers | Chooser, step: int, world_size: int) -> Choices:
     given = np.asarray(choices)
     ranks = _ranks(world_size)
     fits = given.shape == (world_size,) and given.dtype.kind in "iu"
     if not fits or ((given < -1) | (given >= world_size) | (given == ranks)).any():
+        method = "draw" if isinstance(peers, Peers) else "choices"
         raise ValueError(
-            f"`peers.choices` of {type(peers).__name__} must return {world_size} integers, each another rank or -1;"
+            f"`peers.{method}` of {type(peers).__name__} must return {world_size} integers, each another rank or -1;"
             f" at step {step} it returned {choices!r}"
         )
     return given.astype(np.int64, copy=False)

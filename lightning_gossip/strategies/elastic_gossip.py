@@ -7,9 +7,11 @@ from typing import Any
 
 import torch
 
+from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.schemes import PairwiseGossip
 from lightning_gossip.exchange.stats import NonFinite
 from lightning_gossip.membership.replica_group import ReplicaSize
+from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Chooser, Peers
 from lightning_gossip.strategies.base import ReplicaStrategy
@@ -29,6 +31,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
     Args:
         alpha: α in (0, 1]; with ½, both partners take their mean. A value above the schedule's
             :func:`~lightning_gossip.rules.schedule.stability_limit` gets a warning; ½ is stable with all named ones.
+        mixing: a :class:`~lightning_gossip.MixingRule` that replaces the constant ``alpha``.
         period: steps from one round to the next.
         probability: in (0, 1], that a pair takes part in a round; with ``uniform`` and ``weighted``, a rank.
         peers: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or an object with
@@ -54,7 +57,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         period: int = 1,
         peers: str | Peers | Chooser = "matching",
         delay: int = 0,
-        wire_dtype: torch.dtype | str | None = None,
+        wire_dtype: torch.dtype | str | Codec | None = None,
         evaluate: Evaluate = "consensus",
         seed: int = 0,
         timeout: timedelta = TIMEOUT,
@@ -77,11 +80,23 @@ class ElasticGossipStrategy(ReplicaStrategy):
         start_method: StartMethod = "popen",
         replica_size: ReplicaSize = 1,
         outer_warmup: int = 0,
+        mixing: MixingRule | None = None,
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
-        timing = probability, period, peers, delay, seed, asynchronous
-        outer = OuterStep(outer_lr, outer_momentum, outer_warmup)
-        scheme = PairwiseGossip("elastic", alpha, *timing, wire_dtype, shared_memory, outer)
+        scheme = PairwiseGossip(
+            "elastic",
+            alpha=alpha,
+            probability=probability,
+            period=period,
+            peers=peers,
+            delay=delay,
+            seed=seed,
+            asynchronous=asynchronous,
+            wire_dtype=wire_dtype,
+            shared_memory=shared_memory,
+            outer=OuterStep(outer_lr, outer_momentum, outer_warmup),
+            mixing=mixing,
+        )
         scheme.check_backend(process_group_backend)
         super().__init__(scheme, options)

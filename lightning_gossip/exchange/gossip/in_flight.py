@@ -31,7 +31,8 @@ class InFlight:
         partner: smallest rank of the partners, -1 for none; known after arrival.
         proposal: result of this rank's own outer step; None without outer steps. With outer steps, an exchange exists
             and is applied in every round, even without a partner.
-        received_from: ranks of the snapshots in ``received``; empty if unknown (in old checkpoints).
+        received_from: ranks of the snapshots in ``received``.
+        partner_step: the latest step of the partners' snapshots, if ranks have their own step counters.
         anchor: anchor of the snapshots (:mod:`~lightning_gossip.replica.snapshots.anchor`).
         staged: the copy of the snapshot to the host, which may also sum the differences; None without one.
     """
@@ -45,6 +46,7 @@ class InFlight:
     partner: int = -1
     proposal: FlatBuffer | None = None
     received_from: tuple[int, ...] = ()
+    partner_step: int = 0
     anchor: Anchor = field(default_factory=Anchor)
     staged: StagedSnapshot | None = None
 
