@@ -21,8 +21,8 @@ project_copyright = author
 version = release = lightning_gossip.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**.md", "benchmarks/**.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"]
-exclude_patterns = [".*", "build", "dist", "logs", "runs", "tests", "examples", "lightning_gossip", "*.egg-info"]
+include_patterns = ["docs/**.md", "benchmarks/**.md", "examples/**.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"]
+exclude_patterns = [".*", "build", "dist", "logs", "runs", "tests", "lightning_gossip", "*.egg-info"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton", "docs.mathml"]
 html_math_renderer = "mathml"  # pages load nothing from other sites
@@ -64,12 +64,14 @@ html_copy_source = False
 html_show_sphinx = False
 
 
-def nest_benchmarks(app: Any, name: str, source: list[str]) -> None:
-    """Put the benchmarks' pages below their README, which should show no directive in the repository."""
+def nest_pages(app: Any, name: str, source: list[str]) -> None:
+    """Put the pages of a folder below its README, which should show no directive in the repository."""
     if name == "benchmarks/README":
         source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\n*/README\nresults/*\n```\n"
+    elif name == "examples/README":
+        source[0] += "\n```{toctree}\n:hidden:\n\ndata/README\n```\n"
 
 
 def setup(app: Any) -> None:
     """Register the hook above."""
-    app.connect("source-read", nest_benchmarks)
+    app.connect("source-read", nest_pages)

@@ -18,6 +18,7 @@ LINKED = [
     "CONTRIBUTING.md",
     "CHANGELOG.md",
     "SECURITY.md",
+    "examples/README.md",
     *(str(file.relative_to(ROOT)) for file in ROOT.glob("benchmarks/**/*.md")),
 ]
 """Pages whose links are checked."""
