@@ -16,9 +16,10 @@ from lightning_gossip.loops.replicas import LoopOptions, Replicas
 class LocalSGD(Replicas):
     """LocalSGD in a custom training loop: replicas train separately, and average every ``period`` steps.
 
-    It has the methods of :class:`~lightning_gossip.Gossip`. Every rank has to make the same number of steps between two
-    calls of ``wait_for_all()``, ``consensus()`` or ``close()``; rounds that only some ranks reach are discarded. With
-    ``period="auto"`` each rank has its own pace: take its batches from ``batches(loader, epoch)``.
+    It has the same methods as :class:`~lightning_gossip.Gossip`. All ranks must take the same number of steps between
+    calls of ``wait_for_all()``, ``consensus()`` or ``close()``; a sync that only some ranks reach is discarded. With
+    ``period="auto"``, ranks may run at different speeds: iterate over ``batches(loader, epoch)`` for dynamic load
+    balancing.
 
     Args:
         module: this rank's replica, not wrapped in DDP.
@@ -55,14 +56,14 @@ class LocalSGD(Replicas):
 
 
 class DiLoCo(Replicas):
-    """DiLoCo in a custom training loop: an outer step with momentum on the mean change of a round.
+    """DiLoCo in a custom training loop: LocalSGD with an outer optimizer on the averaged pseudo-gradient.
 
-    It has the methods of :class:`~lightning_gossip.Gossip`, and the condition on steps of :class:`LocalSGD`.
+    It is used in the same way as :class:`LocalSGD`.
 
     Args:
         module: this rank's replica, not wrapped in DDP.
         period, outer_lr, outer_momentum, delay: same as in :class:`~lightning_gossip.DiLoCoStrategy`.
-        fragments, wire_dtype, outer_warmup: likewise.
+        fragments, wire_dtype, outer_warmup: same as in :class:`~lightning_gossip.DiLoCoStrategy`.
         options: as in :class:`LocalSGD`.
 
     Raises:

@@ -26,26 +26,33 @@ class ElasticGossipStrategy(ReplicaStrategy):
 
         Trainer(devices=4, strategy=ElasticGossipStrategy(alpha=0.5, period=8))
 
-    θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k), where K_i contains the rank that i chose and those that chose i.
+    The update is θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k). Here u is the optimizer's update, s is a snapshot of the
+    weights from the start of the step, and K_i contains the peer that rank i chose and the peers that chose it.
 
     Args:
-        alpha: α in (0, 1]; with ½, both partners take their mean. A value above the schedule's
-            :func:`~lightning_gossip.rules.schedule.stability_limit` gets a warning; ½ is stable with all named ones.
+        alpha: mixing weight α, in (0, 1]. With 0.5, two partners average their weights, which is stable on all built-in
+            topologies. A value above the topology's :func:`~lightning_gossip.rules.schedule.stability_limit` causes a
+            warning.
         mixing: a :class:`~lightning_gossip.MixingRule` that replaces the constant ``alpha``.
-        period: steps from one round to the next.
-        probability: in (0, 1], that a pair takes part in a round; with ``uniform`` and ``weighted``, a rank.
-        peers: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or an object with
-            ``choices(step, world_size)``.
-        seed: of the schedule, the same on all ranks.
-        delay: steps from the start of an exchange to its application, below ``period``.
-        asynchronous: if True, ranks exchange at their own pace, and wait for each other only at validations,
-            checkpoints and the end. ``period`` then counts a rank's own steps, and ``delay`` must be 0.
-        wire_dtype: ``torch.bfloat16`` or ``torch.float16`` (up to 65,504) sends half the bytes of float32, ``"int8"`` a
-            quarter, and ``"int4"`` an eighth. None sends the parameters as they are.
-        shared_memory: if True, ranks on one Linux host read each other's snapshots directly.
-        outer_lr, outer_momentum: of DiLoCo's outer step, which each replica takes before it mixes
-            (:mod:`~lightning_gossip.rules.outer`). 0.7 and 0.9 help from a ``period`` of 25 on; 1 and 0 turn it off.
-        outer_warmup: steps at the start in which the outer momentum rises from 0; for random weights.
+        period: number of optimizer steps between gossip rounds.
+        probability: probability that a pair exchanges in a round, in (0, 1]. With the ``"uniform"`` and ``"weighted"``
+            topologies, it is the probability that a rank chooses a peer.
+        peers: the topology: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or your own
+            object with a method ``choices(step, world_size)``.
+        seed: random seed of the topology. Must be the same on all ranks.
+        delay: number of steps for which an exchange overlaps with training before it is applied. Must be less than
+            ``period``.
+        asynchronous: if True, ranks do not wait for stragglers. They synchronize only for validation, for checkpoints
+            and at the end of training. ``period`` then counts each rank's own steps, and ``delay`` must be 0.
+        wire_dtype: how weights are compressed. None sends them uncompressed. ``torch.bfloat16`` and ``torch.float16``
+            (for values up to 65,504) halve the traffic of float32, and ``"int8"`` and ``"int4"`` use block-wise
+            quantization. With ``"int8"``, rounding can change untrained weights that share a block with trained ones.
+            You can also pass your own :class:`~lightning_gossip.Codec`.
+        shared_memory: if True, ranks on the same Linux node exchange through shared memory.
+        outer_lr, outer_momentum: learning rate and momentum of a DiLoCo-style outer optimizer, which each replica
+            applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable it. 0.7 and 0.9 help if
+            ``period`` is 25 or more.
+        outer_warmup: number of initial steps in which the outer momentum rises from 0. Use it to train from scratch.
 
     :class:`~lightning_gossip.trainer.options.CommonOptions` describes the other arguments, which all strategies share.
     """
