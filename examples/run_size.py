@@ -42,7 +42,7 @@ def _launched() -> tuple[int, int] | None:
 def _can_run_on(gpus: int, args: argparse.Namespace) -> bool:
     """Whether the other options allow a run with only one rank for each of this node's GPUs."""
     return (
-        args.accelerator != "cpu"
+        args.accelerator in ("cuda", "gpu")  # otherwise the number of replicas does not depend on the hardware
         and args.num_nodes == 1  # without a launcher, all nodes must start the same number of ranks
         and int(os.environ.get("WORLD_SIZE", gpus)) == gpus
         and (args.min_replicas is None or args.min_replicas < gpus)

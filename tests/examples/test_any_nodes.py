@@ -107,9 +107,9 @@ def test_defaults_follow_slurm(parsed):
     ("gpus", "options", "expected"),
     [
         (0, "", ("cpu", 4, 16)),
-        (1, "", ("cuda", 1, 16)),
+        (1, "", ("cpu", 4, 16)),
         (1, "--accelerator cuda", ("cuda", 1, 16)),
-        (3, "", ("cuda", 3, 15)),
+        (3, "--accelerator cuda", ("cuda", 3, 15)),
         (8, "", ("cuda", 4, 16)),
         (0, "--devices 5", ("cpu", 5, 15)),
         (1, "--devices 4", ("cpu", 4, 16)),
@@ -126,7 +126,7 @@ def test_defaults_use_the_available_gpus_unless_options_need_more_ranks(parsed, 
 
 @pytest.mark.parametrize(("ranks", "accelerator"), [(2, "cuda"), (4, "cpu")])
 def test_ranks_that_are_already_started_keep_their_number(parsed, ranks, accelerator):
-    args = parsed(gpus=2, LOCAL_RANK=1, WORLD_SIZE=ranks)
+    args = parsed(f"--accelerator {accelerator}", gpus=2, LOCAL_RANK=1, WORLD_SIZE=ranks)
     assert (args.accelerator, args.devices) == (accelerator, ranks)
 
 

@@ -54,7 +54,7 @@ def test_the_examples_take_gpus_if_each_rank_gets_one(machine, capsys, gpus, mps
 def test_only_the_first_rank_of_a_machine_says_that_it_takes_the_cpu(machine, monkeypatch, capsys):
     machine(1)
     monkeypatch.setenv("LOCAL_RANK", "1")
-    assert (parsed("--devices 4").accelerator, capsys.readouterr().err) == ("cpu", "")
+    assert (parsed("").accelerator, capsys.readouterr().err) == ("cpu", "")
 
 
 @pytest.mark.parametrize("gpus", [0, 4])
