@@ -1,0 +1,104 @@
+"""Orthogonalized updates: a replica equalizes the singular values of its own update of each weight matrix.
+
+With U what the optimizer has added to a matrix since the last time, and η a gain:
+
+    O = NewtonSchulz(U);   θ ← θ − U + η · O · ⟨O, U⟩ / ‖O‖²
+
+A few directions dominate U, and a larger learning rate would overshoot in them. The rule shortens these directions and
+lengthens all others. Averaging over replicas removes noise, so more replicas can use a larger gain.
+
+The Newton-Schulz iteration is that of ``torch.optim.Muon``. IsoLoCo (arXiv:2607.03011) orthogonalizes the averaged
+update instead. Applied by each replica, the rule needs neither a global mean nor equal rounding on all nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import pairwise, product
+
+import torch
+from torch import Tensor
+
+INTERVAL = 16
+"""Preferred number of steps whose updates are orthogonalized together."""
+
+WARMUP = 300
+"""Steps over which the rule is blended in. The first updates of a model are too large to be amplified."""
+
+BLOCK = (256, 4096)
+"""Limits of a block's sides. The shorter one bounds the arithmetic per weight, and both bound the memory."""
+
+_COEFFICIENTS = (3.4445, -4.775, 2.0315)
+_ITERATIONS = 5
+
+
+def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
+    """Return η for ``orthogonalize=True``: 1 + √replicas, which stops growing at the eight that were measured.
+
+    Outer momentum amplifies the updates too, so it takes the place of that fraction of the gain above 1.
+    """
+    return 1 + (1 - outer_momentum) * math.sqrt(min(replicas, 8))
+
+
+def is_due(step: int, period: int) -> bool:
+    """Whether the rule is applied before ``step``: about every ``INTERVAL`` steps, aligned with the exchanges."""
+    cycle = period * max(1, round(INTERVAL / period))
+    times = max(1, round(cycle / INTERVAL))
+    return step * times % cycle < times
+
+
+def is_matrix(weight: Tensor) -> bool:
+    """Whether the rule applies: ``weight.flatten(1)`` is a real matrix with at least two rows and two columns."""
+    return weight.is_floating_point() and weight.dim() > 1 and 1 < len(weight) < weight.numel()
+
+
+def blocks(shape: torch.Size, limits: tuple[int, int] = BLOCK) -> Iterator[tuple[slice, slice]]:
+    """Split a weight into blocks of about equal size, and yield the ranges of their first two dimensions.
+
+    The kernel of a convolution is never split, so a block is a view in every memory format.
+    """
+    kernel = math.prod(shape[2:])
+    rows, columns = limits if shape[0] <= shape[1] * kernel else reversed(limits)
+    return product(_split(shape[0], rows), _split(shape[1], max(1, columns // kernel)))
+
+
+def _split(length: int, limit: int) -> list[slice]:
+    count = math.ceil(length / limit)
+    return [slice(*ends) for ends in pairwise(length * index // count for index in range(count + 1))]
+
+
+def correction(update: Tensor, gain: float, step: int, warmup: int = WARMUP) -> Tensor:
+    """Return what the rule adds to a block of weights that already contains ``update``.
+
+    Args:
+        update: U, float32 or wider. Dimensions after the first count as columns.
+        gain: η.
+        step: the current step of the run.
+        warmup: steps over which the result rises linearly from zero.
+    """
+    blend = step / warmup if step < warmup else 1.0
+    return orthogonalize(update.flatten(1)).reshape_as(update).mul_(gain).sub_(update).mul_(blend)
+
+
+def orthogonalize(update: Tensor) -> Tensor:
+    """Return O · ⟨O, U⟩ / ‖O‖² for a matrix U: its singular values are all near the mean of those of U.
+
+    O is set to zero wherever U is zero, so that pruned or masked weights do not change. The result is a projection of
+    U, and therefore never has a larger norm.
+    """
+    tiny = torch.finfo(update.dtype).tiny
+    scaled = update / update.abs().amax().clamp(min=tiny)  # the squares of a small update would underflow
+    direction = _newton_schulz(scaled / scaled.norm().clamp(min=tiny)).masked_fill_(update == 0, 0)
+    return direction.mul_((direction * update).sum() / direction.square().sum().clamp(min=tiny))
+
+
+def _newton_schulz(matrix: Tensor) -> Tensor:
+    """Move singular values between 0.002 and 1 to between 0.68 and 1.21, and keep the singular vectors."""
+    if matrix.shape[0] > matrix.shape[1]:
+        return _newton_schulz(matrix.T).T
+    linear, cubic, quintic = _COEFFICIENTS
+    for _ in range(_ITERATIONS):
+        gram = matrix @ matrix.T
+        matrix = torch.addmm(matrix, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
+    return matrix

@@ -1,0 +1,73 @@
+"""The orthogonalization of an update, its blocks and its schedule."""
+
+import numpy as np
+import orthogonal_reference as reference
+import pytest
+import torch
+
+from lightning_gossip.rules.orthogonal import blocks, correction, default_gain, is_due, is_matrix, orthogonalize
+
+
+def random(*shape):
+    return torch.randn(shape, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("step", [16, 300, 1000])
+@pytest.mark.parametrize("shape", [(2, 2), (5, 40), (40, 5), (8, 3, 3, 3)])
+def test_the_correction_equals_the_reference(shape, step):
+    update = random(*shape)
+    np.testing.assert_allclose(correction(update, 3, step), reference.correction(update.numpy(), 3, step), atol=1e-11)
+    assert torch.equal(update, random(*shape))
+
+
+def test_singular_values_become_similar_and_the_norm_does_not_grow():
+    left, _, right = torch.linalg.svd(random(20, 30), full_matrices=False)
+    update = left * torch.logspace(0, -2, 20) @ right
+    result = orthogonalize(update)
+    assert torch.linalg.cond(result) < 1.8
+    assert result.norm() < update.norm()
+    assert abs((result * (update - result)).sum()) < 1e-12
+
+
+def test_elements_without_an_update_stay_unchanged():
+    update = random(9, 12).relu()
+    update[4] = 0
+    result = correction(update, 3, 300)
+    assert torch.equal(result == 0, update == 0)
+    np.testing.assert_allclose(result, reference.correction(update.numpy(), 3, 300), atol=1e-11)
+    assert not correction(torch.zeros(3, 4), 3, 300).any()
+
+
+@pytest.mark.parametrize("scale", [1e-30, 1e30])
+def test_float32_neither_underflows_nor_overflows(scale):
+    result = orthogonalize((scale * random(6, 9)).float()) / scale
+    np.testing.assert_allclose(result, reference.orthogonalized(random(6, 9).numpy()), atol=1e-3)
+
+
+@pytest.mark.parametrize("shape", [(3, 4), (257, 4097), (5000, 300), (384, 500, 3, 3)])
+def test_blocks_are_bounded_and_cover_each_element_once(shape):
+    covered = torch.zeros(shape, dtype=torch.int8)
+    for block in blocks(covered.shape):
+        short, long = sorted(covered[block].add_(1).flatten(1).shape)
+        assert 1 < short <= 256
+        assert long <= 4096
+    assert (covered == 1).all()
+
+
+def test_only_real_matrices_qualify():
+    assert all(is_matrix(torch.ones(shape)) for shape in [(2, 2), (4, 1, 3, 3)])
+    assert not any(is_matrix(torch.ones(shape)) for shape in [(), (5,), (1, 5), (5, 1, 1), (0, 3), (3, 0)])
+    assert not any(is_matrix(torch.ones(2, 2, dtype=dtype)) for dtype in (torch.int8, torch.complex64))
+
+
+@pytest.mark.parametrize(
+    ("period", "steps"),
+    [(1, [16, 32, 48]), (5, [15, 30, 45]), (15, [15, 30, 45]), (20, [20, 40]), (32, [16, 32, 48]), (50, [17, 34, 50])],
+)
+def test_the_rule_is_aligned_with_the_exchanges(period, steps):
+    assert [step for step in range(1, 51) if is_due(step, period)] == steps
+
+
+def test_the_default_gain_grows_up_to_eight_replicas_and_falls_with_outer_momentum():
+    assert [default_gain(replicas) for replicas in (1, 4, 8, 64)] == pytest.approx([2, 3, 3.83, 3.83], abs=0.01)
+    assert default_gain(4, outer_momentum=0.9) == pytest.approx(1.2)
