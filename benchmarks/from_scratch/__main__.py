@@ -1,0 +1,59 @@
+"""Time to target loss of training from scratch on 2, 4 and 8 simulated nodes, with and without `orthogonalize`.
+
+python -m benchmarks.from_scratch --table                  # print the stored results
+python -m benchmarks.from_scratch --data-dir DIR           # measure the missing runs, the most important first
+python -m benchmarks.from_scratch --tasks gpt-small --case nodes=8,gain=5
+"""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import torch
+
+from benchmarks import RESULTS
+from benchmarks.from_scratch import report
+from benchmarks.from_scratch.plan import planned
+from benchmarks.from_scratch.simulation import Case, Simulation
+from benchmarks.from_scratch.tasks import TASKS
+from benchmarks.shared.options import csv_file, listed, make_parser, one_of
+from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.tables import show
+
+DEFAULTS = {name: value for name, value in asdict(Case(task="")).items() if name != "task"}
+
+
+def parse_case(text: str) -> Case:
+    """Convert ``name=value,...`` to a case without a task: an argument type."""
+    try:
+        pairs = [(one_of(DEFAULTS)(name), value) for name, _, value in (s.partition("=") for s in text.split(","))]
+        return Case(task="", **{name: type(DEFAULTS[name])(value) for name, value in pairs})
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r}: {error}") from error
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = make_parser(__spec__, __doc__)
+    add = parser.add_argument
+    add("--tasks", type=listed(one_of(TASKS)), default=list(TASKS), help="the models to train")
+    add("--case", type=parse_case, action="append", help=f"a run in place of the plan, as changes to {DEFAULTS}")
+    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
+    add("--out", type=csv_file, default=RESULTS / "from_scratch.csv", help="existing rows are kept")
+    add("--table", action="store_true", help="print existing results without training")
+    args = parser.parse_args(arguments)
+    cases = [replace(case, task=task) for case in args.case for task in args.tasks] if args.case else planned()
+    for case in () if args.table else cases:
+        if case.task in args.tasks and not find(read(args.out), asdict(case)):
+            row = asdict(case) | Simulation(TASKS[case.task], case, args.data_dir).run()
+            append(args.out, [row], digits=5)
+            print(row, flush=True)
+    for task in args.tasks:
+        show(task, report.HEAD, report.lines(find(read(args.out), {"task": task})))
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    main()

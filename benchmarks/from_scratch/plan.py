@@ -1,0 +1,62 @@
+"""The runs of the benchmark, in order of importance."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import product
+
+from benchmarks.from_scratch.simulation import Case
+from lightning_gossip.exchange import diloco
+from lightning_gossip.rules.orthogonal import default_gain
+
+SMALL, LARGE = ("gpt-small", "resnet"), ("gpt-3m", "alexnet")
+
+
+def with_rule(case: Case) -> Case:
+    """Return the case with the gain of ``orthogonalize=True``."""
+    return replace(case, gain=round(default_gain(case.nodes, case.outer_step.momentum), 2))
+
+
+def comparison(case: Case) -> Iterator[Case]:
+    """Yield LocalSGD with and without the rule, and DDP at two learning rates."""
+    yield from (with_rule(case), case, replace(case, method="ddp"), replace(case, method="ddp", lr=2))
+
+
+def other_methods(case: Case) -> Iterator[Case]:
+    """Yield DiLoCo's defaults, gossip and sign compression, each with and without the rule, and Muon."""
+    outer = replace(case, method="diloco", period=diloco.PERIOD, interval=diloco.PERIOD)
+    for other in (outer, replace(case, method="gossip", period=8), replace(case, signs=7)):
+        yield from (other, with_rule(other))
+    yield replace(case, method="muon")
+
+
+def single_node(case: Case) -> Iterator[Case]:
+    """Yield runs of several lengths, between which the time to a target loss is interpolated."""
+    for work in (1, 0.5, 0.25, 2):
+        alone = replace(case, method="ddp", nodes=1, work=work)
+        yield from (alone, with_rule(alone))
+
+
+def variants(case: Case) -> Iterator[Case]:
+    """Yield the rule with one setting changed at a time."""
+    default = with_rule(case)
+    yield from (replace(default, gain=gain) for gain in (2, 4))
+    yield from (replace(default, warmup=100), replace(default, matrices="hidden"))
+    yield from (replace(default, period=64), replace(case, period=64))
+
+
+def planned() -> list[Case]:
+    """Return all runs. The last ones tune the learning rate of every baseline."""
+    cases = [case for task in SMALL + LARGE for case in comparison(Case(task=task))]
+    for task, seed in product(SMALL, (1, 2)):
+        cases += comparison(Case(task=task, seed=seed))
+    for task in SMALL:
+        cases += variants(Case(task=task))
+    for task in SMALL + LARGE:
+        cases += single_node(Case(task=task))
+        for nodes, group in product((4, 8, 2), (comparison, other_methods)):
+            cases += group(Case(task=task, nodes=nodes))
+    baselines = [case for case in cases if case.seed == 0 and (not case.gain or case.nodes == 1)]
+    cases += [replace(case, lr=lr) for lr in (2, 0.5, 4) for case in baselines]
+    return list(dict.fromkeys(cases))

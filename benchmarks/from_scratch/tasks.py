@@ -1,0 +1,134 @@
+"""Four models that train from scratch, each with its data and the optimizer settings of a single node."""
+
+from __future__ import annotations
+
+import sysconfig
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+
+import image_data
+import torch
+from models import alexnet
+from tensor_data import Labelled
+from torch import Tensor, nn
+from torch.nn.functional import avg_pool2d, scaled_dot_product_attention
+from torch.optim import SGD, AdamW, Optimizer
+
+CONTEXT, VOCABULARY, HEADS = 32, 128, 4
+HELD_OUT_SEQUENCES = 1500
+
+Data = tuple[Labelled, Labelled]
+"""The training set and the held-out set."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task:
+    """A training problem.
+
+    Attributes:
+        model: builds the model.
+        data: loads the data, given ``--data-dir``.
+        optimizer: builds the optimizer from the parameters and ``lr``.
+        lr: the peak learning rate of a single node.
+        batch_size: samples in a step of one node.
+        batches: the length of a run, summed over all nodes.
+        clip: the limit of the gradient's norm, if any.
+    """
+
+    model: Callable[[], nn.Module]
+    data: Callable[[Path | None], Data]
+    optimizer: Callable[..., Optimizer]
+    lr: float
+    batch_size: int
+    batches: int
+    clip: float | None = None
+
+
+@cache
+def cifar10(data_dir: Path | None) -> Data:
+    """Return CIFAR-10 as uint8 pixels."""
+    image_data.prepare(image_data.SOURCES["cifar10"], data_dir)
+    return image_data.read(image_data.SOURCES["cifar10"], data_dir)
+
+
+@cache
+def small_cifar10(data_dir: Path | None) -> Data:
+    """Return CIFAR-10 at 16 x 16 pixels, with about zero mean and unit variance."""
+    train, test = (Labelled(avg_pool2d(pixels.float(), 2) / 64 - 1.9, labels) for pixels, labels in cifar10(data_dir))
+    return train, test
+
+
+@cache
+def python_source(data_dir: Path | None) -> Data:
+    """Return sequences of bytes from the top-level modules of Python's standard library, which needs no folder."""
+    text = b"".join(path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+    tokens = torch.frombuffer(bytearray(text), dtype=torch.uint8).long().clamp(max=VOCABULARY - 1)
+    sequences = tokens.unfold(0, CONTEXT + 1, CONTEXT + 1)
+    sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
+    test, train = (Labelled(part[:, :-1], part[:, 1:]) for part in sequences.tensor_split([HELD_OUT_SEQUENCES]))
+    return train, test
+
+
+class Residual(nn.Sequential):
+    """Layers with a skip connection."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs + super().forward(inputs)
+
+
+class CausalAttention(nn.Module):
+    """Attention over concatenated queries, keys and values."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        query, key, value = inputs.unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        return scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2)
+
+
+class PositionEmbedding(nn.Embedding):
+    """Adds a learned vector to each position."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs + self.weight
+
+
+def resnet() -> nn.Module:
+    """Return four convolutions with BatchNorm, the last with a skip connection."""
+
+    def unit(inputs: int, outputs: int, stride: int = 1) -> list[nn.Module]:
+        return [nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()]
+
+    features = [*unit(3, 16), *unit(16, 32, stride=2), *unit(32, 64, stride=2), Residual(*unit(64, 64))]
+    return nn.Sequential(*features, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+
+
+def gpt(width: int, depth: int) -> nn.Module:
+    """Return a pre-norm transformer that predicts the next byte."""
+    layers: list[nn.Module] = [nn.Embedding(VOCABULARY, width), PositionEmbedding(CONTEXT, width)]
+    for embedding in layers:
+        nn.init.normal_(embedding.weight, std=0.1)
+    for _ in range(depth):
+        layers += [
+            Residual(nn.LayerNorm(width), nn.Linear(width, 3 * width), CausalAttention(), nn.Linear(width, width)),
+            Residual(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)),
+        ]
+    return nn.Sequential(*layers, nn.LayerNorm(width), nn.Linear(width, VOCABULARY))
+
+
+_text_task = partial(
+    Task, data=python_source, optimizer=partial(AdamW, betas=(0.9, 0.99), fused=True), batch_size=8, clip=1.0
+)
+TASKS = {
+    "resnet": Task(
+        model=resnet,
+        data=small_cifar10,
+        optimizer=partial(SGD, momentum=0.9, weight_decay=5e-4, fused=True),
+        lr=0.1,
+        batch_size=32,
+        batches=4800,
+    ),
+    "gpt-small": _text_task(model=partial(gpt, width=64, depth=2), lr=5e-3, batches=4800),
+    "alexnet": Task(model=alexnet, data=cifar10, optimizer=SGD, lr=0.1, batch_size=32, batches=2560),
+    "gpt-3m": _text_task(model=partial(gpt, width=256, depth=4), lr=1e-3, batches=2560),
+}

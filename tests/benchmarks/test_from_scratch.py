@@ -1,0 +1,106 @@
+"""The simulation of training from scratch: against real ranks, and against values computed by hand."""
+
+import copy
+import math
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, replace
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed import HashStore
+
+from benchmarks.from_scratch import report
+from benchmarks.from_scratch.__main__ import main
+from benchmarks.from_scratch.plan import planned
+from benchmarks.from_scratch.simulation import METHODS, Case, Simulation, loss_of
+from benchmarks.from_scratch.tasks import TASKS, Labelled, Task
+from benchmarks.shared.rows import read
+from lightning_gossip import DiLoCo, Gossip, LocalSGD
+
+
+def points(data_dir):
+    inputs = torch.randn(100, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    return (Labelled(inputs, inputs.argmax(dim=1)),) * 2
+
+
+def model():
+    return nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 4)).double()
+
+
+TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_size=8, batches=70)
+
+
+@pytest.mark.parametrize(
+    ("loop", "settings"),
+    [
+        (partial(LocalSGD, period=16, wire_dtype="int4"), {}),
+        (DiLoCo, {"method": "diloco", "period": 15, "interval": 15}),
+        (partial(Gossip, period=8), {"method": "gossip", "period": 8}),
+    ],
+    ids=["local sgd", "diloco", "gossip"],
+)
+def test_simulated_nodes_equal_real_ranks(loop, settings):
+    simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, **settings)), HashStore()
+
+    def train(rank):
+        module = copy.deepcopy(simulation.nodes[rank].model)
+        optimizer = torch.optim.SGD(module.parameters())
+        with loop(module, store=store, rank=rank, world_size=2, min_replicas=2) as run:
+            for step, samples in enumerate(simulation.batches[:, rank], 1):
+                optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
+                with run.step():
+                    optimizer.zero_grad()
+                    loss_of(module, *simulation.train_set.part(samples)).backward()
+                    optimizer.step()
+        return module.state_dict()
+
+    with ThreadPoolExecutor(2) as pool:
+        real = list(pool.map(train, range(2), timeout=300))
+    simulation.run()
+    torch.testing.assert_close([node.model.state_dict() for node in simulation.nodes], real)
+
+
+def test_ddp_is_one_node_with_the_batches_of_all():
+    ddp = Simulation(TINY, Case(task="tiny", method="ddp", nodes=2)).run()
+    alone = Simulation(replace(TINY, batch_size=16, batches=35), Case(task="tiny", method="ddp", nodes=1)).run()
+    assert ddp["loss"] == alone["loss"]
+    assert (ddp["megabytes"], alone["megabytes"]) == (35 * 148 * 8 / 1e6, 0)
+
+
+def test_runs_learn_and_are_not_repeated(tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(TASKS, "tiny", TINY)
+    arguments = ["--tasks=tiny", f"--out={tmp_path / 'rows.csv'}", "--case=nodes=2,method=muon"]
+    main(arguments)
+    main([*arguments, "--case=nodes=2,signs=7,period=2,gain=2.5"])
+    rows = read(tmp_path / "rows.csv")
+    assert [row["method"] for row in rows] == ["muon", "local-sgd"]
+    untrained = Simulation(TINY, Case(task="tiny")).consensus_loss()
+    assert max(float(row["loss"]) for row in rows) < 0.75 * untrained
+    assert "2 x local-sgd period=2 signs=7 gain=2.5" in capsys.readouterr().out
+
+
+def test_the_table_compares_with_tuned_baselines():
+    def row(loss, steps=100, megabytes=1, **settings):
+        values = asdict(Case(task="tiny", **settings)) | {"loss": loss, "steps": steps, "megabytes": megabytes}
+        return {name: str(value) for name, value in values.items()}
+
+    rows = [row(loss, megabytes=60, method="ddp", lr=lr) for lr, loss in [(4, math.nan), (1, 3), (2, 2.5)]]
+    rows += [row(1, 400, method="ddp", nodes=1), row(3, 100, method="ddp", nodes=1, work=0.25), row(2, gain=3)]
+    assert list(report.lines(rows))[-1] == (
+        "4 x local-sgd gain=3",
+        "1.0 (1.0)",
+        "1",
+        "2.000",
+        "-20.0%",
+        "60",
+        "2.00",
+        "–",
+    )
+
+
+def test_the_plan_has_every_method_on_every_task_and_size():
+    found = {(case.task, case.method, case.nodes) for case in planned()}
+    assert found >= {(task, method, nodes) for task in TASKS for method in METHODS for nodes in (2, 4, 8)}
+    assert sum(p.numel() for p in TASKS["gpt-3m"].model().parameters()) > 3e6
