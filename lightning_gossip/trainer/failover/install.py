@@ -7,7 +7,7 @@ from functools import partial
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer import rejoining
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
-from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, successor
+from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, metrics, successor
 from lightning_gossip.trainer.failover.logs import SharedLogs
 from lightning_gossip.trainer.internals import hooks, ranks
 from lightning_gossip.trainer.run_strategy import RunStrategy
@@ -19,6 +19,7 @@ def install_failover(strategy: RunStrategy, checkpoints: Checkpoints, membership
         return
     SharedLogs(trainer, membership).install()
     successor.stop_run_on_script_errors(trainer, membership)
+    metrics.gather_from_same_ranks(trainer)
     if strategy.options.evaluate == "consensus":  # else every replica evaluates all samples
         evaluations.keep_complete(trainer, membership)
     earlier_calls.install(trainer, membership, strategy.running.closing)

@@ -1,11 +1,15 @@
 """Logs, metrics and predictions are complete after a rank is lost, or there is an error."""
 
+import os
+import signal
+
 import pytest
 import torch
 from lightning.pytorch.callbacks import Callback
 from lightning.pytorch.loggers import MLFlowLogger
 from preemption import Preemption, run_preempted
 from realistic import HELD_OUT, Classifier, Script, held_out, logged
+from torchmetrics.classification import BinaryAUROC
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.long]
 
@@ -88,3 +92,31 @@ def test_an_evaluation_that_loses_a_rank_raises_and_can_be_repeated(tmp_path, ca
 def test_a_validation_in_fit_that_loses_a_rank_is_repeated(tmp_path):
     run_preempted(tmp_path, Script(epochs=2), Preemption(2, "on_validation_batch_end", 1))
     assert logged(tmp_path, "val_indices") == [(0, ALL_INDICES), (1, ALL_INDICES)]
+
+
+class UnpairedSamples(BinaryAUROC):
+    def compute(self):
+        return torch.tensor(float(len(self.preds) - len(self.target)))
+
+
+class DiesBetweenTwoStates(Callback):
+    def on_train_start(self, trainer, pl_module):
+        gather = pl_module.auroc.dist_sync_fn
+
+        def gather_and_die(state, group):
+            gather(state, group)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        if trainer.global_rank == 2:
+            pl_module.auroc.dist_sync_fn = gather_and_die
+
+
+def test_all_states_of_a_metric_come_from_the_same_ranks(tmp_path):
+    def script(node):
+        trainer, model = Script(epochs=1).trainer(node, DiesBetweenTwoStates()), Classifier()
+        model.auroc = UnpairedSamples()
+        trainer.fit(model, Script().loader(), held_out())
+
+    outcome = run_preempted(tmp_path, script, Preemption(2, "never"))
+    assert outcome.finished == [0, 1], outcome.errors
+    assert logged(tmp_path, "train_auroc") == [(0, 0)]
