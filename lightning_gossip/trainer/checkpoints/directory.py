@@ -1,0 +1,66 @@
+"""This node's checkpoint directory. Lightning gives every rank the absolute path of rank 0's."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from lightning_gossip.saves.disk import local_path, names_in
+from lightning_gossip.saves.emergency import newest
+from lightning_gossip.trainer.internals import counters
+from lightning_gossip.trainer.internals.names import _PATH, ModelCheckpoint, pl
+
+
+class NodeDirectory:
+    """Knows where the Trainer's ``ModelCheckpoint`` would save on this node, which may have another user or layout."""
+
+    def __init__(self) -> None:
+        self._dirpaths: dict[int, _PATH | None] = {}  # as given on this node, by the `id` of the callback
+
+    def note(self, trainer: pl.Trainer) -> None:
+        """Remember this node's checkpoint directory, before ``ModelCheckpoint.setup`` replaces it by rank 0's."""
+        if (callback := saving_callback(trainer)) is not None:
+            self._dirpaths.setdefault(id(callback), callback.dirpath)
+
+    def path(self, trainer: pl.Trainer, callback: ModelCheckpoint) -> str:
+        """Return the directory that ``callback`` would use if this node had rank 0. Rank 0's may not exist here."""
+        shared = str(callback.dirpath)
+        if trainer.node_rank == 0:
+            return shared
+        if given := self._dirpaths.get(id(callback)):
+            return str(given)
+        if (logger := trainer.logger) is None:
+            return os.path.join(trainer.default_root_dir, "checkpoints")
+        version = os.path.basename(os.path.dirname(shared))  # `logger.version` may count on, or start an experiment
+        return os.path.join(logger.save_dir or trainer.default_root_dir, str(logger.name), version, "checkpoints")
+
+    def newest_checkpoint(self, trainer: pl.Trainer) -> tuple[int, str] | None:
+        """Return the step and the path of the newest checkpoint, of any kind, in this node's directory."""
+        if (callback := saving_callback(trainer)) is None:
+            return None
+        directory = self.path(trainer, callback)
+        names = names_in(directory) if os.access(local_path(directory) or "", os.R_OK) else []
+        return newest(os.path.join(directory, name) for name in names if name.endswith(callback.FILE_EXTENSION))
+
+    def relocated(self, trainer: pl.Trainer | None, path: _PATH) -> str | None:
+        """Return this node's counterpart of a path of rank 0 that cannot be created here; None for any other path."""
+        if trainer is None or trainer.node_rank == 0 or (callback := saving_callback(trainer)) is None:
+            return None
+        if (file := local_path(path)) is None or os.path.exists(file) or _can_create(file):
+            return None
+        shared, own = Path(str(callback.dirpath)), Path(self.path(trainer, callback))
+        while shared.name and shared.name == own.name:  # also covers the log directories of earlier runs
+            shared, own = shared.parent, own.parent
+        return str(own / file.relative_to(shared)) if file.is_relative_to(shared) else None
+
+
+def _can_create(file: Path) -> bool:
+    existing = next(filter(os.path.exists, file.parents), "")
+    return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)
+
+
+def saving_callback(trainer: pl.Trainer) -> ModelCheckpoint | None:
+    """Return a callback that saves checkpoints, preferably one with ``save_last``."""
+    callbacks = [] if vars(trainer)["fast_dev_run"] else counters.callbacks_of(trainer, ModelCheckpoint)
+    saving = [each for each in callbacks if each.save_top_k or each.save_last or each.save_on_exception]
+    return max(saving, key=lambda each: bool(each.save_last), default=None)
