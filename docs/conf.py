@@ -21,7 +21,14 @@ project_copyright = author
 version = release = lightning_gossip.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**.md", "benchmarks/**.md", "examples/**.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"]
+include_patterns = [
+    "docs/**.md",
+    "benchmarks/**.md",
+    "examples/**.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "SECURITY.md",
+]
 exclude_patterns = [".*", "build", "dist", "logs", "runs", "tests", "lightning_gossip", "*.egg-info"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_copybutton", "docs.mathml"]
