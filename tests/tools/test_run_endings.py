@@ -95,7 +95,7 @@ def test_ranks_save_although_nobody_reads_their_output(run, kind):
     assert (leader.exitcode, (run.folder / "saved_0").read_text()) == (128 + signal.SIGHUP, "SIGINT")
 
 
-@pytest.mark.cases("0-SIGHUP-SIGINT")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("node", "sent", "received"),
     [(0, "SIGHUP", "SIGINT"), (1, "SIGHUP", "SIGTERM"), (0, "SIGTERM", "SIGTERM"), (1, "SIGINT", "SIGINT")],
@@ -117,6 +117,7 @@ def test_all_nodes_finish_saving_after_a_signal_and_a_further_sighup(run, monkey
     assert (run.folder / f"save_{1 - node}").read_text().startswith(f"machine {node} was ended by {sent}")
 
 
+@pytest.mark.long
 def test_a_user_signal_reaches_the_ranks(run):
     leader = run.lead(STAGED, machines=1)
     run.await_files("train_0")
@@ -150,6 +151,7 @@ def test_an_export_has_no_time_limit(run, exporting):
     assert (run.folder / f"exported_{exporting}").read_text() == ""
 
 
+@pytest.mark.long
 def test_a_rank_that_hangs_in_training_is_killed(run):
     run.touch("hold_train_0", "hold_train_1")
     leader, _ = run.lead("--shutdown-timeout", 0.2, STAGED), run.join(STAGED)
@@ -160,7 +162,7 @@ def test_a_rank_that_hangs_in_training_is_killed(run):
     assert not runs(int((run.folder / "load_0").read_text()))
 
 
-@pytest.mark.cases("train-preemption-True", "load-exception-False")
+@pytest.mark.cases("load-exception-False")
 @pytest.mark.parametrize(
     ("phase", "fault", "helps"),
     [

@@ -48,6 +48,7 @@ def test_a_trainer_without_a_strategy_is_warned_when_it_starts(run):
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.cases("2")
 def test_ranks_that_never_connect_get_a_warning(run, ranks):
     run.touch("alone.py")
     assert (leader := run.lead("--ranks", ranks, "alone.py", machines=1)).wait() == 0
@@ -55,6 +56,7 @@ def test_ranks_that_never_connect_get_a_warning(run, ranks):
 
 
 @pytest.mark.parametrize(("ranks", "given", "threads"), [(2, None, "4"), (2, "7", "7"), (1, None, None)])
+@pytest.mark.cases("2-None-4")
 def test_ranks_share_the_cores_and_get_the_rest_of_torchruns_variables(run, monkeypatch, ranks, given, threads):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(9))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
@@ -146,6 +148,7 @@ def test_a_node_that_is_too_slow_is_named_with_the_option(run):
     )
 
 
+@pytest.mark.long
 def test_nobody_waits_for_a_rank_that_has_exited(run):
     run.touch("nothing.py")
     leader, _ = run.lead(STAGED), run.join("nothing.py")
@@ -222,6 +225,7 @@ def test_restarts_are_limited_and_leave_the_other_ranks_alone(run, arguments):
 
 
 @pytest.mark.faults
+@pytest.mark.long
 def test_a_failure_after_training_is_not_hidden_by_a_restart(run):
     run.touch("enough", "fail_export_0")
     assert (leader := run.lead(STAGED, 1, 3, machines=1)).wait() == 1
@@ -229,7 +233,7 @@ def test_a_failure_after_training_is_not_hidden_by_a_restart(run):
 
 
 @pytest.mark.faults
-@pytest.mark.cases("1-0")
+@pytest.mark.long
 @pytest.mark.parametrize(("failures", "status"), [(1, 0), (2, 1)])
 def test_max_restarts_restarts_all_nodes(run, failures, status):
     commands = [run.lead("--max-restarts", 1, STAGED), run.join(STAGED)]
