@@ -5,6 +5,7 @@ import hashlib
 import pytest
 import torch
 
+from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 
 STORED = {
@@ -16,6 +17,13 @@ STORED = {
     torch.int4: (43281787529321443, 8704, "d90785d1f5ffb3be", "14ec7527c222ba99"),
 }
 """Fingerprint, size, and hashes of the payload and of the decoded values."""
+
+STORED_SIGNS = {
+    3: (44807337247954017, 4160, "dfbae95f2f09709a", "67fab555e7c69ea4"),
+    7: (19688736484312199, 4352, "007fcfe90505329d", "d7a48e13fa6e86f8"),
+    15: (21420097655252825, 5376, "47497dd1fcca24ec", "1efe784dcebb15a5"),
+    31: (12892766169676558, 6400, "d8b9ae43bc8a9469", "d8a66b7e69d49327"),
+}
 
 
 def model():
@@ -46,3 +54,8 @@ def written(wire_dtype):
 @pytest.mark.parametrize("wire_dtype", STORED, ids=str)
 def test_layouts_and_payloads_equal_the_stored_ones(wire_dtype):
     assert written(wire_dtype) == STORED[wire_dtype]
+
+
+@pytest.mark.parametrize("m", STORED_SIGNS)
+def test_sparse_signs_equal_the_stored_ones(m):
+    assert written(SparseSign(m)) == STORED_SIGNS[m]
