@@ -153,7 +153,8 @@ def _splits(dataset: Any, wrappers: int = 4) -> list[str]:
         return [split for part in dataset.datasets for split in _splits(part, wrappers)]
     attributes = getattr(dataset, "__dict__", {})
     # Hugging Face's `datasets`. Their fingerprints also depend on paths and on the version of Python.
-    if hasattr(table := attributes.get("_indices"), "column"):
+    table: Any = attributes.get("_indices")
+    if hasattr(table, "column"):
         return [_of_indices(table.column(0).to_numpy())]
     # a class of the user that wraps a split, typically to add transforms
     wrapped = [each for each in attributes.values() if isinstance(each, Subset | ConcatDataset)] if wrappers else []
