@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, cycle, islice
 from typing import Any
 
@@ -23,7 +23,7 @@ class Share:
     rank: int
     sizes: Sequence[int]
     accumulations: Sequence[int]
-    even_batches: bool = False
+    even_batches: bool = field(default=False, kw_only=True)
 
     @staticmethod
     def among(rank: int, sizes: Mapping[int, int]) -> Share:

@@ -59,7 +59,7 @@ def choose(
         if required or resumes or not doubt:  # else the program's sampler is not even copied
             mark = _mark(loader, sampler, placed, membership)
     own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)
-    ranks = [_Findings(*each) for each in membership.gather(tuple(own), "the way through an epoch")]
+    ranks = [_Findings._make(each) for each in membership.gather(tuple(own), "the way through an epoch")]
     obstacle = next((rank.obstacle for rank in ranks if rank.obstacle), "")
     doubt = next((rank.doubt for rank in ranks if rank.doubt), "")
     resumes = any(rank.resumes for rank in ranks)
