@@ -97,7 +97,7 @@ def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.Monk
     names = names_of_the_pages() | {"__name__": page}
     for info, code in examples(page):
         assert info in ("", "no-run"), f"{page}: ```python {info}"
-        compiled = compile(code, str(ROOT / page), "exec")
+        compiled = compile(code, str(ROOT / page), "exec", dont_inherit=True)  # without this file's `__future__`
         if not info:
             exec(compiled, names)
 
