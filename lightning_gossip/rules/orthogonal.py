@@ -34,7 +34,7 @@ _ITERATIONS = 5
 
 
 def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
-    """Return η for ``orthogonalize=True``: 1 + √replicas, which stops growing at the eight that were measured.
+    """Return η for ``orthogonalize=True``: the heuristic 1 + √replicas, which stops growing at eight replicas.
 
     Outer momentum amplifies the updates too, so it takes the place of that fraction of the gain above 1.
     """
