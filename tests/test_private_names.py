@@ -17,6 +17,8 @@ import pytest
 ROOT = Path(__file__).parents[1]
 
 LIGHTNING: dict[str, str] = {
+    "fabric.loggers.csv_logs": "_ExperimentWriter _check_log_dir_exists _rewrite_with_new_header",
+    "fabric.loggers.logger": "_DummyExperiment",
     "fabric.loggers.tensorboard": "_experiment _fs _kwargs _name _prefix _root_dir _version",
     "fabric.strategies.ddp": """
         _backward_sync_control _configure_launcher _ddp_kwargs _get_process_group_backend _launcher _set_world_ranks
@@ -28,18 +30,23 @@ LIGHTNING: dict[str, str] = {
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
     "pytorch.callbacks.model_checkpoint": """
-        _every_n_train_steps _last_time_checked _monitor_candidates _train_time_interval
+        _every_n_train_steps _last_checkpoint_saved _last_global_step_saved _last_time_checked _monitor_candidates
+        _train_time_interval
     """,
     "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model",
     "pytorch.core.module": "_device_mesh _trainer",
+    "pytorch.loggers.comet": "_experiment_key _mode",
+    "pytorch.loggers.mlflow": "_run_id",
+    "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
-        _data_fetcher _max_batches _on_evaluation_end
+        _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
         _load_combined_loader_states _results _should_accumulate
     """,
+    "pytorch.loops.loop": "_restarting",
     "pytorch.loops.optimization.automatic": "_training_step",
     "pytorch.loops.training_epoch_loop": """
         _accumulated_batches_reached _batches_that_stepped _broadcast_sigterm_tensor _num_ready_batches_reached
@@ -57,14 +64,18 @@ LIGHTNING: dict[str, str] = {
     "pytorch.strategies.launchers.subprocess_script": "_SubprocessScriptLauncher _call_children_scripts",
     "pytorch.strategies.parallel": "_layer_sync",
     "pytorch.strategies.strategy": "_checkpoint_io _model",
-    "pytorch.trainer.call": "_call_lightning_module_hook _call_strategy_hook",
+    "pytorch.trainer.call": "_call_callback_hooks _call_lightning_module_hook _call_strategy_hook",
     "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint",
     "pytorch.trainer.connectors.data_connector": "_resolve_sampler",
-    "pytorch.trainer.connectors.logger_connector.logger_connector": "_first_loop_iter _progress_bar_metrics",
+    "pytorch.trainer.connectors.logger_connector.logger_connector": """
+        _callback_metrics _first_loop_iter _progress_bar_metrics
+    """,
+    "pytorch.trainer.connectors.logger_connector.result": "_Metadata _ResultMetric _Sync _computed",
     "pytorch.trainer.connectors.signal_connector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
     "pytorch.trainer.setup": "_val_check_time_interval",
     "pytorch.trainer.trainer": """
-        _accelerator_connector _checkpoint_connector _data_connector _logger_connector _signal_connector _teardown
+        _accelerator_connector _checkpoint_connector _data_connector _logger_connector _run_stage _signal_connector
+        _teardown
     """,
 }
 """The names, by the module of ``lightning`` that defines them."""
@@ -84,11 +95,13 @@ SINCE = {"_original_sigterm_handler": (5, 0)}
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
-    _getframe _replace
-    _membership _replaced
-    _epoch _fork _notebook _of_ _spawn _step
+    _backward_hooks _modules _post_accumulate_grad_hooks
+    _defaults _sync_dist _update_count
+    _getframe _make _replace
+    _directory _is_shipping _membership _replaced _run
+    _epoch _fork _loop _notebook _of_ _spawn _step
 """
-"""What else the search finds: names of torch, of Python and of the package itself, and parts of names."""
+"""What else the search finds: names of torch, torchmetrics, Python and the package itself, and parts of names."""
 
 PRIVATE = re.compile(r"_[A-Za-z]\w*")
 

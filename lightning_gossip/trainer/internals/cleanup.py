@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around, unpatch
+from lightning_gossip.trainer.internals.patches import around, assign, unpatch
 
 log = logging.getLogger(__name__)
 
@@ -40,4 +40,4 @@ def release_unstarted_loaders(trainer: pl.Trainer) -> None:
         fetcher = loop._data_fetcher
         if fetcher is not None and (loader := fetcher._combined_loader) is not None and loader._iterator is None:
             loader.reset()  # stops the workers of the dataloaders that did start
-            fetcher._combined_loader = None
+            assign(fetcher, _combined_loader=None)

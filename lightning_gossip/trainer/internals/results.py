@@ -85,7 +85,7 @@ def complete(trainer: pl.Trainer, of_all: Mapping[str, Entry]) -> None:
 
 
 def _create(trainer: pl.Trainer, entry: Entry, of_earlier_epoch: Any) -> Any:
-    of_lightning = pl.trainer.connectors.logger_connector.result
+    of_lightning = pl.trainer.connectors.logger_connector.result  # type: ignore[attr-defined]
     options = dict(entry["options"])
     is_reduced = options.pop("sync_dist")
     meta = of_lightning._Metadata(**options)

@@ -16,7 +16,7 @@ from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.counters import VALIDATION, callbacks_of, save_at_step
 from lightning_gossip.trainer.internals.loaders import is_in_batch
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl, rank_zero_info
-from lightning_gossip.trainer.internals.patches import around, within
+from lightning_gossip.trainer.internals.patches import around, assign, within
 
 STOP = "stop"
 
@@ -78,6 +78,6 @@ class Timers:
                 rank_zero_info(f"Time limit reached after {seconds:.0f} s. Signaling Trainer to stop.")
         for index, callback in enumerate(self._saves):
             if str(index) in due:
-                callback._last_time_checked = -math.inf
+                assign(callback, _last_time_checked=-math.inf)
                 save_at_step(self._trainer, callback)
-                callback._last_time_checked = time.monotonic()
+                assign(callback, _last_time_checked=time.monotonic())
