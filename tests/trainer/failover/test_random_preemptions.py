@@ -111,7 +111,14 @@ def check_results(outcome, preemption):
     assert predicted == ([] if outcome.errors else list(range(HELD_OUT)))
 
 
-@pytest.mark.parametrize("seed", [200, 201, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(200))])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        200,
+        pytest.param(201, marks=pytest.mark.long),
+        *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(200)),
+    ],
+)
 def test_a_preemption_loses_no_batches_ranks_or_output(tmp_path, seed):
     script, preemption = draw(seed)
     print(script, preemption)
