@@ -43,7 +43,7 @@ test-long: $(INSTALLED) ## run the standard and the long tests (about an hour)
 # The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
 test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs
 	TEST_DEVICE=$(TEST_DEVICE) PYTORCH_NVML_BASED_CUDA_CHECK=1 PYTHONPATH=tests \
-	  $(BIN)/python -m pytest -p gpu_table --long -m device --minutes 9 $(IN_ORDER)
+	  $(BIN)/python -m pytest -p helpers.gpu_table --long -m device --minutes 9 $(IN_ORDER)
 
 # The tests that need no Linux, with Windows' own Python and torch; tests/wine.sh says what it needs.
 # Wine 8 cannot load libraries that are written in Rust: cryptography, and those of Hugging Face.

@@ -12,12 +12,12 @@ from contextlib import suppress
 
 import psutil
 import pytest
-from environments import ENVIRONMENT, LEAN
-from pages import FENCE, ROOT
-from ports import free_port
-from schemes import BY_STEPS, BY_THE_CLOCK
-from suites import ON_LINUX
-from waiting import until
+from helpers.doc_pages import FENCE, ROOT
+from helpers.environments import ENVIRONMENT, LEAN
+from helpers.ports import free_port
+from helpers.schemes import BY_STEPS, BY_THE_CLOCK
+from helpers.suites import ON_LINUX
+from helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900), *([pytest.mark.long] if ON_LINUX else [])]
 
@@ -97,7 +97,7 @@ def test_an_example(tmp_path, commands):
 @pytest.mark.long
 def test_the_examples_that_read_files(tmp_path):
     pytest.importorskip("torchvision")
-    from fake_images import idx_files, image_folders
+    from helpers.fake_images import idx_files, image_folders
 
     idx_files(tmp_path / "digits")
     image_folders(tmp_path / "images", size=32)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pages import FENCE, LINKED, ROOT
+from helpers.doc_pages import FENCE, LINKED, ROOT
 
 from lightning_gossip.__main__ import main
 

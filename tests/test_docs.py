@@ -14,10 +14,10 @@ import lightning
 import pytest
 import torch
 import torch.distributed as dist
-from curves import AsProcess
+from helpers.doc_pages import FENCE, LINKED, PAGES, ROOT
+from helpers.logged_curves import AsProcess
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.accelerators import CUDAAccelerator, MPSAccelerator
-from pages import FENCE, LINKED, PAGES, ROOT
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 

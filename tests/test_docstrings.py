@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Unpack, get_type_hints
 
 import pytest
-from pages import ROOT
+from helpers.doc_pages import ROOT
 
 import lightning_gossip
 from lightning_gossip.loops.replicas import LoopOptions, Replicas

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-import suites
+from helpers import suites
 
 COMBINED = """
 @pytest.mark.forks

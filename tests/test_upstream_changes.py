@@ -8,9 +8,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
-import forked
 import pytest
 import torch
+from helpers import forked_fit
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_gossip import DiLoCoStrategy
@@ -115,7 +115,7 @@ def test_replicas_accept_the_arguments_of_the_installed_ddp(tmp_path):
     defaults = {name: each.default for name, each in parameters.items() if name not in NOT_IN_REPLICAS}
     strategy = DiLoCoStrategy(period=2, replica_size=2, start_method="fork", **defaults)
     assert strategy._ddp_kwargs == defaults
-    ranks = forked.fit(tmp_path, forked.Linear(), strategy, devices=4, max_epochs=1)
+    ranks = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, devices=4, max_epochs=1)
     torch.testing.assert_close(ranks[0]["state"], ranks[3]["state"])
 
 

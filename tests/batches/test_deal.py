@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch.distributed import HashStore
 
 from lightning_gossip.batches.batch_queue import AHEAD, BatchQueue, ClaimedBatches

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from environments import LEAN
+from helpers.environments import LEAN
 
 from benchmarks import ROOT
 from benchmarks.gpu.rows import SPEED

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import run_program
+from helpers.forked_ranks import run_program
 from public_interface import EXAMPLES, FILE, arguments_of, parser_of, program
 
 pytest.importorskip("torchvision")

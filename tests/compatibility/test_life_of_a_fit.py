@@ -22,11 +22,11 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.forked_ranks import fork
+from helpers.ports import free_port
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import Callback
-from ports import free_port
-from processes import fork
-from schemes import strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader
 

@@ -4,7 +4,7 @@ import json
 import shutil
 
 import pytest
-from awkward_sizes import EqualSteps, batches_of, train
+from helpers.awkward_sizes import EqualSteps, batches_of, train
 from write_awkward_sizes import SCRIPTS, STORED
 
 pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint")]

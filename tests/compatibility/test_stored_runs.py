@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import dealt
-import forked
 import pandas as pd
 import pytest
 import torch
@@ -18,7 +16,8 @@ import write_counted_steps
 import write_loops
 import write_shared_replicas
 import write_signs
-from processes import run_processes
+from helpers import forked_fit, load_balancing
+from helpers.forked_ranks import run_processes
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Tensor
 from write_examples import EXAMPLES, RANKS, STORED, fit
@@ -110,9 +109,9 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
     before = [row for rows in json.loads((tmp_path / scheme / "trained.json").read_text()) for row in rows]
     ranks = write_counted_steps.train(tmp_path, scheme, tmp_path / scheme / "step=15.ckpt", dealt=on_demand)
     rows = list(range(write_counted_steps.ROWS))
-    assert sorted([*before, *dealt.samples(ranks, 0)]) == rows
-    assert dealt.samples(ranks, 1) == rows
-    dealt.alike(ranks)
+    assert sorted([*before, *load_balancing.samples(ranks, 0)]) == rows
+    assert load_balancing.samples(ranks, 1) == rows
+    load_balancing.alike(ranks)
 
 
 @pytest.mark.forks
@@ -132,7 +131,7 @@ def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tm
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
     for strategy in stored["hyper_parameters"]["strategies"]:
-        first, second = forked.fit(tmp_path, forked.Linear(), strategy, max_epochs=1)
+        first, second = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, max_epochs=1)
         torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
 
 

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from awkward_sizes import EqualSteps, Script, batches_of, train
+from helpers.awkward_sizes import EqualSteps, Script, batches_of, train
 
 STORED = Path(__file__).resolve().parent / "stored"
 SAMPLES, SAVED_AT = 343, 4

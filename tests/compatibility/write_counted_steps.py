@@ -18,9 +18,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import dealt
 import lightning.pytorch as pl
-from forked import recorded
+from helpers import load_balancing
+from helpers.forked_fit import recorded
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 from write_examples import STORED
@@ -36,7 +36,7 @@ SCHEMES: dict[str, Callable[..., Any]] = {
 }
 
 
-class Counting(dealt.Walk):
+class Counting(load_balancing.Walk):
     """Reads ``batch_idx`` and ``global_step`` in every step, and records the rows that it had trained at each save."""
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
@@ -54,7 +54,7 @@ def train(folder: Path, scheme: str, ckpt_path: Path | None = None, **options: A
     strategy = SCHEMES[scheme](start_method="fork", timeout=timedelta(seconds=60), **options)
     saving = ModelCheckpoint(Path("saved") / scheme, "{step}", every_n_train_steps=SAVED_AT, save_top_k=-1)
     module = Counting(ROWS, () if ckpt_path else (0.02, 0.06))
-    return dealt.train(folder, module, strategy, 2, [] if ckpt_path else [saving], ckpt_path, max_epochs=2)
+    return load_balancing.train(folder, module, strategy, 2, [] if ckpt_path else [saving], ckpt_path, max_epochs=2)
 
 
 if __name__ == "__main__":

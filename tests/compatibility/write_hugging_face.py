@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 import transformers
-from processes import run_processes
+from helpers.forked_ranks import run_processes
 from torch import Tensor, nn
 from write_examples import STORED, copied, is_exact
 

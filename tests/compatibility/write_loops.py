@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from processes import run_processes
+from helpers.forked_ranks import run_processes
 from torch import Tensor, nn
 from write_examples import STORED, copied, is_exact
 

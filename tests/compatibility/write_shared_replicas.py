@@ -12,8 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import forked
 import torch
+from helpers import forked_fit
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -24,7 +24,7 @@ from lightning_gossip import LocalSGDStrategy
 KINDS = ("ddp", "shards")
 
 
-class Adapted(forked.Linear):
+class Adapted(forked_fit.Linear):
     def __init__(self, kind: str) -> None:
         super().__init__()
         torch.manual_seed(0)
@@ -35,7 +35,7 @@ class Adapted(forked.Linear):
             fully_shard(self.layer, mesh=self.device_mesh["member"])
 
 
-class Ends(forked.Recorder):
+class Ends(forked_fit.Recorder):
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         state = {name: v.full_tensor() if isinstance(v, DTensor) else v for name, v in pl_module.state_dict().items()}
         torch.save(state, self.folder / f"rank_{trainer.global_rank}.pt")
@@ -44,7 +44,7 @@ class Ends(forked.Recorder):
 def train(folder: Path, kind: str, **trainer: Any) -> list[dict[str, Any]]:
     """Train for two epochs on four ranks, and return the final replica of each."""
     strategy = LocalSGDStrategy(period=4, start_method="fork", replica_size=2, evaluate="replica")
-    return forked.fit(folder, Adapted(kind), strategy, devices=4, recorder=Ends(folder), max_epochs=2, **trainer)
+    return forked_fit.fit(folder, Adapted(kind), strategy, devices=4, recorder=Ends(folder), max_epochs=2, **trainer)
 
 
 if __name__ == "__main__":

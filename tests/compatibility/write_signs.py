@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import forked
 import torch
-from processes import run_processes
+from helpers import forked_fit
+from helpers.forked_ranks import run_processes
 from torch.utils.data import DataLoader
 from write_examples import STORED, copied, training_state
 
@@ -23,7 +23,7 @@ from lightning_gossip import LocalSGD, LocalSGDStrategy
 COMPRESSED = {"period": "auto", "wire_dtype": "auto"}
 
 
-class Pulled(forked.Linear):
+class Pulled(forked_fit.Linear):
     """Each batch pulls all weights towards its own target near 1."""
 
     def __init__(self):
@@ -36,11 +36,11 @@ class Pulled(forked.Linear):
         return sum((p - 1 - torch.randn(p.shape, generator=noise)).square().sum() for p in self.parameters())
 
     def on_train_start(self):
-        forked.recorded(self)["resumed"] = training_state(self.trainer)
+        forked_fit.recorded(self)["resumed"] = training_state(self.trainer)
 
     def on_train_epoch_end(self):
         self.trainer.save_checkpoint(Path(self.trainer.default_root_dir, "saved.ckpt"))
-        forked.recorded(self)["saved"] = training_state(self.trainer)
+        forked_fit.recorded(self)["saved"] = training_state(self.trainer)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.005)
@@ -49,7 +49,7 @@ class Pulled(forked.Linear):
 def fit(folder, epochs, **options):
     strategy = LocalSGDStrategy(**COMPRESSED, dealt=True, start_method="fork")
     data = {"train": DataLoader(range(120)), "limit_val_batches": 0}
-    return forked.fit(folder, Pulled(), strategy, max_epochs=epochs, **data, **options)
+    return forked_fit.fit(folder, Pulled(), strategy, max_epochs=epochs, **data, **options)
 
 
 def step(replicas, module, batch):

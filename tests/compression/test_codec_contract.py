@@ -5,8 +5,8 @@ import random
 
 import pytest
 import torch
-from extensions import Halves, TopK
-from on_device import device, on_device
+from helpers.extensions import Halves, TopK
+from helpers.on_device import device, on_device
 
 from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.compression.codec import check_codec

@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 import torch
-from forked import Linear, fit, recorded
+from helpers.forked_fit import Linear, fit, recorded
+from helpers.forked_ranks import run_processes
 from lightning.pytorch.callbacks import ModelCheckpoint
-from processes import run_processes
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy

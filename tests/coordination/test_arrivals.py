@@ -13,8 +13,8 @@ from itertools import permutations
 import numpy as np
 import pytest
 import torch
+from helpers.waiting import until
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.arrivals import Arrival, as_text, complete, from_text, outcome

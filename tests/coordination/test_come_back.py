@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from survivors import all_at_once, initial
+from helpers.gossip_failures import all_at_once, initial
+from helpers.waiting import until
 from torch import nn
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.coordination.barrier import tell_clock
 from lightning_gossip.coordination.elastic.claims import claim_rank

@@ -7,9 +7,9 @@ import time
 from datetime import timedelta
 
 import pytest
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import until
 from torch.distributed import HashStore, PrefixStore
-from waiting import until
 
 from lightning_gossip.coordination.actions import ScheduledActions
 from lightning_gossip.coordination.coordinator import Coordinator

@@ -6,9 +6,9 @@ from datetime import timedelta
 
 import pytest
 import torch
-from on_device import busy, counts, device, needs_stand_in, on_device
+from helpers.on_device import busy, counts, device, needs_stand_in, on_device
+from helpers.waiting import until
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.latest_values import LatestValues

@@ -5,7 +5,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from ports import free_port
+from helpers.ports import free_port
 from torch.distributed import DistNetworkError
 
 from lightning_gossip.coordination.store import watch as store_watch

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 import pytest
-from returning import let_all_come_soon
+from helpers.rejoin_common import let_all_come_soon
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic.claims import claim_rank

@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 import torch.distributed as dist
+from helpers.network_nodes import Machines, training
+from helpers.waiting import until
 from lightning.fabric import Fabric
-from machines import Machines, training
 from torch import nn
-from waiting import until
 
 from lightning_gossip import Gossip, LocalSGD, ReplicaFabricStrategy
 from lightning_gossip.__main__ import main

@@ -13,9 +13,9 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from machines import Machines, training
+from helpers.network_nodes import Machines, training
+from helpers.waiting import until
 from torch import nn
-from waiting import until
 
 from lightning_gossip import Gossip
 from lightning_gossip.__main__ import main

@@ -11,8 +11,8 @@ from functools import partial
 
 import psutil
 import pytest
-from machines import Machines, training
-from waiting import until
+from helpers.network_nodes import Machines, training
+from helpers.waiting import until
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.coordination.store.server import VARIABLE, connect

@@ -8,10 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import ranks
-import survivors
 import torch
-from ranks import Rank, run_ranks
+from helpers import gossip_failures, threaded_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 from torch.distributed import HashStore
 
@@ -80,13 +79,15 @@ def _watch(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (actions, queue_client, listener, member_log, peers, heartbeat, poller):
         watching = {**vars(threading), "Lock": Watched, "RLock": Watched, "Condition": Watched}
         monkeypatch.setattr(module, "threading", SimpleNamespace(**watching))
-    for helper in (ranks, survivors):
+    for helper in (threaded_ranks, gossip_failures):
         monkeypatch.setattr(helper, "HashStore", RecordingStore)
 
 
 def test_members_hold_no_lock_during_store_requests() -> None:
-    run = survivors.Run(3, {1: (5, "posted")}, ElasticMixing(0.5), lambda: Schedule("uniform"), steps=12, barriers=(8,))
-    survivors.check(run, run.go())
+    run = gossip_failures.Run(
+        3, {1: (5, "posted")}, ElasticMixing(0.5), lambda: Schedule("uniform"), steps=12, barriers=(8,)
+    )
+    gossip_failures.check(run, run.go())
     assert requests_with_a_lock == []
 
 

@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from datetime import timedelta
 
-from survivors import all_at_once
+from helpers.gossip_failures import all_at_once
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.barrier import Barrier

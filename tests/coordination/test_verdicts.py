@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.waiting import until
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.coordination.elastic import failure_detection
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance

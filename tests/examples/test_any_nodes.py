@@ -9,9 +9,9 @@ from pathlib import PureWindowsPath
 
 import pytest
 import torch
-from fake_images import EXAMPLES
-from processes import run_program
-from tiny_language import tiny_model
+from helpers.fake_images import EXAMPLES
+from helpers.forked_ranks import run_program
+from helpers.tiny_language import tiny_model
 
 from lightning_gossip import RankTensorBoardLogger
 

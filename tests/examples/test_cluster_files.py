@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from pages import ROOT
+from helpers.doc_pages import ROOT
 
 
 @pytest.mark.soak

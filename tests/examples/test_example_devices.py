@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 import torch
-from pages import FENCE, PAGES, ROOT
+from helpers.doc_pages import FENCE, PAGES, ROOT
 
 
 @pytest.fixture

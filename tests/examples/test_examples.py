@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 import torch
-from curves import scalars
-from fake_images import EXAMPLES, idx_files
-from processes import run_program
+from helpers.fake_images import EXAMPLES, idx_files
+from helpers.forked_ranks import run_program
+from helpers.logged_curves import scalars
 from torch import nn
 from torchvision.transforms.functional import crop, hflip, normalize, pad
 

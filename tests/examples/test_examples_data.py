@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from fake_images import EXAMPLES, idx_files, image_folders, random_images
+from helpers.fake_images import EXAMPLES, idx_files, image_folders, random_images
 
 sys.path.insert(0, str(EXAMPLES))
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from processes import run_program
-from tiny_language import texts, tiny_model
+from helpers.forked_ranks import run_program
+from helpers.tiny_language import texts, tiny_model
 
 pytestmark = pytest.mark.forks
 

@@ -15,8 +15,8 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from fake_images import EXAMPLES
-from processes import run_program
+from helpers.fake_images import EXAMPLES
+from helpers.forked_ranks import run_program
 
 sys.path.insert(0, str(EXAMPLES))
 

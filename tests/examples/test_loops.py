@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from environments import ENVIRONMENT
-from ports import free_port
-from processes import run_program
+from helpers.environments import ENVIRONMENT
+from helpers.forked_ranks import run_program
+from helpers.ports import free_port
 
 pytestmark = pytest.mark.forks
 

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 
 import pytest
-from pages import ROOT
+from helpers.doc_pages import ROOT
 
 pytestmark = [pytest.mark.linux, pytest.mark.skipif(not shutil.which("make"), reason="needs make")]
 

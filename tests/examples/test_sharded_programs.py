@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from environments import LEAN
+from helpers.environments import LEAN
+from helpers.forked_ranks import run_processes
+from helpers.ports import free_port
 from lightning.pytorch import LightningModule, Trainer
-from ports import free_port
-from processes import run_processes
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 

@@ -13,9 +13,9 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from environments import LEAN
-from pages import ROOT
-from waiting import until
+from helpers.doc_pages import ROOT
+from helpers.environments import LEAN
+from helpers.waiting import until
 
 pytestmark = [pytest.mark.soak, pytest.mark.launches, pytest.mark.faults, pytest.mark.timeout(400)]
 

@@ -5,13 +5,13 @@ import shutil
 from importlib import import_module
 
 import pytest
-from curves import scalars
-from environments import LEAN
-from fake_images import EXAMPLES
-from launched import Executed
-from processes import run_program
-from running import kill, members
-from tiny_language import tiny_model
+from helpers.environments import LEAN
+from helpers.fake_images import EXAMPLES
+from helpers.forked_ranks import run_program
+from helpers.launched_programs import Executed
+from helpers.logged_curves import scalars
+from helpers.process_list import kill, members
+from helpers.tiny_language import tiny_model
 
 
 def copied(name, folder):

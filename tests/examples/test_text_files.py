@@ -7,7 +7,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from fake_images import EXAMPLES
+from helpers.fake_images import EXAMPLES
 
 sys.path.insert(0, str(EXAMPLES))
 

@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from asynchronous_replay import replay
-from block_rounding import around, to_blocks
-from ranks import Rank, run_ranks
+from helpers.asynchronous_replay import replay
+from helpers.quantization_replay import around, to_blocks
+from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import until
 from torch import nn
-from waiting import until
 
 from lightning_gossip.exchange.asynchronous import peers as peers_module
 from lightning_gossip.exchange.asynchronous.agreement import Message

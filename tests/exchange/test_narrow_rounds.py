@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import torch
-from processes import run_processes
+from helpers.forked_ranks import run_processes
 from torch import nn
 
 from lightning_gossip import DiLoCo, LocalSGD

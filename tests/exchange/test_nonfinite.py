@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-import ranks
 import torch
-from ranks import Rank, run_ranks
+from helpers import threaded_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import Tensor, nn
 
 from lightning_gossip.exchange.stats import NotFinite
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.faults
 
 @pytest.fixture(params=[True, False], ids=["shared memory", "links"], autouse=True)
 def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranks, "SHARED_MEMORY", request.param)
+    monkeypatch.setattr(threaded_ranks, "SHARED_MEMORY", request.param)
 
 
 def parameters(rank: int) -> dict[str, nn.Parameter]:

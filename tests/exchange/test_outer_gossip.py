@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-import ranks as ranks_module
 import torch
-from block_rounding import around, to_blocks
-from outer_replay import OPTIMIZERS, replay_gossip, to_bfloat16
-from ranks import Rank, run_ranks
+from helpers import threaded_ranks as ranks_module
+from helpers.outer_replay import OPTIMIZERS, replay_gossip, to_bfloat16
+from helpers.quantization_replay import around, to_blocks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
 from benchmarks.shared.outer_replay import exactly

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
 from lightning_gossip.exchange.rounds.exchange import Rounds

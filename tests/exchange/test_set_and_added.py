@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from outer_replay import OUTER_STEPS, InnerOptimizer
-from ranks import Rank, run_ranks
+from helpers.outer_replay import OUTER_STEPS, InnerOptimizer
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
 from benchmarks.shared.outer_replay import AllReduced, Gossip

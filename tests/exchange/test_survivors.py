@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from survivors import AT_A_BARRIER, IN_A_STEP, Run, break_link, check
+from helpers.gossip_failures import AT_A_BARRIER, IN_A_STEP, Run, break_link, check
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.schedule import Schedule

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-import ranks
 import torch
-from block_rounding import around, to_blocks
-from ranks import Rank, run_ranks
+from helpers import threaded_ranks
+from helpers.quantization_replay import around, to_blocks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
@@ -32,7 +32,7 @@ RULES: dict[str, MixingRule] = {"elastic": ElasticMixing(0.3), "pull": PullMixin
 
 @pytest.fixture(params=[True, False], ids=["shared memory", "links"], autouse=True)
 def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranks, "SHARED_MEMORY", request.param)
+    monkeypatch.setattr(threaded_ranks, "SHARED_MEMORY", request.param)
 
 
 class NumpyOptimizer:

@@ -6,11 +6,11 @@ import os
 import traceback
 
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.forked_ranks import fork
+from helpers.on_device import Accelerator, counts
+from helpers.ports import free_port
 from lightning.pytorch.callbacks import ModelCheckpoint
-from on_device import Accelerator, counts
-from ports import free_port
-from processes import fork
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -7,11 +7,11 @@ import time
 import numpy as np
 import pytest
 import torch
-from asynchronous_replay import replay
 from gpu_fits import states, train
-from on_device import device, on_device
-from ranks import run_ranks
-from schemes import OUTER_STEP, strategy_of
+from helpers.asynchronous_replay import replay
+from helpers.on_device import device, on_device
+from helpers.schemes import OUTER_STEP, strategy_of
+from helpers.threaded_ranks import run_ranks
 from torch import nn
 
 from lightning_gossip.rules.mixing import ElasticMixing, PullMixing, PushMixing

@@ -9,9 +9,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpu_fits import Counts, Network, loader, started, states, train
+from helpers.on_device import Accelerator, needs_nccl, needs_stand_in, on_device
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import LambdaCallback
-from on_device import Accelerator, needs_nccl, needs_stand_in, on_device
-from schemes import strategy_of
 from torch.distributed.fsdp import fully_shard
 
 from benchmarks.shared.stand_in import nccl

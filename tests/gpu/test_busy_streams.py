@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from on_device import REAL, busy, device, on_device
+from helpers.on_device import REAL, busy, device, on_device
 from torch import Tensor
 from torch.distributed import HashStore
 

@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 import torch
-from forked import Linear, recorded
 from gpu_fits import Network, started, states, train
+from helpers.forked_fit import Linear, recorded
+from helpers.on_device import REAL, Accelerator, busy, device, needs_nccl, needs_stand_in, on_device
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins import MixedPrecision
-from on_device import REAL, Accelerator, busy, device, needs_nccl, needs_stand_in, on_device
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 from benchmarks.shared import stand_in

@@ -6,11 +6,11 @@ import gc
 
 import pytest
 import torch
-from forked import Recorder
 from gpu_fits import Network, train
-from on_device import counts, device, needs_stand_in, on_device
-from ranks import run_ranks
-from schemes import strategy_of
+from helpers.forked_fit import Recorder
+from helpers.on_device import counts, device, needs_stand_in, on_device
+from helpers.schemes import strategy_of
+from helpers.threaded_ranks import run_ranks
 from torch import nn
 
 from benchmarks.shared.stand_in.memory import locked_bytes

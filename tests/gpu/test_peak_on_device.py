@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
-from forked import Recorder, fit
+from helpers.forked_fit import Recorder, fit
+from helpers.on_device import REAL, Accelerator, on_device, take_peak
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
-from on_device import REAL, Accelerator, on_device, take_peak
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 from benchmarks.memory.training import Layers

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from environments import LEAN
+from helpers.environments import LEAN
 
 from benchmarks import ROOT
 from benchmarks.shared import stand_in

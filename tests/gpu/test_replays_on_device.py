@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from forked import Recorder, fit
 from gpu_replay import Batches, Regression, Replicas, flat
+from helpers.forked_fit import Recorder, fit
+from helpers.on_device import REAL, Accelerator, device, on_device
 from lightning.pytorch.callbacks import ModelCheckpoint
-from on_device import REAL, Accelerator, device, on_device
 from torch.utils.data import DataLoader, IterableDataset
 
 from benchmarks.shared.trainer import plain_diloco

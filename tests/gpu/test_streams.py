@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 from gpu_fits import states, train
-from on_device import LIKE_THE_CPU, device, needs_nccl, needs_stand_in, on_device
-from schemes import strategy_of
+from helpers.on_device import LIKE_THE_CPU, device, needs_nccl, needs_stand_in, on_device
+from helpers.schemes import strategy_of
 
 from benchmarks.shared.stand_in import Findings
 

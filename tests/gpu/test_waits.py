@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 import torch
-from forked import Linear, Recorder, fit
-from on_device import Accelerator, counts, needs_stand_in, on_device
-from schemes import strategy_of
+from helpers.forked_fit import Linear, Recorder, fit
+from helpers.on_device import Accelerator, counts, needs_stand_in, on_device
+from helpers.schemes import strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 

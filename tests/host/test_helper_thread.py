@@ -7,7 +7,7 @@ import sys
 import textwrap
 
 import pytest
-from environments import LEAN
+from helpers.environments import LEAN
 
 pytestmark = pytest.mark.processes
 

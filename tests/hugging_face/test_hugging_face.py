@@ -10,10 +10,19 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import fork
+from helpers.forked_ranks import fork
+from helpers.hugging_face_trainers import (
+    assert_equal,
+    loss_of,
+    made,
+    run_ranks,
+    state_of,
+    texts,
+    trainer_of,
+    transformers,
+)
 from torch import Tensor, nn
 from torch.distributed import TCPStore
-from trainers import assert_equal, loss_of, made, run_ranks, state_of, texts, trainer_of, transformers
 
 import lightning_gossip
 from lightning_gossip import DiLoCo, Gossip, LocalSGD

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from processes import fork
-from trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of, transformers
+from helpers.forked_ranks import fork
+from helpers.hugging_face_trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of, transformers
 
 from lightning_gossip import DiLoCo, LocalSGD, ReplicaCallback
 from lightning_gossip.saves.disk import KEY

@@ -10,9 +10,8 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from processes import fork
-from torch.distributed import TCPStore
-from trainers import (
+from helpers.forked_ranks import fork
+from helpers.hugging_face_trainers import (
     AS_DDP,
     assert_equal,
     assert_same_change,
@@ -26,6 +25,7 @@ from trainers import (
     trainer_of,
     transformers,
 )
+from torch.distributed import TCPStore
 
 from lightning_gossip import Gossip, LocalSGD, ReplicaCallback
 

@@ -7,9 +7,9 @@ import signal
 import pytest
 import torch
 import torch.distributed as dist
-from own_nodes import logs_of, run_nodes
+from helpers.hugging_face_trainers import assert_equal, on, state_of, texts, trainer_of
+from helpers.own_nodes import logs_of, run_nodes
 from torch.utils.data import random_split
-from trainers import assert_equal, on, state_of, texts, trainer_of
 
 from lightning_gossip import LocalSGD, ReplicaCallback
 

@@ -4,7 +4,7 @@ import logging
 from logging.handlers import BufferingHandler
 
 import pytest
-from trainers import run_ranks, trainer_of
+from helpers.hugging_face_trainers import run_ranks, trainer_of
 
 from lightning_gossip import LocalSGD, ReplicaCallback
 

@@ -1,8 +1,8 @@
 """Independent processes of Hugging Face's Trainer wait for few round trips, and for none in a step."""
 
 import pytest
-from round_trips import RoundTrips, longest
-from trainers import on, run_ranks, texts, trainer_of
+from helpers.hugging_face_trainers import on, run_ranks, texts, trainer_of
+from helpers.round_trips import RoundTrips, longest
 
 import lightning_gossip
 

@@ -8,9 +8,8 @@ from collections import Counter
 
 import pytest
 import torch
-from processes import fork
-from torch.distributed import TCPStore
-from trainers import (
+from helpers.forked_ranks import fork
+from helpers.hugging_face_trainers import (
     AS_DDP,
     assert_equal,
     assert_same_change,
@@ -22,6 +21,7 @@ from trainers import (
     texts,
     trainer_of,
 )
+from torch.distributed import TCPStore
 
 from lightning_gossip import LocalSGD, ReplicaCallback
 

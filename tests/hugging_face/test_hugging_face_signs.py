@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of
+from helpers.hugging_face_trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of
 
 from lightning_gossip import LocalSGD, ReplicaCallback
 from lightning_gossip.rules import clock

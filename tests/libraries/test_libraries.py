@@ -15,8 +15,8 @@ from statistics import mean
 from typing import Any
 
 import pytest
-from environments import ENVIRONMENT
-from running import kill, members
+from helpers.environments import ENVIRONMENT
+from helpers.process_list import kill, members
 
 BATCHES = {
     "chemprop": (4, 24),

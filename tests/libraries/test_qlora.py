@@ -12,10 +12,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from machines import Machines
+from helpers.hugging_face_trainers import on
+from helpers.network_nodes import Machines
+from helpers.waiting import until
 from torch.distributed import TCPStore
-from trainers import on
-from waiting import until
 
 trl = pytest.importorskip("trl")
 peft = pytest.importorskip("peft")

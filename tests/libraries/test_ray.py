@@ -10,10 +10,10 @@ from importlib.util import find_spec
 from itertools import pairwise
 
 import pytest
-from environments import LEAN
-from machines import Machines
-from pages import ROOT
-from waiting import until
+from helpers.doc_pages import ROOT
+from helpers.environments import LEAN
+from helpers.network_nodes import Machines
+from helpers.waiting import until
 
 from benchmarks.faults import ray_nodes
 

@@ -9,7 +9,7 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
-from trainers import (
+from helpers.hugging_face_trainers import (
     AS_DDP,
     assert_equal,
     assert_same_change,

@@ -6,7 +6,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 

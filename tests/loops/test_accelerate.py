@@ -4,8 +4,8 @@ import warnings
 
 import pytest
 import torch
+from helpers.hugging_face_trainers import made, run_ranks
 from torch import nn
-from trainers import made, run_ranks
 
 from lightning_gossip import LocalSGD
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import run_processes
-from saved import KEY, replica_file, replica_of, stored
-from schemes import SCHEMES
+from helpers.checkpoint_files import KEY, replica_file, replica_of, stored
+from helpers.forked_ranks import run_processes
+from helpers.schemes import SCHEMES
 from torch import nn
 
 from lightning_gossip import DiLoCo, LocalSGD

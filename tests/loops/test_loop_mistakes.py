@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from processes import run_processes
+from helpers.forked_ranks import run_processes
 from torch import nn
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader

@@ -2,9 +2,9 @@
 
 import pytest
 import torch
-from processes import run_processes
-from round_trips import RoundTrips, longest
-from schemes import SCHEMES
+from helpers.forked_ranks import run_processes
+from helpers.round_trips import RoundTrips, longest
+from helpers.schemes import SCHEMES
 
 pytestmark = pytest.mark.forks
 

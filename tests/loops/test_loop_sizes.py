@@ -8,11 +8,11 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from ports import free_port
-from processes import fork, run_processes
+from helpers.forked_ranks import fork, run_processes
+from helpers.ports import free_port
+from helpers.waiting import until
 from torch import nn
 from torch.utils.data import DataLoader
-from waiting import until
 
 from lightning_gossip import LocalSGD
 from lightning_gossip.coordination.store.server import listen

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from asynchronous_replay import replay
-from forked import Linear, fit
+from helpers.asynchronous_replay import replay
+from helpers.forked_fit import Linear, fit
+from helpers.forked_ranks import run_processes
+from helpers.schemes import SCHEMES
 from lightning.fabric import Fabric
 from plain_training import EPOCHS, RANKS, copied, made, share, train
-from processes import run_processes
-from schemes import SCHEMES
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from threaded_loops import (
+from helpers.threaded_loops import (
     AS_A_DONOR,
     AT_A_CONSENSUS,
     EVERY,

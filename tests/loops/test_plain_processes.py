@@ -23,12 +23,12 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from forked import Linear
+from helpers.forked_fit import Linear
+from helpers.forked_ranks import run_processes
+from helpers.waiting import until
 from plain_training import RANKS, copied, made, train
-from processes import run_processes
 from torch.distributed import TCPStore
 from torch.nn.parallel import DistributedDataParallel
-from waiting import until
 
 from lightning_gossip import Gossip
 from lightning_gossip.coordination.stop import DeclaredLost

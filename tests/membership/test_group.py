@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_processes
+from helpers.forked_ranks import run_processes
 
 from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.membership import process_groups as group_of_torch

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.waiting import until
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.header import LinkError

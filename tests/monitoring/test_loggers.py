@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from curves import AsProcess, Connect, scalars
+from helpers.logged_curves import AsProcess, Connect, scalars
 from torch.distributed import HashStore
 
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from curves import scalars
-from environments import LEAN
+from helpers.environments import LEAN
+from helpers.logged_curves import scalars
 from lightning.fabric.utilities.rank_zero import rank_zero_only as fabric_rank_zero_only
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 

@@ -13,7 +13,7 @@ from typing import Any
 import fsspec
 import pytest
 import torch
-from curves import AsProcess, Connect, scalars
+from helpers.logged_curves import AsProcess, Connect, scalars
 from lightning.pytorch import LightningModule, Trainer
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.distributed import HashStore

@@ -11,13 +11,13 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from curves import scalars
-from forked import Linear, fit, regression
-from ports import free_port
-from processes import fork
+from helpers.forked_fit import Linear, fit, regression
+from helpers.forked_ranks import fork
+from helpers.logged_curves import scalars
+from helpers.ports import free_port
+from helpers.waiting import until
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader
-from waiting import until
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.monitoring import shipping

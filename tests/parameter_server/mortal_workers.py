@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from downpour_client import Client
-from shards import Shards
+from helpers.downpour_client import Client
+from helpers.threaded_shards import Shards
+from helpers.waiting import until
 from torch import nn
 from torch.distributed import HashStore
-from waiting import until
 
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 

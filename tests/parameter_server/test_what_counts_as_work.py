@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import Callback
 from lightning.pytorch.core.optimizer import LightningOptimizer
-from schemes import strategy_of
 from torch import Tensor, nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader

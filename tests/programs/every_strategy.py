@@ -15,9 +15,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import lightning.pytorch as pl
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 

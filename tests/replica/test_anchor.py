@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import Tensor, nn
 
 from lightning_gossip.replica.snapshots import anchor

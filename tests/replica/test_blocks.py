@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from block_rounding import to_blocks
+from helpers.quantization_replay import to_blocks
 from torch import Tensor
 
 from lightning_gossip.compression.select import CODECS

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from helpers.collective_bytes import count_collectives, here
 from torch import nn
-from traffic import count_collectives, here
 
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.compression.sparse_sign import SparseSign

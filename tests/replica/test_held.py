@@ -6,9 +6,9 @@ from datetime import timedelta
 
 import pytest
 import torch
-from forked import fit
+from helpers.forked_fit import fit
+from helpers.forked_ranks import fork
 from lightning.pytorch import LightningModule
-from processes import fork
 from torch import nn
 from torch.distributed import TCPStore
 from torch.utils._pytree import tree_leaves

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
 from torch import Tensor, nn
 from torch.distributed import HashStore, PrefixStore
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from on_device import LIKE_THE_CPU, device, on_device, take_peak
-from ranks import run_ranks
+from helpers.on_device import LIKE_THE_CPU, device, on_device, take_peak
+from helpers.threaded_ranks import run_ranks
 from torch import nn
 
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange

@@ -6,8 +6,8 @@ import random
 import numpy as np
 import pytest
 import torch
-from on_device import device, on_device
-from signs_replay import as_signs
+from helpers.on_device import device, on_device
+from helpers.signs_replay import as_signs
 
 from lightning_gossip.compression.select import SIGN_LEVELS, bits_sent
 from lightning_gossip.compression.sparse_sign import SparseSign

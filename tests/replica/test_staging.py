@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import Rank, Script, run_ranks
+from helpers.threaded_ranks import Rank, Script, run_ranks
 from torch import Tensor
 
 from lightning_gossip.exchange.gossip import pairwise

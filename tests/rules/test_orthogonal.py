@@ -1,9 +1,9 @@
 """The orthogonalization of an update, its blocks and its schedule."""
 
 import numpy as np
-import orthogonal_reference as reference
 import pytest
 import torch
+from helpers import orthogonal_reference as reference
 
 from lightning_gossip.rules.orthogonal import blocks, correction, default_gain, is_due, is_matrix, orthogonalize
 

@@ -8,7 +8,7 @@ import os
 
 import pytest
 import torch
-from waiting import until
+from helpers.waiting import until
 
 from lightning_gossip.monitoring.run_folder import METADATA_FILE, write_metadata
 from lightning_gossip.saves import disk

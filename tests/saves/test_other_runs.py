@@ -7,7 +7,7 @@ import signal
 import pytest
 import torch
 import torch.distributed as dist
-from own_nodes import logs_of, run_nodes
+from helpers.own_nodes import logs_of, run_nodes
 
 from lightning_gossip import LocalSGD
 

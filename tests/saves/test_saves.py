@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import run_processes
-from waiting import until
+from helpers.forked_ranks import run_processes
+from helpers.waiting import until
 
 from lightning_gossip.saves.disk import KEY, Disk
 from lightning_gossip.saves.loading import Ranks

@@ -8,14 +8,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from faulty_fits import run
-from forked import Linear, fit, regression
+from helpers.checkpoint_files import replica_of as replica
+from helpers.faulty_fits import run
+from helpers.forked_fit import Linear, fit, regression
+from helpers.process_list import is_running
+from helpers.waiting import until
 from lightning.pytorch.callbacks import Callback
-from running import is_running
-from saved import replica_of as replica
 from torch import Tensor
 from torch.utils.data import DataLoader
-from waiting import until
 
 from lightning_gossip import DownpourStrategy
 from lightning_gossip.trainer.checkpoints import files

@@ -13,9 +13,9 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, fit, recorded, regression
+from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
+from helpers.threaded_ranks import Rank, run_ranks
 from lightning.pytorch.callbacks import ModelCheckpoint
-from ranks import Rank, run_ranks
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 

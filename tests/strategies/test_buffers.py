@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from forked import Linear, fit, recorded, regression
+from helpers.forked_fit import Linear, fit, recorded, regression
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations, prune
 from torch.utils.data import DataLoader

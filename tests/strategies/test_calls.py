@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from faulty_fits import Fault
-from forked import Linear, Recorder, fit
+from helpers.faulty_fits import Fault
+from helpers.forked_fit import Linear, Recorder, fit
 from lightning.pytorch.callbacks import Callback
 
 import lightning_gossip

@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import yaml
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
 from lightning.pytorch.cli import LightningCLI
 from torch.utils.data import DataLoader
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.distributed as dist
-from forked import Linear, fit
-from processes import run_processes
-from schemes import BY_STEPS, strategy_of
+from helpers.forked_fit import Linear, fit
+from helpers.forked_ranks import run_processes
+from helpers.schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 

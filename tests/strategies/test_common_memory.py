@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 import torch
-from forked import Linear, fit, recorded, regression
-from schemes import strategy_of
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.schemes import strategy_of
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 

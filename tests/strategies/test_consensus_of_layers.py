@@ -10,10 +10,10 @@ import logging
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import fit, recorded, regression
+from helpers.forked_fit import fit, recorded, regression
+from helpers.forked_ranks import run_processes
+from helpers.schemes import BY_STEPS, strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from processes import run_processes
-from schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 

@@ -16,12 +16,12 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from faulty_fits import History, OnceOnly, Pace, run
-from forked import Linear, fit
+from helpers.faulty_fits import History, OnceOnly, Pace, run
+from helpers.forked_fit import Linear, fit
+from helpers.lightning_modules import Slopes
+from helpers.on_device import LIKE_THE_CPU, Accelerator, needs_nccl, on_device
+from helpers.schemes import BY_STEPS, BY_THE_CLOCK, strategy_of
 from lightning.pytorch.callbacks import Callback
-from modules import Slopes
-from on_device import LIKE_THE_CPU, Accelerator, needs_nccl, on_device
-from schemes import BY_STEPS, BY_THE_CLOCK, strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 

@@ -8,11 +8,11 @@ from datetime import timedelta
 import numpy as np
 import pytest
 import torch
-from extensions import SOURCES, DecayingAlpha, Halves, TopK, Torus
-from forked import Linear, fit, recorded, regression
+from helpers.extensions import SOURCES, DecayingAlpha, Halves, TopK, Torus
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.forked_ranks import run_processes
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from processes import run_processes
 from torch.utils.data import DataLoader
 
 from lightning_gossip import (

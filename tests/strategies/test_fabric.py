@@ -7,10 +7,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from environments import LEAN
-from launched import PROGRAMS, Forked
-from running import kill, members
-from waiting import until
+from helpers.environments import LEAN
+from helpers.launched_programs import PROGRAMS, Forked
+from helpers.process_list import kill, members
+from helpers.waiting import until
 
 from lightning_gossip import ReplicaFabricStrategy
 

@@ -8,10 +8,10 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, fit, recorded, regression
+from helpers.checkpoint_files import stored
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
-from saved import stored
-from schemes import strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 

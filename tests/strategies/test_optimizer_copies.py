@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 import torch
-from forked import Linear, fit, regression
-from modules import LR, Slopes
-from processes import run_processes
-from schemes import BY_STEPS, strategy_of
+from helpers.forked_fit import Linear, fit, regression
+from helpers.forked_ranks import run_processes
+from helpers.lightning_modules import LR, Slopes
+from helpers.schemes import BY_STEPS, strategy_of
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader

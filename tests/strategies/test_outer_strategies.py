@@ -10,9 +10,9 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 import lightning_gossip

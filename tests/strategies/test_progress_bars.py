@@ -4,10 +4,10 @@ import re
 
 import pytest
 import torch.distributed as dist
-from faulty_fits import Fault, run
-from forked import Linear, fit, regression
+from helpers.faulty_fits import Fault, run
+from helpers.forked_fit import Linear, fit, regression
+from helpers.schemes import SCHEMES
 from lightning.pytorch.callbacks import ProgressBar, RichProgressBar, TQDMProgressBar
-from schemes import SCHEMES
 from torch.utils.data import DataLoader, DistributedSampler
 
 pytestmark = pytest.mark.forks

@@ -10,10 +10,10 @@ from itertools import cycle
 import numpy as np
 import pytest
 import torch
-from forked import Linear, fit, recorded
+from helpers.forked_fit import Linear, fit, recorded
+from helpers.forked_ranks import run_processes
+from helpers.signs_replay import as_signs
 from lightning.pytorch.callbacks import ModelCheckpoint
-from processes import run_processes
-from signs_replay import as_signs
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from faulty_fits import Fault
-from forked import Recorder, fit, regression
+from helpers.faulty_fits import Fault
+from helpers.forked_fit import Recorder, fit, regression
+from helpers.lightning_modules import Rich
+from helpers.process_list import running
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from modules import Rich
-from running import running
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from faulty_fits import Fault, OnceOnly, Pace, check, run
-from forked import Linear, regression
+from helpers.faulty_fits import Fault, OnceOnly, Pace, check, run
+from helpers.forked_fit import Linear, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from schemes import strategy_of
 from torch import Tensor
 from torch.utils.data import DataLoader
 

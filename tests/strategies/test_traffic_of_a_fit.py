@@ -8,10 +8,10 @@ import signal
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import fit, recorded
+from helpers.collective_bytes import count_collectives, here
+from helpers.forked_fit import fit, recorded
 from torch import nn
 from torch.utils.data import DataLoader
-from traffic import count_collectives, here
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.replica.consensus import narrow

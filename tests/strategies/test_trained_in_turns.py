@@ -9,10 +9,10 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, fit, recorded
+from helpers.forked_fit import Linear, fit, recorded
+from helpers.forked_ranks import run_processes
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from processes import run_processes
-from schemes import strategy_of
 from torch import Tensor, nn
 
 from lightning_gossip import (

@@ -15,9 +15,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
-from environments import LEAN
-from ports import free_port
-from waiting import until
+from helpers.environments import LEAN
+from helpers.ports import free_port
+from helpers.waiting import until
 
 from lightning_gossip import __version__
 from lightning_gossip.__main__ import main

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 import torch
-from machines import Machines
+from helpers.network_nodes import Machines
 
 from lightning_gossip.__main__ import main
 

@@ -17,11 +17,11 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from environments import ENVIRONMENT
-from ports import free_port
-from running import is_running, kill
-from tiny_language import tiny_model
-from waiting import until
+from helpers.environments import ENVIRONMENT
+from helpers.ports import free_port
+from helpers.process_list import is_running, kill
+from helpers.tiny_language import tiny_model
+from helpers.waiting import until
 
 ROOT, OTHER_PYTHON = Path(__file__).parents[2], os.environ.get("TEST_OTHER_PYTHON")
 HALFWAY, PATIENCE = 100, 900

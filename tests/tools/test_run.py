@@ -13,9 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from helpers.ports import free_port
+from helpers.waiting import until
 from one_port import FIT, JOIN, LOOP, PLAIN, SECRET, Member, launchers, runs, send
-from ports import free_port
-from waiting import until
 
 from lightning_gossip import __main__, __version__
 from lightning_gossip.host import addresses, forwarding, systems

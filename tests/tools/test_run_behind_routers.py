@@ -14,12 +14,12 @@ from functools import partial
 
 import pytest
 import torch
-from environments import ENVIRONMENT
-from machines import Machines
+from helpers.doc_pages import FENCE, ROOT
+from helpers.environments import ENVIRONMENT
+from helpers.network_nodes import Machines
+from helpers.tiny_language import texts, tiny_model
+from helpers.waiting import until
 from one_port import FIT, JOIN, LOOP, SECRET, Command
-from pages import FENCE, ROOT
-from tiny_language import texts, tiny_model
-from waiting import until
 
 from lightning_gossip.tools.run.tunnels import ports_at
 

@@ -11,10 +11,10 @@ from functools import partial
 
 import pytest
 import torch
-from environments import LEAN
+from helpers.environments import LEAN
+from helpers.ports import free_port
+from helpers.waiting import until
 from one_port import GATED, JOIN, SECRET, STAGED, fork_here, launchers, runs
-from ports import free_port
-from waiting import until
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.run import ranks

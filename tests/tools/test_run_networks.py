@@ -10,10 +10,10 @@ from functools import partial
 
 import pytest
 import torch
-from environments import LEAN
-from machines import Machines
+from helpers.environments import LEAN
+from helpers.network_nodes import Machines
+from helpers.waiting import until
 from one_port import GATED, JOIN, LOOP, PLAIN, SECRET, launchers
-from waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.timeout(600)]
 

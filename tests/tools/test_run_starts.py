@@ -7,9 +7,9 @@ import time
 
 import pytest
 import torch
-from environments import LEAN
+from helpers.doc_pages import FENCE, ROOT
+from helpers.environments import LEAN
 from one_port import GATED, JOIN, LOOP, PLAIN, SECRET, STAGED, launchers
-from pages import FENCE, ROOT
 
 from lightning_gossip.__main__ import main
 

@@ -4,8 +4,8 @@ import time
 
 import lightning.pytorch as pl
 import torch
-from dealt import Numbered
-from forked import Linear, Recorder, recorded, regression
+from helpers.forked_fit import Linear, Recorder, recorded, regression
+from helpers.load_balancing import Numbered
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import Logger
 from torch.utils.data import DataLoader, IterableDataset

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from forked import Linear, Recorder
+from helpers.forked_fit import Linear, Recorder
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor

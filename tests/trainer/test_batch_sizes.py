@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import lightning.pytorch as pl
 import pytest
 import torch
-from dealt import TIMEOUT, Numbered
-from faulty_fits import OnceOnly
-from forked import Linear, Recorder, recorded, regression
+from helpers.faulty_fits import OnceOnly
+from helpers.forked_fit import Linear, Recorder, recorded, regression
+from helpers.load_balancing import TIMEOUT, Numbered
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 

@@ -17,13 +17,13 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from environments import LEAN
-from forked import Linear, Recorder, fit, regression
+from helpers.checkpoint_files import replica_file, replica_of
+from helpers.environments import LEAN
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.lightning_modules import Noisy
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
-from modules import Noisy
-from saved import replica_file, replica_of
-from schemes import strategy_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip.saves.disk import resolved
@@ -188,7 +188,7 @@ LOAD = """
 import sys
 sys.modules["lightning_gossip"] = None  # importing it fails
 import torch
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
 x, y = regression().tensors
 for path in sys.argv[1:]:
     module = Linear.load_from_checkpoint(path, weights_only=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from forked import Linear, Recorder, fit
+from helpers.forked_fit import Linear, Recorder, fit
+from helpers.on_device import Accelerator, on_device, take_peak
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
-from on_device import Accelerator, on_device, take_peak
 from torch import nn
 
 from lightning_gossip import DiLoCoStrategy

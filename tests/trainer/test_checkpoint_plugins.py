@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from forked import Linear, fit, recorded
+from helpers.forked_fit import Linear, fit, recorded
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 

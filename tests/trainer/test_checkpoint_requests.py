@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dealt import TIMEOUT, Numbered, Walk, alike, downpour, samples, train
-from forked import Linear, fit
+from helpers.forked_fit import Linear, fit
+from helpers.load_balancing import TIMEOUT, Numbered, Walk, alike, downpour, samples, train
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
-from schemes import strategy_of
 from torch.utils.data import DataLoader, Subset
 
 from lightning_gossip import ElasticGossipStrategy

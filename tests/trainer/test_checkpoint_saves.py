@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 import torch
-from forked import fit
+from helpers.checkpoint_files import replica_of
+from helpers.forked_fit import fit
+from helpers.lightning_modules import Noisy
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from modules import Noisy
-from saved import replica_of
-from schemes import strategy_of
 
 from lightning_gossip.trainer.checkpoints import files
 from lightning_gossip.trainer.internals import ranks

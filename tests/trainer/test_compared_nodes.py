@@ -6,8 +6,8 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from forked import Linear, regression
-from own_nodes import logs_of, run_nodes
+from helpers.forked_fit import Linear, regression
+from helpers.own_nodes import logs_of, run_nodes
 from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, random_split
 
 from lightning_gossip import LocalSGD, LocalSGDStrategy

@@ -9,10 +9,10 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, regression
+from helpers.forked_fit import Linear, Recorder, regression
+from helpers.schemes import strategy_of
+from helpers.threaded_ranks import Rank, run_ranks
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
-from ranks import Rank, run_ranks
-from schemes import strategy_of
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy

@@ -2,8 +2,8 @@
 
 import pytest
 import torch
-from awkward_sizes import Script, auto, batches_of, samples_in, train
-from processes import run_processes
+from helpers.awkward_sizes import Script, auto, batches_of, samples_in, train
+from helpers.forked_ranks import run_processes
 from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_gossip import LocalSGD

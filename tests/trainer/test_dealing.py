@@ -12,8 +12,8 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from dealt import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, late_batches, samples, train
-from forked import recorded
+from helpers.forked_fit import recorded
+from helpers.load_balancing import SLOW, Numbered, Plain, Rows, Walk, batches, downpour, late_batches, samples, train
 from lightning.pytorch.callbacks import LearningRateFinder
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SubsetRandomSampler
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from dealt import SLOW, Walk, alike, batches, downpour, samples, train
-from forked import recorded
+from helpers.forked_fit import recorded
+from helpers.load_balancing import SLOW, Walk, alike, batches, downpour, samples, train
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from schemes import strategy_of
 
 pytestmark = pytest.mark.forks
 

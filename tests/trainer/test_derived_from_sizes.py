@@ -6,8 +6,8 @@ import warnings
 
 import pytest
 import torch
-from awkward_sizes import Script, auto, batches_of, samples_in, train, trainer_for
-from processes import run_processes
+from helpers.awkward_sizes import Script, auto, batches_of, samples_in, train, trainer_for
+from helpers.forked_ranks import run_processes
 from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_gossip import LocalSGD

@@ -8,11 +8,11 @@ from pathlib import Path
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, fit, regression
+from helpers.forked_fit import Linear, fit, regression
+from helpers.own_nodes import logs_of, run_nodes
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from own_nodes import logs_of, run_nodes
-from schemes import strategy_of
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
 

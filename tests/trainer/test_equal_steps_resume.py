@@ -1,7 +1,7 @@
 """A script that gets equal steps continues a resumed epoch where it was saved, on any number of ranks."""
 
 import pytest
-from awkward_sizes import EqualSteps, batches_of, samples_in, train
+from helpers.awkward_sizes import EqualSteps, batches_of, samples_in, train
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 
 pytestmark = [

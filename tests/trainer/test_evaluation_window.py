@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
-from forked import Linear, Recorder, fit, recorded, regression
+from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.trainer import call
 from torch import Tensor

@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 import torch
 from beside_ddp import Program, Stream, run
-from dealt import Numbered
-from forked import Linear, recorded
+from helpers.forked_fit import Linear, recorded
+from helpers.load_balancing import Numbered
+from helpers.schemes import strategy_of
 from lightning.pytorch import callbacks as known
 from lightning.pytorch.callbacks import Callback, LambdaCallback, LearningRateFinder, ModelCheckpoint
-from schemes import strategy_of
 from torch.utils.data import DataLoader, Sampler, WeightedRandomSampler
 
 pytestmark = pytest.mark.forks

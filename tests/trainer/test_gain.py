@@ -12,10 +12,10 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
+from helpers.forked_ranks import fork
+from helpers.ports import free_port
 from lightning.pytorch.loggers import TensorBoardLogger
-from ports import free_port
-from processes import fork
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.utils.data import DataLoader
 

@@ -8,12 +8,12 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from faulty_fits import OnceOnly, Pace, run, surviving
-from forked import Linear, recorded, regression
+from helpers.faulty_fits import OnceOnly, Pace, run, surviving
+from helpers.forked_fit import Linear, recorded, regression
+from helpers.waiting import until
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
-from waiting import until
 
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination import arrivals

@@ -7,8 +7,8 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from beside_ddp import Program, run
+from helpers.schemes import strategy_of
 from lightning.pytorch import callbacks as known
-from schemes import strategy_of
 from torch import nn
 
 from lightning_gossip import GossipMonitor

@@ -5,10 +5,10 @@ import signal
 
 import lightning.pytorch as pl
 import pytest
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
+from helpers.forked_ranks import run_processes
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import CombinedLoader
-from processes import run_processes
 from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy

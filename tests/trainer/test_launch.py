@@ -1,7 +1,7 @@
 """Real processes: every way to start them, and every way in which they end.
 
 These tests cover what happens between processes: launchers, signals, exit codes, and that no process remains. All other
-tests run ranks as threads (ranks.py) or as forks (forked.py).
+tests run ranks as threads (threaded_ranks.py) or as forks (forked_fit.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 import torch
-from launched import Ended, Process, Program, wait_for
+from helpers.launched_programs import Ended, Process, Program, wait_for
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from environments import LEAN
+from helpers.environments import LEAN
 
 from lightning_gossip.trainer import distribution
 from lightning_gossip.trainer.internals import names as lightning_names
@@ -150,7 +150,7 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
     ],
 )
 def test_a_part_of_the_suite_passes_with_the_other_distribution(part: str) -> None:
-    command = [sys.executable, "-m", "pytest", "-x", "-p", "other_lightning", str(TESTS / part)]
+    command = [sys.executable, "-m", "pytest", "-x", "-p", "helpers.other_lightning", str(TESTS / part)]
     environment = LEAN | {"PYTHONPATH": f"{TESTS}:{LEAN['PYTHONPATH']}"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=550, check=False)
     assert done.returncode == 0, done.stdout[-5000:]

@@ -12,10 +12,10 @@ import time
 import pytest
 import torch
 from beside_ddp import Program, Stream, run, weights
-from dealt import Numbered
-from forked import Linear, recorded
+from helpers.forked_fit import Linear, recorded
+from helpers.load_balancing import Numbered
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
-from schemes import strategy_of
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 pytestmark = pytest.mark.forks

@@ -14,8 +14,8 @@ from typing import Any
 
 import lightning.pytorch as pl
 import pytest
-from environments import LEAN
-from forked import Linear, fit, regression
+from helpers.environments import LEAN
+from helpers.forked_fit import Linear, fit, regression
 from lightning.pytorch.strategies import DDPStrategy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader

@@ -8,12 +8,12 @@ from datetime import timedelta
 
 import pytest
 import torch
-from dealt import Numbered, Rows, Walk, downpour, train
-from forked import recorded
+from helpers.forked_fit import recorded
+from helpers.load_balancing import Numbered, Rows, Walk, downpour, train
+from helpers.schemes import strategy_of
+from helpers.waiting import until
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint, Timer
-from schemes import strategy_of
 from torch.utils.data import DataLoader, Sampler, Subset, SubsetRandomSampler, WeightedRandomSampler
-from waiting import until
 
 from lightning_gossip.batches.sampler import mark_of_draws
 
@@ -273,7 +273,7 @@ def test_a_stream_that_ends_keeps_fixed_shares_from_then_on(tmp_path):
         (
             Walk(24),
             {"reload_dataloaders_every_n_epochs": 1},
-            r"With `dealt=True` a slow rank passes steps .* dealt.py:\d+ reads `batch_idx`. Remove",
+            r"With `dealt=True` a slow rank passes steps .* load_balancing.py:\d+ reads `batch_idx`. Remove",
         ),
         (Reduces(24), {}, r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"),
     ],

@@ -13,11 +13,11 @@ from pathlib import Path
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.checkpoint_files import KEY, replica_of
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
-from saved import KEY, replica_of
-from schemes import strategy_of
 from torch import nn
 from torch.utils.data import DataLoader
 

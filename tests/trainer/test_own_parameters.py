@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
-from environments import LEAN
-from forked import Linear, Recorder, fit
+from helpers.environments import LEAN
+from helpers.forked_fit import Linear, Recorder, fit
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch import nn
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import torch
-from environments import LEAN
-from forked import Linear, fit, recorded, regression
+from helpers.environments import LEAN
+from helpers.forked_fit import Linear, fit, recorded, regression
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.callbacks import Callback, EMAWeightAveraging, ModelCheckpoint
 from torch.utils.data import DataLoader

@@ -7,7 +7,7 @@ import sys
 
 import lightning.pytorch as pl
 import pytest
-from environments import LEAN
+from helpers.environments import LEAN
 
 from lightning_gossip.host.import_hook import AfterImport
 from lightning_gossip.trainer.registration import STRATEGIES, register_with_lightning

@@ -9,11 +9,11 @@ import lightning.pytorch as pl
 import psutil
 import pytest
 import torch.distributed as dist
-from forked import Linear, regression
-from processes import run_processes
+from helpers.forked_fit import Linear, regression
+from helpers.forked_ranks import run_processes
+from helpers.waiting import until
 from torch.distributed import Store
 from torch.utils.data import DataLoader
-from waiting import until
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
 from lightning_gossip.coordination.store import connections

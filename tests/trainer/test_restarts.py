@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from restarting import run_attempts
+from helpers.torchrun_restarts import run_attempts
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 

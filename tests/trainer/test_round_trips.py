@@ -6,10 +6,10 @@ from pathlib import PurePath
 
 import pytest
 import torch
-from forked import Linear, fit, recorded, regression
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.round_trips import RoundTrips, longest
+from helpers.schemes import SCHEMES, strategy_of
 from lightning.pytorch.callbacks import ModelCheckpoint
-from round_trips import RoundTrips, longest
-from schemes import SCHEMES, strategy_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy

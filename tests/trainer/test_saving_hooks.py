@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import torch
-from forked import Linear, fit, regression
+from helpers.checkpoint_files import replica_of
+from helpers.forked_fit import Linear, fit, regression
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.plugins import Precision
-from saved import replica_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy

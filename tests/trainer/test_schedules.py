@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
-from dealt import TIMEOUT, Numbered, Walk, downpour, train
-from faulty_fits import OnceOnly
-from forked import recorded
+from helpers.faulty_fits import OnceOnly
+from helpers.forked_fit import recorded
+from helpers.load_balancing import TIMEOUT, Numbered, Walk, downpour, train
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Subset

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from environments import LEAN
+from helpers.environments import LEAN
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 
@@ -19,7 +19,7 @@ import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback
 from torch.utils.data import DataLoader
 sys.path.append(sys.argv[1])
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 class Loss(Callback):

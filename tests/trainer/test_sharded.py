@@ -9,13 +9,13 @@ from functools import partialmethod
 
 import pytest
 import torch
-from forked import fit, regression
+from helpers.checkpoint_files import stored
+from helpers.forked_fit import fit, regression
+from helpers.forked_ranks import run_processes
+from helpers.schemes import SCHEMES, strategy_of
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.strategies import ModelParallelStrategy
-from processes import run_processes
-from saved import stored
-from schemes import SCHEMES, strategy_of
 from sharded_network import Network, Steps, whole_state
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 import torch
-from forked import fit, regression
+from helpers.forked_fit import fit, regression
 from lightning.pytorch import Trainer
 from sharded_network import Network, Steps
 from torch import nn

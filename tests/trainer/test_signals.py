@@ -13,10 +13,10 @@ from typing import Any
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, fit, regression
+from helpers.checkpoint_files import replica_of
+from helpers.forked_fit import Linear, fit, regression
 from lightning.fabric.plugins.environments import LightningEnvironment, SLURMEnvironment
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
-from saved import replica_of
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy

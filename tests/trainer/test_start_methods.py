@@ -11,10 +11,10 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
-import forked
 import lightning.pytorch as pl
 import pytest
 import torch
+from helpers import forked_fit
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies.launchers import subprocess_script
 
@@ -25,12 +25,12 @@ from lightning_gossip.trainer.launch.launchers import ReplicaSubprocessLauncher
 pytestmark = pytest.mark.processes  # not `forks`: a forked store cannot share the tensors of started ranks
 
 
-class Started(forked.Linear):
+class Started(forked_fit.Linear):
     """Records what the rank's process has from the launching one."""
 
     def on_train_start(self) -> None:
         here = {name: os.environ.get(name) for name in ("SET_LATER", "SET_EARLIER", "PL_GLOBAL_SEED")}
-        forked.recorded(self)["inherited"] = (here, os.getcwd(), torch.backends.cudnn.benchmark)
+        forked_fit.recorded(self)["inherited"] = (here, os.getcwd(), torch.backends.cudnn.benchmark)
 
 
 @pytest.mark.cases("forkserver-1")
@@ -53,7 +53,7 @@ def test_ranks_continue_from_the_launching_process_and_return_the_weights(
         start_method=start_method, min_replicas=min_replicas, timeout=timedelta(seconds=60), evaluate="replica"
     )
     module = Started()
-    ranks = forked.fit(tmp_path, module, strategy, max_epochs=1)
+    ranks = forked_fit.fit(tmp_path, module, strategy, max_epochs=1)
     variables = {"SET_LATER": "for the ranks", "SET_EARLIER": None, "PL_GLOBAL_SEED": "5"}
     assert [rank["inherited"] for rank in ranks] == [(variables, str(tmp_path), True)] * 2
     returned = module.state_dict()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from dealt import Walk, alike, batches, downpour, train
+from helpers.load_balancing import Walk, alike, batches, downpour, train
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor, nn
 

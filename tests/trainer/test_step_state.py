@@ -24,9 +24,9 @@ import numpy as np
 import pytest
 import torch
 import torchmetrics
-from awkward_sizes import Script, auto, train
 from beside_ddp import Program
-from forked import Recorder
+from helpers.awkward_sizes import Script, auto, train
+from helpers.forked_fit import Recorder
 from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from environments import LEAN
-from launched import PROGRAMS, Ended, Process, Program, wait_for
-from ports import free_port
-from running import members
+from helpers.environments import LEAN
+from helpers.launched_programs import PROGRAMS, Ended, Process, Program, wait_for
+from helpers.ports import free_port
+from helpers.process_list import members
 
 from lightning_gossip.coordination.store.server import VARIABLE
 from lightning_gossip.trainer.checkpoints import files
@@ -223,7 +223,7 @@ from datetime import timedelta
 import lightning.pytorch as pl
 from torch.utils.data import DataLoader
 sys.path.append(sys.argv[1])
-from forked import Linear, regression
+from helpers.forked_fit import Linear, regression
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
 
 timeout = timedelta(seconds=60)

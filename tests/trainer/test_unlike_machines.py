@@ -8,11 +8,11 @@ import signal
 import lightning.pytorch as pl
 import pytest
 import torch
-from forked import Linear, Recorder, fit, regression
+from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.forked_ranks import fork, run_processes
+from helpers.ports import free_port
+from helpers.threaded_ranks import Script
 from lightning.fabric import Fabric
-from ports import free_port
-from processes import fork, run_processes
-from ranks import Script
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 from torch.utils.data import DataLoader
 

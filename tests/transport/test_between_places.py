@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from environments import LEAN
-from machines import Machines
-from pages import FENCE, ROOT
-from waiting import until
+from helpers.doc_pages import FENCE, ROOT
+from helpers.environments import LEAN
+from helpers.network_nodes import Machines
+from helpers.waiting import until
 
 from benchmarks.shared.namespaces import NetworkUnavailable
 
@@ -40,7 +40,7 @@ PROGRAM = """
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from machines import DataLoader, Drift, over_links, pl
+from helpers.network_nodes import DataLoader, Drift, over_links, pl
 SILENCE = timedelta(minutes=2)
 ElasticGossipStrategy = partial(over_links, "elastic")
 Trainer = partial(pl.Trainer, barebones=True, max_epochs=1)

@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 import torch
-from machines import Machines, training
-from waiting import until
+from helpers.network_nodes import Machines, training
+from helpers.waiting import until
 
 pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(300)]
 

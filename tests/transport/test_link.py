@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import Rank, run_ranks
+from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import until
 from torch import nn
 from torch.distributed import HashStore, PrefixStore, TCPStore
-from waiting import until
 
 from lightning_gossip.host.systems import uses_libuv
 from lightning_gossip.rules.mixing import ElasticMixing

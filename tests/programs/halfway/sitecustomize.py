@@ -1,4 +1,4 @@
-"""Observe an unchanged training script: count its optimizer steps, and pause after step `PAUSE_AT` until `go` exists."""
+"""Observe an unchanged script: count its optimizer steps, and pause after step `PAUSE_AT` until `go` exists."""
 
 import json
 import os

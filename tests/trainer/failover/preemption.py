@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from helpers.ports import free_port
+from helpers.waiting import until
 from lightning.pytorch.profilers import Profiler
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
-from ports import free_port
-from waiting import until
 
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.store import server

@@ -7,10 +7,10 @@ from datetime import timedelta
 import lightning.pytorch as pl
 import torch
 import torch.utils.tensorboard  # once, and not in every forked rank
+from helpers.schemes import SCHEMES, strategy_of
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from preemption import PATIENCE, RANKS
-from schemes import SCHEMES, strategy_of
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import SumMetric

@@ -5,7 +5,7 @@ from statistics import fmean
 
 import pytest
 import torch
-from curves import scalars
+from helpers.logged_curves import scalars
 from preemption import RANKS, Preemption, run_preempted
 from realistic import BATCH_SIZE, HELD_OUT, Classifier, Script, dataset, logged
 from torch.utils.data import BatchSampler, DistributedSampler

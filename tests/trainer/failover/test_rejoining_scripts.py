@@ -2,12 +2,12 @@
 
 import pytest
 import torch
+from helpers.schemes import strategy_of
+from helpers.waiting import until
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from preemption import PATIENCE, Preemption, run_preempted
 from realistic import Classifier, Script, dataset, held_out, logged
-from schemes import strategy_of
 from torch.utils.data import DataLoader
-from waiting import until
 
 from lightning_gossip.coordination import arrivals
 

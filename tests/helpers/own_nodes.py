@@ -10,7 +10,8 @@ import traceback
 
 import torch
 import torch.distributed as dist
-from processes import fork
+
+from helpers.forked_ranks import fork
 
 
 def run_nodes(folder, disks, body):

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from processes import run_processes
 from torch import Tensor
 
 import lightning_gossip
+from helpers.forked_ranks import run_processes
 
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("accelerate")

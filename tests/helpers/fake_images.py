@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def random_images(samples: int, channels: int, size: int, seed: int) -> tuple[Tensor, Tensor]:

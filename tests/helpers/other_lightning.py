@@ -1,4 +1,4 @@
-"""A pytest plugin, `-p other_lightning`: run the tests with `pytorch_lightning` instead of `lightning`.
+"""A pytest plugin, `-p helpers.other_lightning`: run the tests with `pytorch_lightning` instead of `lightning`.
 
 The package's classes use it, and imports of `lightning.pytorch` and `lightning.fabric` in tests return its modules.
 """

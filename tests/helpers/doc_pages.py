@@ -7,7 +7,7 @@ from pathlib import Path
 
 from docs import measured
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 
 
 PAGES = [str(page.relative_to(ROOT)) for page in measured.PAGES]

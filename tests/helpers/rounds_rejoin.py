@@ -12,10 +12,10 @@ from functools import reduce
 from typing import Any
 
 import numpy as np
-from returning import Rejoining, Stay, WithReturns
-from round_survivors import SHAPES, Mortal, Run, check_kept, initial, update
 from torch import Tensor, nn
 
+from helpers.rejoin_common import Rejoining, Stay, WithReturns
+from helpers.rounds_failures import SHAPES, Mortal, Run, check_kept, initial, update
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.admission import ADMISSION, admit_together
 from lightning_gossip.rules.fragments import strided

@@ -12,10 +12,10 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from forked import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback
 from torch.utils.data import DataLoader
 
+from helpers.forked_fit import Linear, Recorder, fit, regression
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.trainer.checkpoints import files
 

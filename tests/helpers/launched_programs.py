@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
-from environments import ENVIRONMENT, LEAN
-from ports import free_port
-from running import kill, members
-from saved import replica_of
 
+from helpers.checkpoint_files import replica_of
+from helpers.environments import ENVIRONMENT, LEAN
+from helpers.ports import free_port
+from helpers.process_list import kill, members
 from lightning_gossip.trainer.checkpoints import files
 
-PROGRAMS = Path(__file__).parent / "programs"
+PROGRAMS = Path(__file__).parents[1] / "programs"
 HANGS_AFTER = 150
 """Seconds for a program to start or to end. On a busy machine, the imports of spawned ranks alone take a minute."""
 

@@ -1,8 +1,8 @@
 """The examples of docs/extending.md, and a user's codec without error feedback."""
 
 import torch
-from pages import FENCE, ROOT
 
+from helpers.doc_pages import FENCE, ROOT
 from lightning_gossip import Codec
 
 SOURCES = [found["body"] for found in FENCE.finditer((ROOT / "docs/extending.md").read_text(encoding="utf-8"))]

@@ -5,13 +5,13 @@ from datetime import timedelta
 
 import lightning.pytorch as pl
 import torch
-from forked import Recorder, recorded
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
+from helpers.forked_fit import Recorder, recorded
 from lightning_gossip import LocalSGDStrategy
 
 

@@ -7,10 +7,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from downpour_client import Client
-from ranks import Rank
 from torch.distributed import HashStore, Store
 
+from helpers.downpour_client import Client
+from helpers.threaded_ranks import Rank
 from lightning_gossip.parameter_server.server.accept import ShardServer
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.transport.link import link_device

@@ -9,11 +9,11 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from forked import Linear, Recorder, recorded, regression
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from helpers.forked_fit import Linear, Recorder, recorded, regression
 from lightning_gossip import DownpourStrategy
 
 TIMEOUT = timedelta(seconds=30)

@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from environments import LEAN
 from lightning.pytorch.utilities import rank_zero_only
-from ports import free_port
-from processes import fork
-from running import kill, members, running
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
-from waiting import until
 
-PROGRAMS = Path(__file__).parent / "programs"
+from helpers.environments import LEAN
+from helpers.forked_ranks import fork
+from helpers.ports import free_port
+from helpers.process_list import kill, members, running
+from helpers.waiting import until
+
+PROGRAMS = Path(__file__).parents[1] / "programs"
 RANKS = 2
 LONG = 170.0  # seconds
 

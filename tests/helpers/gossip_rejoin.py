@@ -9,10 +9,10 @@ import time
 from dataclasses import dataclass
 
 import numpy as np
-from returning import Rejoining, Stay, WithReturns
-from survivors import Mortal, Run, initial, update
 from torch import nn
 
+from helpers.gossip_failures import Mortal, Run, initial, update
+from helpers.rejoin_common import Rejoining, Stay, WithReturns
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 
 OF_A_DONOR = ("before admitting", "after admitting", "while serving")

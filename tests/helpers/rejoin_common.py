@@ -1,4 +1,4 @@
-"""What threads that are killed and rejoin do under gossip (joiners.py) and in rounds (round_joiners.py) alike."""
+"""What threads that are killed and rejoin do under gossip (gossip_rejoin.py) and in rounds (rounds_rejoin.py) alike."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import torch
-from survivors import Killed, all_at_once
 from torch.distributed import Store
 
+from helpers.gossip_failures import Killed, all_at_once
 from lightning_gossip.coordination import coordinator as run
 from lightning_gossip.coordination import heartbeat, poller, stop
 from lightning_gossip.coordination.elastic import claims as joining

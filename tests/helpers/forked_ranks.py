@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from ports import free_port
+
+from helpers.ports import free_port
 
 
 def run_processes(

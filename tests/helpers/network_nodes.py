@@ -15,13 +15,13 @@ from datetime import timedelta
 import lightning.pytorch as pl
 import pytest
 import torch
-from schemes import SCHEMES
 from torch import nn
 from torch.utils.data import DataLoader
-from waiting import until
 
 from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
+from helpers.schemes import SCHEMES
+from helpers.waiting import until
 from lightning_gossip.host import process_id
 
 

@@ -15,15 +15,15 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-import asynchronous_replay
 import numpy as np
 import pytest
 import torch
-from returning import let_all_come_soon
-from survivors import SIZE, Killed, initial
 from torch import nn
 from torch.distributed import HashStore
 
+from helpers import asynchronous_replay
+from helpers.gossip_failures import SIZE, Killed, initial
+from helpers.rejoin_common import let_all_come_soon
 from lightning_gossip import Gossip
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.stop import DeclaredLost

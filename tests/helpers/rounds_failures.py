@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from survivors import Killed, all_at_once, control_of
 from torch import Tensor, nn
 from torch.distributed import HashStore
 
+from helpers.gossip_failures import Killed, all_at_once, control_of
 from lightning_gossip.coordination.elastic.joining import FaultTolerance
 from lightning_gossip.coordination.elastic.votes import Decision, Vote, Votes
 from lightning_gossip.exchange.rounds.buffers import Round

@@ -10,10 +10,10 @@ import lightning.pytorch as pl
 import numpy as np
 import torch
 import torch.distributed as dist
-from forked import Linear, Recorder
 from lightning.pytorch.loggers import Logger
 from torch import Tensor
 
+from helpers.forked_fit import Linear, Recorder
 from lightning_gossip.transport.link import Link
 
 

@@ -8,8 +8,9 @@ from typing import Any
 import lightning.pytorch as pl
 import numpy as np
 import torch
-from forked import Linear, recorded
 from torch import Tensor, nn
+
+from helpers.forked_fit import Linear, recorded
 
 
 class Rich(pl.LightningModule):
