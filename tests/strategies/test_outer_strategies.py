@@ -238,7 +238,7 @@ def test_ranks_with_unequal_numbers_of_batches_make_equal_numbers_of_steps(tmp_p
         (DiLoCoStrategy, {"period": 4, "fragments": 5}, r"`fragments` must be an integer from 1 to 4 .*, got 5"),
         (DiLoCoStrategy, {"outer_lr": 0}, r"`outer_lr` must be a number in \(0, inf\), got 0"),
         (DiLoCoStrategy, {"outer_momentum": 1.0}, r"`outer_momentum` must be a number in \[0, 1\), got 1.0"),
-        (DiLoCoStrategy, {"wire_dtype": "int2"}, "`wire_dtype` must be one of .*'int8', 'int4'; got 'int2'"),
+        (DiLoCoStrategy, {"wire_dtype": "int2"}, "`wire_dtype` must be one of .*'int4', or .*; got 'int2'"),
         (LocalSGDStrategy, {"evaluate": "best"}, "`evaluate` must be one of"),
         (LocalSGDStrategy, {"period": True}, "`period` must be an integer of at least 1, got True"),
         (ElasticGossipStrategy, {"outer_lr": -1}, r"`outer_lr` must be a number in \(0, inf\), got -1"),

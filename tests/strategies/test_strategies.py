@@ -390,7 +390,7 @@ def test_world_size_1_trains_and_exchanges_nothing(tmp_path: Path) -> None:
         (GossipStrategy, {"delay": 1}, "`delay` must be an integer from 0 to 0 .*got 1"),
         (GossipStrategy, {"period": 8, "delay": 8}, "`delay`"),
         (GossipStrategy, {"wire_dtype": torch.int64}, "`wire_dtype`"),
-        (GossipStrategy, {"wire_dtype": "int2"}, "`wire_dtype` must be one of .*'int8', 'int4'; got 'int2'"),
+        (GossipStrategy, {"wire_dtype": "int2"}, "`wire_dtype` must be one of .*'int4', or .*; got 'int2'"),
         (GossipStrategy, {"evaluate": "mean"}, "`evaluate` must be one of 'consensus', 'replica'; got 'mean'"),
         (GossipStrategy, {"seed": 1.5}, "`seed`"),
         (GossipStrategy, {"timeout": 30}, "`timeout` must be a positive datetime.timedelta, got 30"),
