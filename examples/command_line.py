@@ -119,6 +119,15 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         default=1,
         help="local-sgd, diloco: split the model into this many fragments, which are synchronized in turn",
     )
+    add(
+        "--orthogonalize",
+        type=float,
+        nargs="?",
+        const=True,
+        default=False,
+        metavar="GAIN",
+        help="synchronous gossip, local-sgd, diloco: orthogonalize each replica's updates, for training from scratch",
+    )
     add("--n-push", type=int, default=5, help="downpour: steps between pushes to the parameter server")
     add("--n-pull", type=int, default=5, help="downpour: steps between pulls from the parameter server")
     add("--shards", type=int, default=1, help="downpour: number of parameter server processes")
@@ -331,6 +340,8 @@ def make_strategy(args: argparse.Namespace) -> Any:
     Raises:
         ValueError: for an argument that the strategy does not allow.
     """
+    if args.orthogonalize and args.strategy in ("local", "all-reduce", "none", "downpour"):
+        raise ValueError(f"--orthogonalize needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
     timeout = timedelta(seconds=args.timeout)
     if args.strategy == "local":
         return "auto"
@@ -343,7 +354,7 @@ def make_strategy(args: argparse.Namespace) -> Any:
     common |= {"min_replicas": args.min_replicas, "restarts": args.restarts}
     if args.strategy == "downpour":
         return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, shards=args.shards, **common)
-    common |= {"period": args.period, "delay": args.delay}
+    common |= {"period": args.period, "delay": args.delay, "orthogonalize": args.orthogonalize}
     common |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
     outer = {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}

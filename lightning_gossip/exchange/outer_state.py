@@ -36,6 +36,12 @@ def uncopied() -> Iterator[None]:
         _copies.reset(token)
 
 
+def for_saving(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return copies of host tensors for a ``state_dict``, or the same memory within :func:`uncopied`."""
+    copy = host_copy if _copies.get() else Tensor.detach
+    return {name: copy(tensor) for name, tensor in tensors.items()}
+
+
 class Cut(Mapping[str, Tensor]):
     """Views of ``rows`` of ``tensors``. They are taken at each use, because a parameter's memory may be replaced."""
 
@@ -101,11 +107,7 @@ class OuterState:
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum."""
-        copy = host_copy if _copies.get() else Tensor.detach
-        return {
-            "starts": {name: copy(start) for name, start in self.global_parameters.items()},
-            "velocities": {name: copy(velocity) for name, velocity in self.velocities.items()},
-        }
+        return {"starts": for_saving(self.global_parameters), "velocities": for_saving(self.velocities)}
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
         """Continue from a state that :meth:`state_dict` returned; momentum that is missing starts at 0.

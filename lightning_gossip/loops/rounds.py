@@ -25,8 +25,8 @@ class LocalSGD(Replicas):
         module: this rank's replica, not wrapped in DDP.
         period, delay, fragments, wire_dtype: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
         options: same as in :class:`~lightning_gossip.Gossip`: ``timeout``, ``nonfinite``, ``on_heal``,
-            ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size`` and
-            ``replica_size``.
+            ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size``,
+            ``replica_size`` and ``orthogonalize``.
 
     Raises:
         ValueError, RuntimeError, RunStopped, SystemExit: as :class:`~lightning_gossip.Gossip`.

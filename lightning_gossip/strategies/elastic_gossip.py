@@ -88,6 +88,8 @@ class ElasticGossipStrategy(ReplicaStrategy):
         replica_size: ReplicaSize = 1,
         outer_warmup: int = 0,
         mixing: MixingRule | None = None,
+        *,
+        orthogonalize: bool | float = False,
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())

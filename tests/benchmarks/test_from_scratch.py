@@ -32,6 +32,7 @@ def model():
 TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_size=8, batches=70)
 
 
+@pytest.mark.parametrize("gain", [0, 3])
 @pytest.mark.parametrize(
     ("loop", "settings"),
     [
@@ -41,13 +42,13 @@ TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_s
     ],
     ids=["local sgd", "diloco", "gossip"],
 )
-def test_simulated_nodes_equal_real_ranks(loop, settings):
-    simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, **settings)), HashStore()
+def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
+    simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, gain=gain, **settings)), HashStore()
 
     def train(rank):
         module = copy.deepcopy(simulation.nodes[rank].model)
         optimizer = torch.optim.SGD(module.parameters())
-        with loop(module, store=store, rank=rank, world_size=2, min_replicas=2) as run:
+        with loop(module, store=store, rank=rank, world_size=2, min_replicas=2, orthogonalize=gain or False) as run:
             for step, samples in enumerate(simulation.batches[:, rank], 1):
                 optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
                 with run.step():

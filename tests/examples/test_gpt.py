@@ -140,6 +140,16 @@ def strategy_of(*options: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     return command_line.parse(command_line.make_parser("An example.")).strategy_object
 
 
+def test_orthogonalize_from_the_command_line(monkeypatch, capsys):
+    assert strategy_of(monkeypatch=monkeypatch).orthogonalize is False
+    assert strategy_of("--orthogonalize", monkeypatch=monkeypatch).orthogonalize is True
+    assert strategy_of("--strategy=diloco", "--orthogonalize=1.5", monkeypatch=monkeypatch).orthogonalize == 1.5
+    for unsupported in ("--strategy=downpour", "--asynchronous"):
+        with pytest.raises(SystemExit):
+            strategy_of(unsupported, "--orthogonalize", monkeypatch=monkeypatch)
+        assert "synchronous gossip" in capsys.readouterr().err
+
+
 def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
     rounds = ("--period", "32", "--delay", "5")
     diloco = strategy_of("--strategy", "diloco", "--fragments", "4", *rounds, monkeypatch=monkeypatch)

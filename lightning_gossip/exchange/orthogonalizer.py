@@ -1,0 +1,239 @@
+"""Applies :mod:`~lightning_gossip.rules.orthogonal` to a replica during a run (``orthogonalize``).
+
+The update U is never accumulated, because that would touch every weight in every step. Instead, each matrix has an
+*origin* in host memory, with U = θ − origin. Changes that do not come from a training step are kept out of U:
+
+* An exchange moves the origin together with the weights.
+* A matrix that is overwritten between two steps, or healed, starts again with U = 0.
+
+Writes are detected by the tensor's version counter and address, which launches no kernel. Like autograd, this misses
+in-place writes through ``.data``. Validation and checkpoints replace the weights and restore them, so hashes of the
+values are compared there instead.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.arguments import check_number
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
+from lightning_gossip.exchange.outer_state import for_saving
+from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.exchange.schemes import PairwiseGossip, PeriodicAveraging
+from lightning_gossip.exchange.stats import NotFinite
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.replica.sharding import local, whole
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.pieces import Pieces, batches, host_copy, piece_size
+from lightning_gossip.replica.tensors import digests, wide
+from lightning_gossip.replica.updates import moving
+from lightning_gossip.rules import orthogonal
+
+log = logging.getLogger(__name__)
+
+
+def check_orthogonalize(value: bool | float, scheme: Scheme) -> None:
+    """Raise ``ValueError`` if ``value`` is neither a bool nor a gain, or if ``scheme`` does not support it."""
+    if not isinstance(value, bool):
+        try:
+            check_number("orthogonalize", value, low=0, open_low=True)
+        except ValueError:
+            raise ValueError(f"`orthogonalize` must be True, False or a gain above 0, got {value!r}") from None
+    is_supported = isinstance(scheme, PeriodicAveraging) or (isinstance(scheme, PairwiseGossip) and scheme.synchronous)
+    if value and not is_supported:
+        raise ValueError(
+            f"`orthogonalize` must be False with asynchronous gossip and Downpour, got {value!r}. Use synchronous"
+            " gossip, LocalSGD or DiLoCo."
+        )
+
+
+class Orthogonalizer:
+    """Makes the calls of an exchange that change the weights, and orthogonalizes the updates between them.
+
+    The owner must enter :meth:`ignoring` with every :func:`~lightning_gossip.replica.updates.moving`.
+
+    Args:
+        gain: η, or True to derive it from the scheme and the current number of replicas.
+        scheme: one that :func:`check_orthogonalize` accepts.
+        exchange: the exchange of that scheme on this rank.
+        replica: the replica on this rank. Each shard of a sharded matrix is orthogonalized separately.
+        membership: of this rank.
+    """
+
+    def __init__(
+        self, gain: bool | float, scheme: Scheme, exchange: Exchange, replica: Replica, membership: Membership
+    ) -> None:
+        self._gain, self._replica, self._membership = gain, replica, membership
+        self._exchange = cast(PairwiseExchange | Rounds, exchange)
+        arguments = scheme.as_json()
+        self._period = orthogonal.INTERVAL if scheme.by_the_clock else arguments["period"]
+        self._outer_momentum = arguments.get("outer_momentum", 0.0)
+        self._parameters: dict[str, Tensor] = {}
+        self._origins: dict[str, Tensor] = {}
+        # What the last step left. Both are empty during a step, and a hash takes precedence over a version.
+        self._versions: dict[str, tuple[int, int]] = {}
+        self._hashes: dict[str, str] = {}
+        self._warned: set[str] = set()
+
+    @property
+    def gain(self) -> float:
+        """The current η."""
+        replicas = len(self._membership.coordinator.members) // self._membership.replica_size
+        return orthogonal.default_gain(replicas, self._outer_momentum) if self._gain is True else self._gain
+
+    def begin_step(self) -> None:
+        """Begin a step of the exchange."""
+        self._restart_overwritten()
+        self._call(self._exchange.begin_step)
+        if not self._origins:
+            self._track_trained()
+
+    def end_step(self) -> None:
+        """End a step of the exchange; then apply the rule if it is due, so that the next step sends the result."""
+        self._call(self._exchange.end_step)
+        if orthogonal.is_due(step := self._exchange.step + 1, self._period):
+            self._track_trained()
+            self._orthogonalize(step)
+        self._note_versions()
+
+    def finish(self) -> None:
+        """Apply the exchanges in flight."""
+        self._call(self._exchange.finish)
+
+    @contextmanager
+    def ignoring(self) -> Iterator[None]:
+        """Keep the changes of the weights in this context out of U. Within it, the origins' memory holds U."""
+        is_between_steps = bool(self._versions or self._hashes)
+        self._restart_overwritten()
+        self._subtract_from_weights()
+        try:
+            yield
+        finally:
+            self._subtract_from_weights()
+            if is_between_steps:
+                self._note_versions()
+
+    def note_values(self) -> None:
+        """Prepare for weights that are replaced and then restored before the next step."""
+        if self._versions and not self._hashes:
+            unchanged = {name: p for name, p in self._parameters.items() if _version(p) == self._versions[name]}
+            self._hashes = dict.fromkeys(self._parameters, "overwritten") | _hashes(unchanged)
+
+    def reset(self) -> None:
+        """Release the origins. The next step starts with U = 0."""
+        self._parameters, self._origins, self._versions, self._hashes = {}, {}, {}, {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the origins, and hashes of the weights to which they belong."""
+        self.note_values()
+        return {"origins": for_saving(self._origins), "hashes": dict(self._hashes)}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Continue from a result of :meth:`state_dict`. Without one, as on a rank that rejoins, U starts at 0."""
+        self.reset()
+        if state is not None:
+            self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in state["origins"]}
+            self._origins = {name: host_copy(state["origins"][name]) for name in self._parameters}
+            self._hashes = dict(state["hashes"])
+
+    def _call(self, method: Callable[[], None]) -> None:
+        """Call a method of the exchange that may find a replica with NaN or infinite weights."""
+        healed = self._exchange.stats.healed
+        try:
+            method()
+        except NotFinite as error:
+            error.args = (f"{error}. {self._advice()}",)
+            raise
+        if self._exchange.stats.healed > healed:
+            self.reset()
+            self._warn_of_divergence()
+
+    def _track_trained(self) -> None:
+        """Keep an origin for exactly the matrices that optimizers train now."""
+        trained = self._exchange.trained
+        weights = {n: p for n, p in self._replica.parameters().items() if p.requires_grad or n in trained.names}
+        unowned = trained.without_optimizer(weights)
+        current = {n: whole(p) for n, p in weights.items() if n not in unowned and orthogonal.is_matrix(p)}
+        self._origins = {name: self._origins[name] for name, p in current.items() if self._parameters.get(name) is p}
+        self._parameters = current
+        with overlapped():
+            for name in current.keys() - self._origins.keys():
+                self._restart(name)
+
+    def _restart(self, name: str) -> None:
+        weight = local(self._parameters[name])
+        self._origins[name] = host_copy(weight, wide(weight.dtype))
+
+    def _note_versions(self) -> None:
+        self._versions = {name: _version(p) for name, p in self._parameters.items()}
+
+    def _restart_overwritten(self) -> None:
+        if self._hashes:
+            changed = [name for name, value in _hashes(self._parameters).items() if value != self._hashes[name]]
+        else:
+            changed = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
+        self._versions, self._hashes = {}, {}
+        for name in changed:
+            self._restart(name)
+        if changed:
+            self._warn_once(
+                "Parameter '%s' was changed between two steps, so `orthogonalize` skips its updates before that change."
+                " This is harmless unless it happens after most steps.",
+                changed[0],
+            )
+
+    @torch.no_grad()
+    @overlapped()
+    def _subtract_from_weights(self) -> None:
+        """Replace each stored x by θ − x, which turns an origin into U and back. A zero in U stays exactly zero."""
+        weights, device = {name: local(p) for name, p in self._parameters.items()}, self._replica.device
+        for batch in batches(weights, piece_size(device)):
+            with Pieces(device) as pieces:
+                stored = pieces.changed_all(self._origins, batch)
+                for values, weight in zip(stored, pieces.read_all(weights, batch), strict=True):
+                    torch.sub(weight, values, out=values)
+
+    @torch.no_grad()
+    def _orthogonalize(self, step: int) -> None:
+        device, gain = self._replica.device, self.gain
+        total = torch.zeros((), device=device)
+        # `moving` also updates the optimizers' own copies of the weights, and enters `ignoring`
+        with moving(), torch.autocast(device.type, enabled=False):
+            updates = self._origins
+            with overlapped():
+                for name, p in self._parameters.items():
+                    for block in orthogonal.blocks(updates[name].shape):
+                        weight = local(p)[block]
+                        update = Pieces(weight.device).read(updates[name][block], slice(0, weight.numel()))
+                        weight.add_(orthogonal.correction(update.view(weight.shape), gain, step))
+                        total += update.sum().to(device)
+            for update in updates.values():
+                update.zero_()
+        if not total.isfinite():
+            self._warn_of_divergence()
+
+    def _advice(self) -> str:
+        return f"`orthogonalize` is a likely cause: set it to a gain below {self.gain:.3g}, or lower the learning rate"
+
+    def _warn_of_divergence(self) -> None:
+        self._warn_once("This replica has diverged by step %d. %s.", self._exchange.step, self._advice())
+
+    def _warn_once(self, message: str, *values: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning(message, *values)
+
+
+def _version(parameter: Tensor) -> tuple[int, int]:
+    return parameter._version, local(parameter).data_ptr()
+
+
+def _hashes(parameters: Mapping[str, Tensor]) -> dict[str, str]:
+    return {name: value.hex() for name, value in digests({n: local(p) for n, p in parameters.items()}).items()}

@@ -1,0 +1,228 @@
+"""`orthogonalize` in plain loops, whose ranks are threads, against a replay that sums the optimizer's updates."""
+
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import numpy as np
+import pytest
+import torch
+from helpers.on_device import device, on_device, take_peak
+from helpers.orthogonal_reference import LR, correction, initial, replay, target
+from torch import nn
+from torch.distributed import HashStore
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from lightning_gossip import DiLoCo, Gossip, LocalSGD, NotFinite
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
+
+
+class Loop:
+    """One rank, which pulls its weights towards a new target in each step."""
+
+    def __init__(self, kind=LocalSGD, rank=0, world_size=1, store=None, model=None, **options):
+        self.rank = rank
+        self.model = model or nn.ParameterDict({"weight": torch.tensor(initial())})
+        self.optimizer = torch.optim.SGD([self.model.weight], LR)
+        options = {"orthogonalize": 3, "period": 100 * 16, "timeout": timedelta(seconds=120)} | options
+        self.replicas = kind(
+            self.model, store=store or HashStore(), rank=rank, world_size=world_size, min_replicas=1, **options
+        )
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.replicas.__exit__(*error)
+
+    @property
+    def values(self):
+        return self.model.weight.detach().cpu().double().numpy().copy()
+
+    def train(self, steps, mask=1):
+        weight = self.model.weight
+        for _ in range(steps):
+            with self.replicas.step():
+                weight.grad = mask * (weight.detach() - torch.tensor(target(self.rank, self.replicas.steps)).to(weight))
+                self.optimizer.step()
+        return self.values
+
+
+def on_two_ranks(body, kind, **options):
+    store = HashStore()
+
+    def run(rank):
+        with Loop(kind, rank, 2, store, **options) as loop:
+            return body(loop)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(run, range(2), timeout=300))
+
+
+def descend(weight, steps):
+    for step in steps:
+        weight = weight - LR * (weight - target(0, step))
+    return weight
+
+
+@pytest.mark.parametrize(("kind", "period", "delay"), [(Gossip, 1, 0), (Gossip, 8, 3), (LocalSGD, 16, 15)])
+def test_ranks_equal_the_replay_also_with_validations(kind, period, delay, caplog):
+    def body(loop):
+        for _ in range(5):
+            loop.train(10)
+            with loop.replicas.consensus():
+                pass
+        return loop.values
+
+    found = on_two_ranks(body, kind, period=period, delay=delay, orthogonalize=True)
+    np.testing.assert_allclose(found, replay(50, period, delay, gain=1 + 2**0.5), atol=1e-11)
+    assert "orthogonalize" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", [Gossip, DiLoCo])
+def test_a_resume_with_compression_is_exact(kind):
+    def whole(loop):
+        loop.train(25)
+        saved = copy.deepcopy(loop.model.state_dict()), loop.replicas.state_dict()
+        return saved, loop.train(15)
+
+    def resumed(loop):
+        loop.model.load_state_dict(saved[loop.rank][0])
+        loop.replicas.load_state_dict(saved[loop.rank][1])
+        return loop.train(15)
+
+    options = {"period": 4, "delay": 3, "wire_dtype": "int4"}
+    saved, expected = zip(*on_two_ranks(whole, kind, **options), strict=True)
+    np.testing.assert_array_equal(on_two_ranks(resumed, kind, **options), expected)
+
+
+def test_elements_that_only_an_exchange_moves_get_no_correction():
+    mask = torch.tensor(initial() > 0)
+
+    def body(loop):
+        return loop.train(14, mask if loop.rank else 1), loop.train(1, mask)
+
+    before, after = on_two_ranks(body, Gossip, period=4)[1]
+    assert (before != initial()).all()
+    np.testing.assert_array_equal(before != after, mask)
+
+
+@pytest.mark.parametrize("how", ["load_state_dict", "data", "before validation", "in validation", "after resume"])
+def test_loaded_weights_are_not_part_of_the_update(how, caplog):
+    loaded = 5 - initial()
+    with Loop() as loop:
+        loop.train(5)
+        if how == "after resume":
+            loop.replicas.load_state_dict(loop.replicas.state_dict())
+        if how == "data":
+            loop.model.weight.data = torch.tensor(loaded)
+        elif how != "in validation":
+            loop.model.load_state_dict({"weight": torch.tensor(loaded)})
+        if "validation" in how:
+            with loop.replicas.consensus():
+                loop.model.weight.data.copy_(torch.tensor(loaded))
+        found = loop.train(10)
+    plain = descend(loaded, range(6, 16))
+    np.testing.assert_allclose(found, plain + correction(plain - loaded, 3, 16), atol=1e-11)
+    assert "'weight' was changed between two steps" in caplog.text
+
+
+def test_a_checkpoint_without_the_rule_can_continue_with_it():
+    with Loop(orthogonalize=False) as before:
+        start, state = before.train(5), before.replicas.state_dict()
+    with Loop(model=before.model) as loop:
+        loop.replicas.load_state_dict(state)
+        plain = descend(start, range(6, 16))
+        np.testing.assert_allclose(loop.train(10), plain + correction(plain - start, 3, 16), atol=1e-11)
+
+
+def test_the_state_is_one_copy_of_the_matrices_that_optimizers_train():
+    model = nn.ParameterDict({name: torch.tensor(initial()) for name in ("weight", "frozen", "teacher")})
+    model.frozen.requires_grad_(False)
+    with Loop(model=model) as loop:
+        loop.optimizer.add_param_group({"params": [model.frozen]})
+        loop.train(16)
+        assert loop.replicas.state_dict()["orthogonalizer"]["origins"].keys() == {"weight"}
+        model.frozen.requires_grad_(True)
+        loop.train(16)
+        assert loop.replicas.state_dict()["orthogonalizer"]["origins"].keys() == {"weight", "frozen"}
+
+
+def test_ordinary_steps_run_no_tensor_operation():
+    class Forbidding(TorchDispatchMode):
+        def __torch_dispatch__(self, function, *args, **kwargs):
+            raise AssertionError(function)
+
+    with Loop() as loop:
+        loop.train(16)
+        for _ in range(14):
+            with Forbidding(), loop.replicas.step():
+                pass
+        assert loop.replicas.steps == 30
+
+
+def test_autocast_and_memory_format_do_not_change_the_result():
+    model = nn.ParameterDict({"weight": torch.tensor(initial()).float()}).to(memory_format=torch.channels_last)
+    with Loop(model=model) as loop, torch.autocast("cpu"):
+        np.testing.assert_allclose(loop.train(32), replay(32, 100, replicas=1)[0], atol=2e-5)
+
+
+def test_float32_copies_of_bfloat16_weights_follow_the_rule():
+    model = nn.ParameterDict({"weight": torch.tensor(initial()).bfloat16()})
+    master = model.weight.detach().float()
+    optimizer = torch.optim.SGD([master], LR)
+    with Loop(model=model, orthogonalize=20) as loop:
+        for step in range(1, 18):
+            with loop.replicas.step(), torch.no_grad():
+                master.grad = master - torch.tensor(target(0, step)).float()
+                optimizer.step()
+                model.weight.copy_(master)
+    np.testing.assert_allclose(loop.values, replay(17, 100, gain=20, replicas=1)[0], atol=0.05)
+
+
+def test_a_divergence_names_the_rule():
+    advice = "is not finite .* `orthogonalize` is a likely cause: set it to a gain below 3,"
+    with pytest.raises(NotFinite, match=advice), Loop(period=4, nonfinite="error") as loop:
+        loop.train(5, mask=torch.inf)
+
+
+def test_a_healed_replica_forgets_its_update(caplog):
+    with Loop(period=8) as loop:
+        np.testing.assert_array_equal(loop.train(8, mask=torch.inf), initial())
+        plain = descend(initial(), range(9, 16))
+        np.testing.assert_allclose(loop.train(7), plain + correction(plain - initial(), 3, 16), atol=1e-11)
+    assert "`orthogonalize` is a likely cause" in caplog.text
+
+
+@pytest.mark.parametrize("value", [0, -1.0, float("nan"), float("inf"), "yes", None])
+def test_an_invalid_gain_raises(value):
+    with pytest.raises(ValueError, match=f"`orthogonalize` must be True, False or a gain above 0, got {value!r}"):
+        Loop(orthogonalize=value)
+
+
+def test_asynchronous_gossip_raises():
+    with pytest.raises(ValueError, match="`orthogonalize` must be False with asynchronous gossip"):
+        Loop(Gossip, asynchronous=True)
+
+
+@pytest.mark.long
+@pytest.mark.device
+def test_a_device_corrects_each_block_with_memory_that_does_not_grow():
+    def peak(blocks):
+        update = torch.randn(4, 4096 * blocks, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+        model = nn.ParameterDict({"weight": torch.zeros_like(update).to(device())})
+        model.weight.grad = (-update / LR / 15).to(device())
+        with Loop(model=model) as loop:
+            for _ in range(15):
+                take_peak()
+                resident = take_peak()
+                with loop.replicas.step():
+                    loop.optimizer.step()
+            extra = take_peak() - resident
+        expected = [block + correction(block, 3, 16) for block in np.hsplit(update.numpy(), blocks)]
+        np.testing.assert_allclose(loop.values, np.hstack(expected), atol=1e-11)
+        return extra
+
+    small, large = on_device(lambda: (peak(2), peak(12)), timeout=300)
+    assert 0 < large <= 1.05 * small
