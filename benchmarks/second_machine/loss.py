@@ -133,20 +133,20 @@ def figure(rows: list[Row]) -> Figure:
     far = [name for name in measured if name.startswith("far")]
     axes, (seconds, found) = made.subplots(), alone(rows, (far or measured)[0])
     losses = np.array([[float(row["loss"]) for row in some] for some in found])
-    axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster machine alone, three lengths of training")
+    axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster node alone, three run lengths")
     axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
     axes.set_title(f"round trip of {ROUND_TRIP_MS} ms" if far else "no added latency")
     for name, colour in zip(far or measured, COLOURS, strict=False):
         slower, transfer = PAIRS[name]
         if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
             took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
-            second = "an equal machine" if slower == 1 else f"one {slower} times slower"
+            second = "two equal nodes" if slower == 1 else f"second node {slower}× slower"
             how = f"{'auto' if 'auto' in name else 'int4'}{', min_replicas' * ('elastic' in name)}"
-            label = f"{second}, {how}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f} times sooner"
+            label = f"{second}, {how}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f}× speedup"
             bar = [[reached - min(ends[1])], [max(ends[1]) - reached]]
             axes.errorbar(took, reached, bar, fmt="o", color=colour, label=label)
             axes.plot([took, took * gain], [reached] * 2, ":", color=colour)
-    axes.set(xlabel="seconds of the whole training", ylabel="final held-out loss (nats a token)")
+    axes.set(xlabel="total training time (s)", ylabel="final held-out loss (nats per token)")
     made.legend(loc="outside lower center", frameon=False)
     return made
 
