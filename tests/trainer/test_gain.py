@@ -34,7 +34,7 @@ def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
         "Samples: machine 0 40%, machine 1 60%.",
         "Time on machine 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
         " 90 round trips at barriers took 3.6 s.",
-        "Speed: 15.0 samples/s, 1.20 times the 12.5 of machine 1 in its own steps.",
+        "Speed: 15.0 samples/s, 1.20 times the 12.5 of machine 1 alone (estimated).",
     ]
 
 
