@@ -194,10 +194,10 @@ class Mortal:
     def _arm(self, exchange: PairwiseExchange) -> None:
         mix, announce, skips = exchange._mix, self.coordinator._announce, self.coordinator.continues_without
 
-        def mixing(in_flight: Any, received: Any) -> bool:
+        def mixing(in_flight: Any, *received: Any) -> bool:
             self.at("before applying")
             self.life.mixed[in_flight.step] = in_flight.received_from
-            return mix(in_flight, received)
+            return mix(in_flight, *received)
 
         def announcing(*args: Any) -> None:
             announce(*args)

@@ -265,9 +265,9 @@ class Loops:
             return
         mix = exchange._mix
 
-        def mixing(in_flight: Any, received: Any) -> bool:
+        def mixing(in_flight: Any, *received: Any) -> bool:
             stay.mixed[in_flight.step] = in_flight.received_from
-            return bool(mix(in_flight, received))
+            return bool(mix(in_flight, *received))
 
         vars(exchange)["_mix"] = mixing
 

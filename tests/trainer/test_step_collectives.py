@@ -90,9 +90,7 @@ def test_ranks_with_collectives_in_their_steps_get_equal_numbers_of_batches(
 ) -> None:
     results = train(tmp_path, Contrastive(1, False, 82), make(**options), devices=3, val_check_interval=5, max_epochs=2)
     alike(results)
-    assert batches(results, 1) == ([14] * 3 if options.get("dealt") is False else [13] * 3), (
-        "41 batches for three ranks"
-    )
+    assert batches(results, 1) == [14] * 3, "41 batches for three ranks, padded as under DDP"
 
 
 @pytest.mark.parametrize("own_group", [False, pytest.param(True, marks=pytest.mark.long)])
@@ -109,7 +107,7 @@ def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Pat
 @pytest.mark.parametrize("make", [downpour, asynchronous])
 def test_ranks_with_collectives_in_callbacks_get_equal_numbers_of_batches(tmp_path: Path, make: Any) -> None:
     results = train(tmp_path, Walk(10), make(), devices=2, max_epochs=1, callbacks=[Probe()])
-    assert batches(results, 0) == [2, 2], "5 batches for two ranks"
+    assert batches(results, 0) == [3, 3], "5 samples for each rank, as under DDP"
 
 
 @pytest.mark.parametrize("group", [None, pytest.param(timedelta(seconds=1), marks=pytest.mark.long)])
