@@ -77,7 +77,7 @@ class AllReduced:
         return [self._start - replica for replica in replicas]
 
     def _mean(self, changes: list[Tensor]) -> Tensor:
-        if self._codec is None or self._codec.view_dtype is not None:  # only block quantization is simulated
+        if self._codec is None or self._codec.view_dtype is not None:  # float32 is sent as it is
             return torch.stack(changes).mean(dim=0)
         return self._received(sum(map(self._received, changes)) / len(changes))
 
