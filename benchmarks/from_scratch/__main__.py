@@ -56,4 +56,7 @@ def main(arguments: list[str] | None = None) -> None:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    main()
+    try:
+        main()
+    finally:
+        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy

@@ -258,7 +258,7 @@ def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
 def test_the_fast_scheme_with_the_nearest_replicas_is_recommended(workload: Workload, recommended: str) -> None:
     plan = make_plan(workload)
     assert plan.recommended.code == recommended
-    assert "of 5 % allowed" in plan.reason
+    assert "at most 5% overhead" in plan.reason
 
 
 def test_the_fastest_scheme_is_recommended_if_all_are_too_slow() -> None:
