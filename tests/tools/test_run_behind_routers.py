@@ -273,6 +273,7 @@ def test_check_measures_through_the_port(tmp_path):
         commands = homes.start_all("check", "--seconds", 1)
         assert [command.wait(120) for command in commands] == [0, 0, 0]
     assert all("no problem found" in command.output() for command in commands)
+    assert not any("has failed" in command.output() for command in commands), "probes close with data in flight"
     rates = [float(rate) for rate in re.findall(r"([\d.]+) Mbit/s", commands[0].output())]
     assert len(rates) == 6
     assert all(0 < rate < 100 for rate in rates)

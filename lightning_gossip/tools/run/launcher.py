@@ -72,7 +72,7 @@ class Launcher:
 
     async def _take_part(self) -> None:
         self._control = await self._reach()
-        self._control.say("join", self._job.version, self._token, self._job.ranks, socket.gethostname())
+        self._ask_to_join(self._control)
         following, has_succeeded = spawn(self._follow()), False
         await until(lambda: self._state.sizes or self.cause)  # the relay limits this wait
         if not self.cause:
@@ -84,6 +84,8 @@ class Launcher:
         if await until(following.done, GRACE):
             following.result()
         self.cause = "" if has_succeeded and self.cause == LOST else self.cause or self._ranks.failure
+        if self.cause == LOST and not (self.rejoins or self.signal):
+            await self._report_loss()
 
     # -- the relay ----------------------------------------------------------------------------------------------
 
@@ -117,6 +119,18 @@ class Launcher:
                 tell(f"{text}; trying for {limit}. {remedy}")
                 has_told = True
             await asyncio.sleep(1)
+
+    def _ask_to_join(self, stream: Stream) -> None:
+        stream.say("join", self._job.version, self._token, self._job.ranks, socket.gethostname())
+
+    async def _report_loss(self) -> None:
+        """Try once to tell the relay that the connection was lost, which it concludes from a second join.
+
+        After this node's address has changed, the relay sees only silence, and would wait for all of ``--timeout``.
+        """
+        with suppress(OSError), closing(await self._dial()) as stream:
+            self._ask_to_join(stream)
+            await stream.hear(PATIENCE)
 
     async def _follow(self) -> None:
         """Handle the relay's messages, until its last one."""

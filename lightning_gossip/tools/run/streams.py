@@ -34,6 +34,8 @@ _LAST_BYTES = 24 * 3600
 
 _PIECE = 1 << 18
 
+_DATA_AFTER_CLOSE = "APPLICATION_DATA_AFTER_CLOSE_NOTIFY"
+
 _tasks: set[asyncio.Task[Any]] = set()  # asyncio itself refers to them only weakly
 
 
@@ -58,7 +60,7 @@ class Stream(asyncio.StreamReader):
 
     Attributes:
         dependents: connections that :meth:`abort` closes with this one.
-        error: why the connection has failed, unless its other end has closed or reset it.
+        error: why the connection has failed, unless one of its ends has closed or reset it.
     """
 
     def __init__(self, handle: Handler | None = None) -> None:
@@ -75,7 +77,8 @@ class Stream(asyncio.StreamReader):
 
     def set_exception(self, exc: object) -> None:
         """Keep what has arrived before a reset, by which gloo closes its connections; asyncio would discard it."""
-        if not isinstance(exc, ConnectionError):
+        # TLS raises for bytes that were on their way when this end closed
+        if not (isinstance(exc, ConnectionError) or getattr(exc, "reason", "") == _DATA_AFTER_CLOSE):
             self.error = exc
         self.feed_eof()
 
