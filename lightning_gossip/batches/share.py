@@ -55,8 +55,8 @@ class Share:
         owners = [rank for rank, count in enumerate(self.accumulations) for _ in range(count // self.turns)]
         sizes = [-(-len(rows) * self.sizes[rank] // sum(self.rows)) for rank in owners]
         if rows and not self.is_equal:
-            fewest = 2 if self.even_batches or len(rows) > len(owners) else 1
-            sizes = [max(size, min(fewest, self.sizes[rank])) for size, rank in zip(sizes, owners, strict=True)]
+            fewest = min(2, *self.sizes) if self.even_batches or len(rows) > len(owners) else 1
+            sizes = [max(size, fewest) for size in sizes]
             while sum(sizes) > len(rows) and max(sizes) > fewest:
                 sizes[sizes.index(max(sizes))] -= 1
         first = owners.index(self.rank)
