@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed import HashStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_gossip import DiLoCo, Gossip, LocalSGD, NotFinite
+from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
 
@@ -204,6 +204,11 @@ def test_an_invalid_gain_raises(value):
 def test_asynchronous_gossip_raises():
     with pytest.raises(ValueError, match="`orthogonalize` must be False with asynchronous gossip"):
         Loop(Gossip, asynchronous=True)
+
+
+def test_downpour_raises():
+    with pytest.raises(ValueError, match="`orthogonalize` must be False with asynchronous gossip and Downpour"):
+        DownpourStrategy(orthogonalize=True)
 
 
 @pytest.mark.long
