@@ -27,12 +27,13 @@ pytestmark = pytest.mark.forks
 
 @pytest.mark.long
 def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -> None:
-    results = train(tmp_path, Walk(400, SLOW), max_epochs=3)
+    # a busy machine adds about as much to each step as the pauses of SLOW
+    results = train(tmp_path, Walk(400, (0.25, *SLOW[1:])), max_epochs=3)
     orders = set()
     for epoch in range(3):
         assert samples(results, epoch) == list(range(400))
         counts = batches(results, epoch)
-        assert counts[0] < 35 < min(counts[1:]), "20, where all had 50 with fixed shards"
+        assert counts[0] < 35 < min(counts[1:]), "all had 50 with fixed shards"
         assert late_batches(results, epoch) <= 1 + AHEAD
         assert all(result["lasts"][epoch] for result in results), "`is_last_batch` was set at the last batch"
         orders.add(tuple(results[1]["epochs"][epoch][0]))

@@ -29,14 +29,16 @@ def run(folder: Path, *arguments: Any, **options: Any) -> Ended:
     return Program((*SURVIVING, *arguments), **{"linger": 60, **options}).run(folder)
 
 
-def check(ended: Ended, left: tuple[int, ...]) -> None:
+def check(ended: Ended, left: tuple[int, ...], emergencies: int = 0) -> None:
     """Check that all remaining ranks finished, and have the same consensus model."""
     results = {int(path.name.split(".")[0][-1]) for path in ended.out.glob("result_*")}
     assert results == set(left), ended.printed
     ranks = ended.results()
     assert all(rank["state"] == ranks[0]["state"] for rank in ranks)
     assert ranks[0]["accuracy"] > 0.8
-    [checkpoint] = ended.out.rglob("*.ckpt")
+    of_leaving_ranks = set(ended.out.rglob("*emergency-*"))
+    assert len(of_leaving_ranks) == emergencies
+    [checkpoint] = set(ended.out.rglob("*.ckpt")) - of_leaving_ranks
     entry = torch.load(checkpoint, weights_only=True)[files.KEY]
     assert entry["ranks"] == list(left)
 
@@ -65,7 +67,7 @@ def test_the_launching_process_leaves_on_an_exception(tmp_path: Path) -> None:
     """It waits for its children, and ends with its own exit code."""
     ended = run(tmp_path, "--fault", "raise:0:10")
     assert ended.code == 1
-    check(ended, (1, 2, 3))
+    check(ended, (1, 2, 3), emergencies=1)
     assert "rank 0 left at step 1" in ended.printed
 
 
