@@ -50,7 +50,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if suites == ["soak"]:
         random.Random(os.environ.get("SEED", "0")).shuffle(items)
     else:
-        items.sort(key=lambda item: not has(item, "launches"))
+        # the first test of the mock GPU compiles it, and the others would wait for that
+        compiles = next((item for item in items if has(item, "device")), None)
+        items.sort(key=lambda item: (item is not compiles, not has(item, "launches"), has(item, "device")))
     items.sort(key=lambda item: not (has(item, "launches") or has(item, "forks")))
 
 

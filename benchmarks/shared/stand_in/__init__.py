@@ -28,6 +28,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 import torch
+from filelock import FileLock
 from lightning.pytorch.accelerators import CPUAccelerator
 
 from benchmarks.shared.stand_in import memory, nccl, streams, tracer
@@ -130,18 +131,23 @@ def library() -> Path:
     """Return the compiled device, which is kept in ``build/`` for each version of its source and of torch."""
     key = hashlib.sha256(_SOURCE.read_bytes() + f"{torch.__version__}{torch.__file__}".encode()).hexdigest()[:16]
     target = _SOURCE.parents[3] / "build" / f"stand_in_{key}.so"
-    if not target.exists():
-        if COMPILER is None:
-            raise RuntimeError("The stand-in device needs a C++ compiler. Install g++, or name another in CXX.")
-        target.parent.mkdir(exist_ok=True)
-        home = Path(torch.__file__).parent
-        with tempfile.TemporaryDirectory(dir=target.parent) as folder:
-            flags = "-std=c++20", "-shared", "-fPIC", f"-I{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"
-            part = Path(folder, target.name)
-            command = COMPILER, *flags, _SOURCE, "-o", part, "-lc10", "-ltorch_cpu"
-            subprocess.run(command, check=True, timeout=600)
-            part.replace(target)
+    target.parent.mkdir(exist_ok=True)
+    with FileLock(target.with_suffix(".lock"), timeout=660):  # else every worker of a test run would compile it
+        if not target.exists():
+            _compile(target)
     return target
+
+
+def _compile(target: Path) -> None:
+    if COMPILER is None:
+        raise RuntimeError("The stand-in device needs a C++ compiler. Install g++, or name another in CXX.")
+    home = Path(torch.__file__).parent
+    with tempfile.TemporaryDirectory(dir=target.parent) as folder:
+        flags = "-std=c++20", "-shared", "-fPIC", f"-I{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"
+        part = Path(folder, target.name)
+        command = COMPILER, *flags, _SOURCE, "-o", part, "-lc10", "-ltorch_cpu"
+        subprocess.run(command, check=True, timeout=600)
+        part.replace(target)
 
 
 def _load(built: Path) -> None:
