@@ -101,9 +101,10 @@ def test_a_collective_in_every_step_gives_all_ranks_equally_many_batches(tmp_pat
     alike(results)
     assert len(results[0]["validated"]) >= 8
     for epoch in range(2):
-        assert batches(results, epoch) == [rows // 8] * 4
+        assert batches(results, epoch) == [12] * 4
         seen = samples(results, epoch)
-        assert len(seen) == len(set(seen)) == rows // 8 * 8
+        assert set(seen) == set(range(rows))
+        assert len(seen) == rows + -rows % 4, "padded as by DistributedSampler"
 
 
 # -- fixed shards -----------------------------------------------------------------------------------------------------
