@@ -85,7 +85,8 @@ def save_ids(disk):
 
 
 def referred(disk):
-    return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in disk.glob("saved/*.ckpt")}
+    regular = [path for path in disk.glob("saved/*.ckpt") if "emergency-" not in path.name]
+    return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in regular}
 
 
 @pytest.mark.cases("elastic")
