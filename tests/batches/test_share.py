@@ -44,9 +44,9 @@ def test_all_ranks_take_the_same_steps_and_every_row_is_trained_once():
         trained = [row for batches in found for batch in batches for row in batch]
         rest, in_a_turn = rows % sum(shares[0].rows), sum(counts) // shares[0].turns
         assert set(trained) == set(range(rows - rest * drop_last))
-        fewest = [min(*sizes, 2 if rest > in_a_turn else 1)] * len(sizes)
-        assert all(len(batch) >= least for least, batches in zip(fewest, found, strict=True) for batch in batches)
-        needed = sum(least * count for least, count in zip(fewest, counts, strict=True)) // shares[0].turns
+        fewest = min(*sizes, 2 if rest > in_a_turn else 1)
+        assert all(len(batch) >= fewest for batches in found for batch in batches)
+        needed = fewest * in_a_turn
         assert len(trained) - len(set(trained)) == (0 if drop_last or not rest else max(0, needed - rest))
 
 

@@ -21,6 +21,7 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch import nn
 from torch.utils.data import DataLoader
 
+from lightning_gossip.saves.emergency import is_emergency
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 
 pytestmark = [pytest.mark.forks, pytest.mark.skipif(not os.path.exists("/proc/self/cwd"), reason="needs Linux")]
@@ -85,7 +86,7 @@ def save_ids(disk):
 
 
 def referred(disk):
-    regular = [path for path in disk.glob("saved/*.ckpt") if "emergency-" not in path.name]
+    regular = [path for path in disk.glob("saved/*.ckpt") if not is_emergency(path)]
     return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in regular}
 
 

@@ -18,6 +18,7 @@ from helpers.ports import free_port
 from helpers.process_list import members
 
 from lightning_gossip.coordination.store.server import VARIABLE
+from lightning_gossip.saves.emergency import is_emergency
 from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
@@ -36,7 +37,7 @@ def check(ended: Ended, left: tuple[int, ...], emergencies: int = 0) -> None:
     ranks = ended.results()
     assert all(rank["state"] == ranks[0]["state"] for rank in ranks)
     assert ranks[0]["accuracy"] > 0.8
-    of_leaving_ranks = set(ended.out.rglob("*emergency-*"))
+    of_leaving_ranks = set(filter(is_emergency, ended.out.rglob("*")))
     assert len(of_leaving_ranks) == emergencies
     [checkpoint] = set(ended.out.rglob("*.ckpt")) - of_leaving_ranks
     entry = torch.load(checkpoint, weights_only=True)[files.KEY]
