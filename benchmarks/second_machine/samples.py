@@ -12,6 +12,7 @@ the first machine's size.
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import os
 import time
@@ -188,6 +189,8 @@ def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
         os.environ["NODE_FOLDER"] = str(options["default_root_dir"])  # a plain path would become that of rank 0
         logger = (LocalLogger if "local" in case.program else RankTensorBoardLogger)("$NODE_FOLDER")
         options |= {"logger": logger, "log_every_n_steps": 1, "callbacks": [GossipMonitor(every_n_steps=1)]}
+        # The imports leave a full collection due. It would take 0.7 % of a run, in a phase that differs between cases.
+        gc.collect()
     if "max_time" in case.program:
         options["max_time"] = {"hours": 10}
     if "stream" in case.program:
