@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 PROGRAM = """
 import os, signal, sys, time
 from datetime import timedelta
+from pathlib import Path
 import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback
 from torch.utils.data import DataLoader
@@ -25,6 +26,7 @@ from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 class Loss(Callback):
     def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
         if trainer.global_step == 3 and trainer.global_rank == 1:
+            Path("killed").write_text(str(time.monotonic()))
             os.kill(os.getpid(), signal.SIGKILL)
 
 def train(number, strategy, callbacks=()):
@@ -40,11 +42,10 @@ for number in range(last):
     train(number, ElasticGossipStrategy(timeout=timeout, probability=0.5))
 final = DownpourStrategy(timeout=timeout, dealt=False) if sys.argv[3] == "downpour" else \\
     ElasticGossipStrategy(timeout=timeout, probability=0.01)
-begin = time.monotonic()
 try:
     train(last, final, [Loss()])
 except Exception as error:
-    print(f"ended after {time.monotonic() - begin:.1f} s: {error}", flush=True)
+    print(error, flush=True)
     raise SystemExit(3)
 """
 
@@ -54,7 +55,6 @@ except Exception as error:
 def test_a_lost_rank_of_a_later_trainer_is_noticed_at_once(tmp_path: Path, trainers: int, strategy: str) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM.replace("\\\\", "\\"))
-    begin = time.monotonic()
     done = subprocess.run(
         [sys.executable, str(program), str(Path(__file__).parents[1]), str(trainers), strategy],
         env=LEAN,
@@ -67,7 +67,5 @@ def test_a_lost_rank_of_a_later_trainer_is_noticed_at_once(tmp_path: Path, train
     assert f"trained {trainers - 1} on 0" in done.stdout
     assert "rank 1 is gone" in done.stdout, done.stdout[-3000:]
     assert "SIGKILL" in done.stdout
-    [line] = [line for line in done.stdout.splitlines() if line.startswith("ended after")]
-    assert float(line.split()[2]) < 20, line
     assert done.returncode == 3
-    assert time.monotonic() - begin < 60
+    assert time.monotonic() - float((tmp_path / "killed").read_text()) < 20
