@@ -136,4 +136,5 @@ class _Backlog:
         for entry in entries:
             if entry.step > saved[entry.series]:
                 self._log(entry)
-        self._logger.save()
+        if self._unsaved:  # TensorBoardLogger writes `hparams.yaml` only in its first save, even if it has none yet
+            self._logger.save()

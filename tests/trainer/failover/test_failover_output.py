@@ -25,6 +25,12 @@ def test_the_csv_file_has_the_full_history(tmp_path, returns):
     assert len(logged(tmp_path, "test_loss")) == 1
 
 
+@pytest.mark.parametrize("hook", ["setup", "on_fit_start", "on_train_start"])
+def test_hyperparameters_are_logged_if_rank_zero_fails_at_the_start(tmp_path, hook):
+    run_preempted(tmp_path, Script(epochs=1), Preemption(0, hook))
+    assert [file.read_text() for file in tmp_path.glob("*/*/hparams.yaml")] == ["lr: 0.05\n"] * 2
+
+
 def test_mlflow_has_one_finished_run(tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")

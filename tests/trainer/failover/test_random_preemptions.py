@@ -106,7 +106,8 @@ def check_results(outcome, preemption):
     loss = pytest.approx(torch.nn.functional.cross_entropy(logits, labels).item(), rel=1e-4)
     assert min(value for _, value in logged(outcome.folder, "val_loss")) == loss
     assert all(tested["test_loss"] == loss for tested in outcome.events("tested"))
-    assert [value for _, value in logged(outcome.folder, "test_loss")] == ([] if "test" in preemption.hook else [loss])
+    is_complete = preemption.hook != "on_test_batch_end"  # Lightning reduces the metrics before `on_test_epoch_end`
+    assert [value for _, value in logged(outcome.folder, "test_loss")] == ([loss] if is_complete else [])
     predicted = sorted(sample for event in outcome.events("predicted") for sample in event["samples"])
     assert predicted == ([] if outcome.errors else list(range(HELD_OUT)))
 
