@@ -41,8 +41,8 @@ def single_node(case: Case) -> Iterator[Case]:
 def variants(case: Case) -> Iterator[Case]:
     """Yield the rule with one setting changed at a time."""
     default = with_rule(case)
-    yield from (replace(default, gain=gain) for gain in (2, 4))
-    yield from (replace(default, warmup=100), replace(default, matrices="hidden"))
+    yield from (replace(default, gain=gain) for gain in (3, 5))
+    yield from (replace(default, warmup=300), replace(default, matrices="hidden"))
     yield from (replace(default, period=64), replace(case, period=64))
 
 

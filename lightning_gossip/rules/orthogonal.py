@@ -23,7 +23,7 @@ from torch import Tensor
 INTERVAL = 16
 """Preferred number of steps whose updates are orthogonalized together."""
 
-WARMUP = 300
+WARMUP = 100
 """Steps over which the rule is blended in. The first updates of a model are too large to be amplified."""
 
 BLOCK = (256, 4096)
@@ -34,11 +34,11 @@ _ITERATIONS = 5
 
 
 def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
-    """Return η for ``orthogonalize=True``: the heuristic 1 + √replicas, which stops growing at eight replicas.
+    """Return η for ``orthogonalize=True``: the heuristic 2 √replicas, which stops growing at eight replicas.
 
     Outer momentum amplifies the updates too, so it takes the place of that fraction of the gain above 1.
     """
-    return 1 + (1 - outer_momentum) * math.sqrt(min(replicas, 8))
+    return 1 + (1 - outer_momentum) * (2 * math.sqrt(min(replicas, 8)) - 1)
 
 
 def is_due(step: int, period: int) -> bool:

@@ -16,7 +16,7 @@ def orthogonalized(update):
 
 def correction(update, gain, step):
     matrix = update.reshape(len(update), -1)
-    return min(1, step / 300) * (gain * orthogonalized(matrix) - matrix).reshape(update.shape)
+    return min(1, step / 100) * (gain * orthogonalized(matrix) - matrix).reshape(update.shape)
 
 
 def initial():

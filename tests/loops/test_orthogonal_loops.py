@@ -76,7 +76,7 @@ def test_ranks_equal_the_replay_also_with_validations(kind, period, delay, caplo
         return loop.values
 
     found = on_two_ranks(body, kind, period=period, delay=delay, orthogonalize=True)
-    np.testing.assert_allclose(found, replay(50, period, delay, gain=1 + 2**0.5), atol=1e-11)
+    np.testing.assert_allclose(found, replay(50, period, delay, gain=2 * 2**0.5), atol=1e-11)
     assert "orthogonalize" not in caplog.text
 
 

@@ -12,7 +12,7 @@ def random(*shape):
     return torch.randn(shape, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.parametrize("step", [16, 300, 1000])
+@pytest.mark.parametrize("step", [16, 100, 1000])
 @pytest.mark.parametrize("shape", [(2, 2), (5, 40), (40, 5), (8, 3, 3, 3)])
 def test_the_correction_equals_the_reference(shape, step):
     update = random(*shape)
@@ -69,5 +69,5 @@ def test_the_rule_is_aligned_with_the_exchanges(period, steps):
 
 
 def test_the_default_gain_grows_up_to_eight_replicas_and_falls_with_outer_momentum():
-    assert [default_gain(replicas) for replicas in (1, 4, 8, 64)] == pytest.approx([2, 3, 3.83, 3.83], abs=0.01)
-    assert default_gain(4, outer_momentum=0.9) == pytest.approx(1.2)
+    assert [default_gain(replicas) for replicas in (1, 4, 8, 64)] == pytest.approx([2, 4, 5.66, 5.66], abs=0.01)
+    assert default_gain(4, outer_momentum=0.9) == pytest.approx(1.3)

@@ -80,7 +80,7 @@ def test_a_fit_equals_the_replay_and_resumes_exactly(tmp_path, scheme, module, s
         strategy = strategy_of(scheme, period=8, delay=3, orthogonalize=True, replica_size=size)
         return train(tmp_path, module(), strategy, 2 * size, **options)[0]
 
-    expected = replay(EPOCHS * STEPS, 8, 3, gain=1 + 2**0.5, shards=2 if module is Sharded else 1).mean(axis=0)
+    expected = replay(EPOCHS * STEPS, 8, 3, gain=2 * 2**0.5, shards=2 if module is Sharded else 1).mean(axis=0)
     np.testing.assert_allclose(found := weight(), expected, atol=1e-11)
     assert torch.equal(weight(ckpt_path=tmp_path / "epoch=1.ckpt"), found)
 
