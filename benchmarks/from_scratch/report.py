@@ -37,14 +37,30 @@ def tuned(rows: list[Row]) -> list[Row]:
     return find(rows, {"lr": best["lr"]})
 
 
-def speedup(runs: list[Row], single_node: list[Row]) -> float:
-    """Return how many times more steps a single node needs for the loss of ``runs``; NaN outside its range."""
+def single_nodes(rows: list[Row]) -> tuple[list[Row], list[Row]]:
+    """Return the runs of a single node without the rule, and those with it."""
+    alone = find(rows, {"nodes": 1})
+    plain = find(alone, {"gain": 0.0})
+    return plain, [row for row in alone if row not in plain]
+
+
+def steps_to_reach(loss: float, single_node: list[Row]) -> float:
+    """Return the length of a single node's run that ends at ``loss``; NaN outside the range of its stored runs."""
     curve = sorted((mean_loss(tuned(rows)), math.log(int(rows[0]["steps"]))) for rows in grouped(single_node, "steps"))
     curve = [point for point in curve if math.isfinite(point[0])]
     if not curve:
         return math.nan
-    log_steps = np.interp(mean_loss(runs), *zip(*curve, strict=True), left=math.nan, right=math.nan)
-    return math.exp(log_steps) / int(runs[0]["steps"])
+    return math.exp(np.interp(loss, *zip(*curve, strict=True), left=math.nan, right=math.nan))
+
+
+def speedup(runs: list[Row], single_node: list[Row]) -> float:
+    """Return how many times more steps a single node needs for the loss of ``runs``."""
+    return steps_to_reach(mean_loss(runs), single_node) / int(runs[0]["steps"])
+
+
+def wall_clock_speedup(run: Row, single_node: list[Row]) -> float:
+    """Return how many times longer a single node takes to reach the loss of a run of :mod:`.wall_clock`."""
+    return steps_to_reach(float(run["loss"]), single_node) * float(run["single_node_step"]) / float(run["seconds"])
 
 
 def against_ddp(runs: list[Row], rows: list[Row]) -> tuple[str, str]:
@@ -63,9 +79,6 @@ def against_ddp(runs: list[Row], rows: list[Row]) -> tuple[str, str]:
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
     """Yield the cells under ``HEAD`` for the rows of one task."""
     rows = sorted(rows, key=lambda row: (int(row["nodes"]), row["method"], float(row["gain"])))
-    alone = find(rows, {"nodes": 1})
-    plain = find(alone, {"gain": 0.0})
-    with_rule = [row for row in alone if row not in plain]
     for group in grouped(rows, *(field.name for field in _SETTING)):
         runs, first = tuned(group), group[0]
         changed = [field.name for field in _SETTING if not find([first], {field.name: field.default})]
@@ -77,5 +90,5 @@ def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
             str(len(runs)),
             spread([float(row["loss"]) for row in runs], ".3f"),
             *against_ddp(runs, rows),
-            *(spread([speedup(runs, baseline)], ".2f") for baseline in (plain, with_rule)),
+            *(spread([speedup(runs, baseline)], ".2f") for baseline in single_nodes(rows)),
         )

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
+from tensor_data import Labelled
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, pad
 from torch.optim import Optimizer
@@ -97,6 +98,19 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
 def loss_of(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
     """Return the mean cross entropy per image or token."""
     return cross_entropy(model(inputs).flatten(0, -2), labels.flatten())
+
+
+@torch.no_grad()
+def held_out_loss(model: nn.Module, held_out: Labelled) -> float:
+    """Switch the model to evaluation mode, and return its mean loss on a dataset."""
+    model.eval()
+    batches = zip(*(tensor.split(100) for tensor in held_out), strict=True)
+    return sum(len(labels) * loss_of(model, inputs, labels).item() for inputs, labels in batches) / len(held_out.labels)
+
+
+def lr_schedule(step: int, steps: int) -> float:
+    """Return the learning rate of a step, counted from 1, as a fraction of the peak."""
+    return min(step / (LR_WARMUP * steps), 0.5 + 0.5 * math.cos(math.pi * (step - 1) / steps))
 
 
 class Node:
@@ -194,8 +208,7 @@ class Simulation:
 
     def lr_factor(self, step: int) -> float:
         """Return the learning rate of a step, counted from 1, as a multiple of the task's."""
-        cosine = 0.5 + 0.5 * math.cos(math.pi * (step - 1) / self.steps)
-        return self.case.lr * min(step / (LR_WARMUP * self.steps), cosine)
+        return self.case.lr * lr_schedule(step, self.steps)
 
     def step(self, step: int) -> float:
         """Make a step on all nodes, and return the sum of their losses."""
@@ -243,8 +256,6 @@ class Simulation:
     def consensus_loss(self) -> float:
         """Return the held-out loss of the mean of the replicas."""
         states = [node.model.state_dict() for node in self.nodes]
-        model = self.task.model().eval()
+        model = self.task.model()
         model.load_state_dict({name: sum(state[name] for state in states) / len(states) for name in states[0]})
-        batches = zip(*(tensor.split(100) for tensor in self.held_out), strict=True)
-        total = sum(len(labels) * loss_of(model, inputs, labels).item() for inputs, labels in batches)
-        return total / len(self.held_out.labels)
+        return held_out_loss(model, self.held_out)

@@ -38,12 +38,14 @@ class Link:
         round_trip_ms: added between the second machine and the others.
         loss: share of the packets that are lost there.
         burst: bytes that pass at once after a pause; None for the usual bucket.
+        all_far: whether the round trip lies between every pair of machines.
     """
 
     mbit: float = 0
     round_trip_ms: float = 0
     loss: float = 0
     burst: int | None = None
+    all_far: bool = False
 
 
 class Paced(pl.LightningModule):
@@ -95,7 +97,10 @@ def on_machines(
     arguments = {"period": "auto", "wire_dtype": "int4", "min_replicas": 1 if elastic else None, **(strategy or {})}
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
         network.set_rate(link.mbit, link.burst)
-        if link.round_trip_ms or link.loss:
+        if link.all_far:
+            for rank in range(len(steps)):  # a round trip crosses the links of both ends twice
+                network.delay(rank, link.round_trip_ms / 4, link.loss)
+        elif link.round_trip_ms or link.loss:
             network.delay(1, link.round_trip_ms / 2, link.loss)
         if arguments["min_replicas"]:
             listens = fork.Event()
