@@ -37,7 +37,7 @@ def start_ranks(machines, strategy, **options):
     return ranks
 
 
-@pytest.mark.cases("elastic-1-cut off")
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["cut off", "stopped"])
 @pytest.mark.parametrize("min_replicas", [1, None])
 @pytest.mark.parametrize("strategy", ["elastic", "asynchronous", "local sgd, every step", "downpour, every step"])

@@ -49,7 +49,7 @@ def peaks(folder, strategy):
     return [rank["locked"] for rank in ranks], sum(p.nbytes for p in module.parameters() if p.requires_grad)
 
 
-@pytest.mark.cases("elastic-options0")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "options"),
     [

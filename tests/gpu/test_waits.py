@@ -113,7 +113,7 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2):
         assert seen["validation"]["waits"] <= in_a_validation, seen
 
 
-@pytest.mark.cases("diloco")
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_waits_do_not_grow_with_the_tensors(tmp_path, case):
     check(tmp_path, case, TENTH, 16, 45)

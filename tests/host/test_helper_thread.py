@@ -70,7 +70,7 @@ def test_the_interpreter_exits_despite_a_helper_thread(thread: str) -> None:
     assert exit_code_of(THREAD.format(THREADS[thread])) == 3
 
 
-@pytest.mark.cases("asynchronous=True")
+@pytest.mark.long
 @pytest.mark.parametrize("options", ["asynchronous=True", "period=2, delay=1", "shared_memory=False"])
 def test_the_interpreter_exits_despite_unclosed_replicas(options: str) -> None:
     assert exit_code_of(GOSSIP.format(options)) == 3

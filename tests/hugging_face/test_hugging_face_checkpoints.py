@@ -32,6 +32,7 @@ def names_in(folder):
     return sorted(path.name for path in folder.iterdir())
 
 
+@pytest.mark.long
 def test_own_disks_keep_the_limit_and_resume_exactly(tmp_path):
     def body(rank):
         disk = tmp_path / str(rank)
@@ -65,6 +66,7 @@ def test_a_machine_with_an_empty_disk_resumes_exactly(tmp_path):
     run_ranks(tmp_path, body)
 
 
+@pytest.mark.long
 def test_a_truncated_replica_file_gets_a_warning_and_all_resume_from_the_consensus_model(tmp_path):
     def body(rank):
         folder = tmp_path / str(rank) / "checkpoint-5"

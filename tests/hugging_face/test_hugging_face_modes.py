@@ -200,6 +200,7 @@ def test_a_machine_without_a_gpu_needs_no_use_cpu(tmp_path):
     assert sorted(one + other) == list(range(12))
 
 
+@pytest.mark.long
 def test_on_save_sees_the_model_of_the_checkpoint(tmp_path):
     def body(rank):
         losses = {}

@@ -234,7 +234,7 @@ def shuffled(seed):
     return random.Random(seed).sample(numbered(32), 32)
 
 
-@pytest.mark.cases("0")
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_stream_that_differs_between_processes_gets_a_warning(tmp_path, workers):
     def body(rank):

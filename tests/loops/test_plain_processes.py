@@ -92,6 +92,7 @@ def test_other_ranks_of_a_group_continue_without_a_killed_rank(tmp_path: Path) -
             torch.testing.assert_close(adopted[name], mean, rtol=0, atol=1e-14)
 
 
+@pytest.mark.long
 @pytest.mark.faults
 def test_a_killed_rank_of_the_example_rejoins(tmp_path: Path) -> None:
     """All ranks wait at their second consensus until one is killed; the run continues until three are active again."""

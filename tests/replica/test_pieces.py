@@ -97,7 +97,7 @@ def train(make, wire_dtype, where):
     return run_ranks(3, body)
 
 
-@pytest.mark.cases("gossip")
+@pytest.mark.long
 @pytest.mark.device
 @pytest.mark.parametrize("make", [rounds, gossip, outer_gossip])
 def test_results_on_another_device_equal_those_on_the_cpu(make):

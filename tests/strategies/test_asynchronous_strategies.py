@@ -269,6 +269,7 @@ class Logged(Recorder):
         super().on_fit_end(trainer, pl_module)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_no_pauses")
 def test_the_monitor_logs_lags_and_the_share_of_busy_rounds(tmp_path: Path) -> None:
     ranks = fit(

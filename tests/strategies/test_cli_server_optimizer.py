@@ -51,7 +51,7 @@ FORMS = {
 }
 
 
-@pytest.mark.cases("import path")
+@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 @EXPECTED
 def test_from_yaml_and_from_the_saved_configuration(tmp_path: Path, form: str) -> None:

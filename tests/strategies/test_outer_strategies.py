@@ -127,6 +127,7 @@ def test_two_ranks_that_gossip_in_every_round_train_as_under_diloco(tmp_path: Pa
     assert diloco[0]["stats"].exchanges == 9
 
 
+@pytest.mark.long
 def test_outer_lr_1_and_momentum_0_equal_plain_elastic_gossip_bit_for_bit(tmp_path: Path) -> None:
     assert ElasticGossipStrategy(outer_lr=1.0, outer_momentum=0.0).outer is None
     explicit = run(tmp_path, ElasticGossipStrategy(outer_lr=1, outer_momentum=0, period=2, start_method="fork"))
@@ -147,7 +148,7 @@ def test_four_ranks_share_global_parameters_and_exchange_fragments_in_turn(tmp_p
         assert rank["stats"].exchanges == 24 // 4 + (24 + 2) // 4
 
 
-@pytest.mark.cases("local_sgd_fork")
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["local_sgd_fork", "diloco_fork"])
 def test_strategies_can_be_selected_by_name(tmp_path: Path, name: str) -> None:
     seen = run(tmp_path, name, max_epochs=20)
@@ -164,6 +165,7 @@ def test_every_start_method_has_a_registered_name() -> None:
     assert {"DiLoCoStrategy", "LocalSGDStrategy"} <= set(lightning_gossip.__all__)
 
 
+@pytest.mark.long
 def test_training_lowers_the_loss_and_the_monitor_logs_exchanges(tmp_path: Path) -> None:
     class Memory(pl.loggers.logger.DummyLogger):
         logged: dict[str, float] = {}  # noqa: RUF012 - of the forked rank
@@ -202,6 +204,7 @@ def test_training_lowers_the_loss_and_the_monitor_logs_exchanges(tmp_path: Path)
     assert seen[0]["metrics"]["val_loss"] < at_start / 2
 
 
+@pytest.mark.long
 def test_ranks_with_unequal_numbers_of_batches_make_equal_numbers_of_steps(tmp_path: Path) -> None:
     class Uneven(TwoLayers):
         def train_dataloader(self) -> Any:

@@ -61,7 +61,7 @@ LOSSES = {
 
 
 @pytest.mark.faults
-@pytest.mark.cases("rich-no validation", "tqdm-in a step")
+@pytest.mark.cases("tqdm-in a step")
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("bar", BARS)
 def test_the_rank_that_takes_over_shows_its_bar(tmp_path, capfd, bar, loss):

@@ -54,7 +54,7 @@ def kill_store() -> None:
     store.kill()
 
 
-@pytest.mark.cases("elastic-the first batch")
+@pytest.mark.long
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("strategy", KINDS)
 def test_each_rank_reports_that_the_store_is_gone(tmp_path: Path, strategy: str, moment: str) -> None:

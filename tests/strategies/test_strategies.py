@@ -551,6 +551,7 @@ class Counts(Linear):
         self.trainer.callbacks[-1].seen["own"] = self.own.item()
 
 
+@pytest.mark.long
 def test_buffers_that_validation_changes_stay_changed(tmp_path: Path) -> None:
     val = DataLoader(regression(), 8)
     for world_size in (1, 3):

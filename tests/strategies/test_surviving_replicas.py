@@ -78,6 +78,7 @@ def test_the_others_finish_without_a_replica_that_does_not_return(
     assert "rank 2: the training is over: the last checkpoint is" in capfd.readouterr().err
 
 
+@pytest.mark.long
 def test_min_replicas_counts_replicas(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(RuntimeError, match="no rank came to the end of the run"):
         run(tmp_path, Fault(2, hook="on_train_batch_end", batch=2), lost=(), strategy=machines(min_replicas=2))

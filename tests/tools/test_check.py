@@ -49,6 +49,7 @@ def firewall(machines, machine, rule):
     machines.run(machine, f"nft '{chain}; add rule ip t c iifname eth0 {rule}'")
 
 
+@pytest.mark.long
 def test_rates_of_a_sound_network_fit_into_the_plan(machines):
     machines.run(2, "tc qdisc replace dev eth0 root tbf rate 4mbit burst 16000 latency 50ms")
     printed = check(machines, "--seconds", "1.5", code=0)

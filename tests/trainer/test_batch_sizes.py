@@ -263,7 +263,7 @@ def said_by(folder, module, strategy):
     return (folder / "said.txt").read_text().splitlines()
 
 
-@pytest.mark.cases("auto")
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_a_slow_rank_gets_one_warning_with_the_reason_and_the_sizes(tmp_path, monkeypatch, scheme):
     monkeypatch.setattr(gain, "STEP_SECONDS", 0)

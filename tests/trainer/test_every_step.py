@@ -246,7 +246,7 @@ def under_ddp(tmp_path_factory):
     return of
 
 
-@pytest.mark.cases("a-local sgd, auto", "c-local sgd, auto", "d-downpour", "i-asynchronous", "stop-local sgd, auto")
+@pytest.mark.cases("c-local sgd, auto", "i-asynchronous")
 @pytest.mark.filterwarnings("ignore:Using ModelCheckpoint with manual optimization")
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -257,7 +257,7 @@ def test_each_rank_does_what_it_does_under_ddp(tmp_path, under_ddp, name, scheme
     assert outcome(tmp_path / "own", PROGRAMS[name](FIRST_SLOW), strategy) == under_ddp(PROGRAMS[name])
 
 
-@pytest.mark.cases("local sgd, auto")
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp, scheme):
     own, ddp = outcome(tmp_path / "own", PlateauByEpoch(UNEVEN), strategy_of(scheme)), under_ddp(PlateauByEpoch)
@@ -267,7 +267,7 @@ def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_dd
         assert set(own[f"rates of rank {rank}"]) == set(ddp["rates of rank 0"])
 
 
-@pytest.mark.cases("a-local sgd, auto", "b-downpour")
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("name", ["a", "a, generator", "b"])
 def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
@@ -309,7 +309,7 @@ class FindsItsRate(Linear):
             recorded(self).update(steps=self.lr, noted=self.tried)
 
 
-@pytest.mark.cases("local sgd, auto")
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:You defined a `validation_step`")
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_j_the_rate_finder_tries_ddps_rates_on_ddps_rows(tmp_path, under_ddp, scheme):

@@ -231,7 +231,7 @@ def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, sche
     assert outcome(tmp_path / "own", program, PACES[paces], strategy) == under_ddp[name]
 
 
-@pytest.mark.cases("elastic, period-a")
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a", "b", "across epochs"])
 @pytest.mark.parametrize("scheme", ["elastic, period", "local sgd"])
 def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, under_ddp, name, scheme):

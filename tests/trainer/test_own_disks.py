@@ -108,6 +108,7 @@ def test_a_resume_on_own_disks_is_exact(tmp_path, train, ckpt_path, scheme):
     assert save_ids(tmp_path / "a") == save_ids(tmp_path / "b") == referred(tmp_path / "a")
 
 
+@pytest.mark.long
 def test_an_older_copy_on_the_second_machine_does_not_count(tmp_path, train):
     unbroken = train("ab", 3, saving={"save_top_k": -1})
     shutil.copy(tmp_path / "a/saved/epoch=0.ckpt", tmp_path / "b/saved/epoch=1.ckpt")
@@ -226,7 +227,7 @@ class Kills(AtomicCheckpointIO):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-@pytest.mark.cases("last.ckpt-True")
+@pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.parametrize("after", [True, False])
 @pytest.mark.parametrize("file", ["last.ckpt", "rank_0.pt", "rank_1.pt"])

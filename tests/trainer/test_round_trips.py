@@ -101,7 +101,7 @@ def counted(tmp_path, trips, strategy, ranks=2):
 BOUNDS = {"start": 40, "steps": 0, "validation": 15, "checkpoint": 15}
 
 
-@pytest.mark.cases("fixed-2-None", "fixed-2-True", "elastic-2-None")
+@pytest.mark.long
 @pytest.mark.parametrize("dealt", [None, True])
 @pytest.mark.parametrize("ranks", [2, 8])
 @MEMBERSHIPS

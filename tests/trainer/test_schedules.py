@@ -92,13 +92,14 @@ def test_schedules_follow_the_batches_of_all_ranks(tmp_path: Path, make: Any, op
     check_follow(results, within=0.15)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
         {"accumulate_grad_batches": 3},
-        pytest.param({"frequency": 3}, marks=pytest.mark.long),
-        pytest.param({"accumulate_grad_batches": 3, "frequency": 2}, marks=pytest.mark.long),
-        pytest.param({"accumulate_grad_batches": 2, "limit_train_batches": 15}, marks=pytest.mark.long),
+        {"frequency": 3},
+        {"accumulate_grad_batches": 3, "frequency": 2},
+        {"accumulate_grad_batches": 2, "limit_train_batches": 15},
     ],
     ids=str,
 )
@@ -186,7 +187,7 @@ def test_a_rank_without_batches_may_miss_a_metric(tmp_path: Path) -> None:
     train(tmp_path, module, gossip(), devices=2, use_distributed_sampler=False, max_epochs=2)
 
 
-@pytest.mark.cases("due before the first validation")
+@pytest.mark.long
 @pytest.mark.parametrize("interval", [20, 30], ids=["together", "due before the first validation"])
 def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path, interval: int) -> None:
     def no_better(optimizer: Any, _: int) -> Any:

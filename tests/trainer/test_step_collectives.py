@@ -93,7 +93,8 @@ def test_ranks_with_collectives_in_their_steps_get_equal_numbers_of_batches(
     assert batches(results, 1) == [14] * 3, "41 batches for three ranks, padded as under DDP"
 
 
-@pytest.mark.parametrize("own_group", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("own_group", [False, True])
 def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Path, own_group: bool) -> None:
     begin = time.monotonic()
     strategy = downpour(timeout=timedelta(seconds=3))

@@ -198,7 +198,7 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
     check(Ended(tmp_path, 0, "".join(printed)), (1, 2, 0))
 
 
-@pytest.mark.cases("popen")
+@pytest.mark.long
 @pytest.mark.parametrize("start_method", ["popen", "spawn", "forkserver"])
 def test_the_launcher_starts_a_killed_rank_again(tmp_path: Path, start_method: str) -> None:
     def kill(process: Process, out: Path) -> None:
