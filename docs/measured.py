@@ -221,6 +221,13 @@ def faster(setup: str, link: str = "100", which: Any = median, rows: str = "samp
     return float(which(ratios.faster(_file(f"second_machine_{rows}"), f"{setup}:{link}")))
 
 
+def shipping_cost(which: Any = median) -> float:
+    """Return the percentage of the run time that sending all scalars to rank 0 adds."""
+    local, shipped = (_rows("second_machine_metrics", {"case": f"far:{name}_metrics"}) for name in ("local", "shipped"))
+    pairs = zip(local, shipped, strict=True)
+    return float(which(100 * (float(row["seconds"]) / float(baseline["seconds"]) - 1) for baseline, row in pairs))
+
+
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
@@ -253,7 +260,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        sooner, in_steps, min, max,
+        shipping_cost, sooner, in_steps, min, max,
     )
 }  # fmt: skip
 
