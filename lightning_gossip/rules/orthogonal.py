@@ -34,11 +34,11 @@ _ITERATIONS = 5
 
 
 def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
-    """Return η for ``orthogonalize=True``: the heuristic 2 √replicas, which stops growing at eight replicas.
+    """Return η for ``orthogonalize=True``: the heuristic 2 √replicas, which stops growing at four replicas.
 
     Outer momentum amplifies the updates too, so it takes the place of that fraction of the gain above 1.
     """
-    return 1 + (1 - outer_momentum) * (2 * math.sqrt(min(replicas, 8)) - 1)
+    return 1 + (1 - outer_momentum) * (2 * math.sqrt(min(replicas, 4)) - 1)
 
 
 def is_due(step: int, period: int) -> bool:

@@ -68,6 +68,6 @@ def test_the_rule_is_aligned_with_the_exchanges(period, steps):
     assert [step for step in range(1, 51) if is_due(step, period)] == steps
 
 
-def test_the_default_gain_grows_up_to_eight_replicas_and_falls_with_outer_momentum():
-    assert [default_gain(replicas) for replicas in (1, 4, 8, 64)] == pytest.approx([2, 4, 5.66, 5.66], abs=0.01)
+def test_the_default_gain_grows_up_to_four_replicas_and_falls_with_outer_momentum():
+    assert [default_gain(replicas) for replicas in (1, 2, 4, 64)] == pytest.approx([2, 2.83, 4, 4], abs=0.01)
     assert default_gain(4, outer_momentum=0.9) == pytest.approx(1.3)
