@@ -61,7 +61,7 @@ class Attributes:
 
     def is_metric_state(self, owner: Value, name: str) -> bool:
         """Whether a metric uses its own state here; raise :class:`Doubt` if other code does."""
-        if not (isinstance(owner, Existing) and isinstance(owner.target, Metric) and name in owner.target.metric_state):
+        if not (isinstance(owner, Existing) and isinstance(owner.target, Metric) and name in owner.target._defaults):
             return False
         if not self.in_metric:
             raise Doubt("uses the state of a metric,")
