@@ -105,6 +105,7 @@ def test_gossip_with_an_outer_step_equals_its_replay(optimizer: str, delay: int)
     np.testing.assert_allclose(actual, expected(optimizer, outer, schedule(), delay), rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lr", "momentum", "warmup"), [(0.5, 0.0, 0), (1.0, 0.5, 0), (1.0, 0.0, 0), (0.7, 0.9, 20)])
 def test_other_rates_and_momenta_equal_their_replay(lr: float, momentum: float, warmup: int) -> None:
     def schedule() -> Schedule:

@@ -65,6 +65,7 @@ def seen_by(model):
     return batches
 
 
+@pytest.mark.long
 def test_token_weights_counts_streams_and_collectives_of_callbacks_are_those_of_ddp(tmp_path):
     def train(situation, *callbacks):
         def tokens(state, control, model):

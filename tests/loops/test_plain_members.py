@@ -174,6 +174,7 @@ def test_fewer_than_min_replicas_end_all_ranks_with_the_same_error(monkeypatch: 
     assert "rank 3 lost" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("point", ["posted", "before its message", "within the collective"])
 def test_asynchronous_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPatch, point: str) -> None:
     loops = Loops(monkeypatch, 4, {1: [(2 * EVERY, point)]}, after(8 * EVERY), asynchronous=True, peers="uniform").go()

@@ -155,9 +155,7 @@ CASES = [
 @pytest.mark.slow
 @pytest.mark.cases(
     "4-matching-1.0-0.5-optima differ",
-    "128-ring-0.02-0.99-optima differ",
     "8-exponential-1.0-0.9-optima differ",
-    "2-exponential-0.5-0.99-optima differ",
     "32-uniform-0.1-0.9-optima agree",
     "4-asynchronous-1.0-0.9-optima differ",
 )
@@ -172,7 +170,7 @@ def test_the_distance_between_replicas_stays_bounded(
 
 
 @pytest.mark.slow
-@pytest.mark.cases("4-0.5-optima differ", "8-1.0-optima differ", "32-0.1-optima differ", "128-0.02-optima differ")
+@pytest.mark.long
 @pytest.mark.parametrize(("apart", "allowed"), [(0.0, 1.2), (5.0, 2.0)], ids=["optima agree", "optima differ"])
 @pytest.mark.parametrize(
     ("count", "probability"), [(4, 1.0), (4, 0.5), (8, 1.0), (8, 0.5), (32, 1.0), (32, 0.1), (128, 0.02)]
@@ -184,6 +182,7 @@ def test_the_distance_is_similar_to_that_with_mixed_momentum(
     assert ours < allowed * mixed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("count", "peers", "probability"),
     [(4, "matching", 0.5), (32, "matching", 0.1), (32, "exponential", 1.0), (4, "uniform", 1.0), (32, "uniform", 1.0)],

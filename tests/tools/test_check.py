@@ -73,6 +73,7 @@ def test_a_closed_port(machines):
     assert "cannot connect to node 0 at 10.77.0.1:29500 (connection refused)" in refused
 
 
+@pytest.mark.long
 def test_one_blocked_direction(machines):
     firewall(machines, 2, "ip saddr 10.77.0.2 ct state new drop")
     [problem] = problems(check(machines))

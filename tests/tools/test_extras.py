@@ -36,6 +36,7 @@ def test_the_package_list_matches_the_report_extra() -> None:
     assert set(IMPORTED_BY) == set(PACKAGES)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("missing", [("plotly",), ("matplotlib",), ("matplotlib", "plotly")])
 def test_a_report_leaves_out_what_a_missing_package_draws(
     missing: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

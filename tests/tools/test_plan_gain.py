@@ -103,6 +103,7 @@ def test_it_says_which_machines_to_use(plan, options, machines, advice):
     assert advice in " ".join(text.split())
 
 
+@pytest.mark.long
 def test_no_scheme_is_recommended_if_replicas_hardly_hear_of_each_other(plan):
     rows, text = plan("--parameters 405B --mbit 1 --ranks 2 --step-ms 1000")
     assert "recommended: one node" in text

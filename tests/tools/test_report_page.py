@@ -69,6 +69,7 @@ def test_the_page_loads_no_other_file_and_escapes_run_names(page: Path) -> None:
     assert "version_1 &lt;script&gt;alert(1)&lt;!--" in text
 
 
+@pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="needs Chromium")
 @pytest.mark.slow
 def test_a_browser_draws_the_plots_and_hides_deselected_runs(page: Path, tmp_path: Path) -> None:

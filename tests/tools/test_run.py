@@ -36,6 +36,7 @@ def is_closed(connection):
 run = pytest.fixture(launchers, name="run")
 
 
+@pytest.mark.long
 def test_a_loop_trains(run, tmp_path):
     (program := tmp_path / "train.py").write_text(LOOP)
     for command in (run.lead(program), run.join(program)):
@@ -138,6 +139,7 @@ def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
 
 
 @pytest.mark.faults
+@pytest.mark.cases("SIGINT-0", "SIGTERM-1", "SIGKILL-0", "failure-1")
 @pytest.mark.parametrize("machine", [0, 1])
 @pytest.mark.parametrize("ending", ["SIGINT", "SIGTERM", "SIGKILL", "failure"])
 def test_every_ending_ends_all_with_its_cause(run, machine, ending):

@@ -450,7 +450,7 @@ class Drawn(Program):
         return [optimizer], [{"scheduler": schedule} | self.schedule]
 
 
-@pytest.mark.cases("0", "1", "2")
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(12, 60))])
 def test_a_callback_sees_on_each_rank_what_it_sees_under_ddp(tmp_path, seed):
     scheme, pauses = list(SCHEMES)[seed % 3], random.Random(seed).sample(FIRST_SLOW, 2)

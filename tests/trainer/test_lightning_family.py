@@ -132,6 +132,7 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
         assert "lightning_gossip.use_lightning('pytorch_lightning')" in text
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(

@@ -213,8 +213,6 @@ def under_ddp():
 SHORT = {
     "b, steps to spare": "local sgd, auto-first slow-True",
     "d, fixed shares": "downpour-first slow-None",
-    "f": "asynchronous-first slow-None",
-    "endless stream": "local sgd, auto-second slow-True",
 }
 
 

@@ -115,7 +115,7 @@ class Reduces(Walk):
         return loss
 
 
-@pytest.mark.cases("collective", "fixed shares")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "devices", "options"),
     [(Reduces, 2, {"dealt": True}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],

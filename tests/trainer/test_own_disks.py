@@ -121,6 +121,7 @@ def test_a_machine_with_an_empty_disk_resumes_from_the_consensus(tmp_path, train
     assert "rank_1.pt is missing" in (tmp_path / "warned").read_text()
 
 
+@pytest.mark.long
 def test_machines_that_swap_their_ranks_keep_the_files_of_earlier_checkpoints(tmp_path, train):
     train("ab", 2, saving={"save_top_k": -1})
     earlier = save_ids(tmp_path / "b")
@@ -258,7 +259,7 @@ def test_removing_a_checkpoint_of_an_earlier_run_leaves_the_others_in_its_direct
     assert list(tmp_path.glob("b/earlier/epoch=1.ckpt.replicas/*/rank_1.pt"))
 
 
-@pytest.mark.cases("0")
+@pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.parametrize("lost", [0, 1])
 def test_the_remaining_ranks_save_again_what_a_lost_rank_was_to_store(tmp_path, train, lost):

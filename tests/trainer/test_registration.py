@@ -31,7 +31,7 @@ NAMES = [
 ]
 
 
-@pytest.mark.cases("lightning_gossip, lightning.pytorch")
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("imports", ["lightning_gossip, lightning.pytorch", "lightning.pytorch, lightning_gossip"])
 def test_names_are_registered_in_whichever_order_the_two_are_imported(imports: str) -> None:

@@ -167,6 +167,7 @@ class Unequal(Slow):
         return DataLoader(regression(16 if self.trainer.global_rank == 0 else 160), 4)
 
 
+@pytest.mark.long
 def test_a_rank_that_is_out_of_batches_saves_with_the_others(tmp_path: Path, scontrol: Path) -> None:
     trainer = pl.Trainer(
         accelerator="cpu",

@@ -33,7 +33,7 @@ class Started(forked_fit.Linear):
         forked_fit.recorded(self)["inherited"] = (here, os.getcwd(), torch.backends.cudnn.benchmark)
 
 
-@pytest.mark.cases("forkserver-1")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("start_method", "min_replicas"),
     [("forkserver", 1), ("forkserver", None), ("spawn", 1), ("spawn", None), ("fork", 1), ("fork", None)],
