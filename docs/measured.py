@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+from benchmarks.from_scratch import ratios as scratch_ratios
 from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
@@ -228,6 +229,27 @@ def shipping_cost(which: Any = median) -> float:
     return float(which(100 * (float(row["seconds"]) / float(baseline["seconds"]) - 1) for baseline, row in pairs))
 
 
+def scratch(task: str, nodes: int, method: str = "local-sgd", gain: float = 0, which: Any = fmean) -> float:
+    """Return the final loss from scratch at the best learning rate, by default as the mean over seeds."""
+    usual = {"signs": 0, "warmup": 100, "matrices": "all", "work": 1}
+    usual |= {"period": 16} if method == "local-sgd" else {}
+    runs = _rows("from_scratch", {"task": task, "nodes": nodes, "method": method, "gain": gain} | usual)
+    return float(which([float(run["loss"]) for run in scratch_ratios.tuned(runs)]))
+
+
+def scratch_speedup(step: float, against_rule: bool = False) -> float:
+    """Return the wall-clock speedup of four nodes from scratch, over one node without or with ``orthogonalize``."""
+    plain, with_rule = scratch_ratios.single_nodes(_rows("from_scratch", {"task": "gpt-small"}))
+    runs = _rows("from_scratch_wall_clock", {"step": step})
+    return median(scratch_ratios.wall_clock_speedup(run, with_rule if against_rule else plain) for run in runs)
+
+
+def rule_share(task: str) -> float:
+    """Return the percentage of the CPU time that ``orthogonalize=True`` takes on four nodes."""
+    runs = _rows("from_scratch", {"task": task, "nodes": 4, "method": "local-sgd", "signs": 0, "gain": 4})
+    return median(100 * float(run["rule_cpu_seconds"]) / float(run["cpu_seconds"]) for run in runs)
+
+
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
@@ -260,7 +282,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, sooner, in_steps, min, max,
+        shipping_cost, scratch, scratch_speedup, rule_share, sooner, in_steps, min, max,
     )
 }  # fmt: skip
 

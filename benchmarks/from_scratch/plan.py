@@ -33,7 +33,7 @@ def other_methods(case: Case) -> Iterator[Case]:
 
 def single_node(case: Case) -> Iterator[Case]:
     """Yield runs of several lengths, between which the time to a target loss is interpolated."""
-    for work in (1, 0.5, 0.25, 2):
+    for work in (1, 0.5, 0.25, 0.75, 2):
         alone = replace(case, method="ddp", nodes=1, work=work)
         yield from (alone, with_rule(alone))
 

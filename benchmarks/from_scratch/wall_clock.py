@@ -1,6 +1,6 @@
 """Wall-clock time to a target loss of the small GPT from scratch, on four nodes with a round trip of 40 ms.
 
-    sudo python -m benchmarks.from_scratch.wall_clock     # two minutes per seed
+    sudo python -m benchmarks.from_scratch.wall_clock     # four minutes per seed
     python -m benchmarks.from_scratch.wall_clock --table  # print the stored results
 
 The target is the final loss of the four nodes. A single node's loss does not depend on the clock, so the steps that it
@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
-from benchmarks.from_scratch.report import single_nodes, wall_clock_speedup
+from benchmarks.from_scratch.ratios import single_nodes, wall_clock_speedup
 from benchmarks.from_scratch.simulation import held_out_loss, loss_of, lr_schedule
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
@@ -75,7 +75,7 @@ def main() -> None:
     add = parser.add_argument
     add("--seeds", type=listed(int), default=[0, 1, 2], help="of the initial weights and the samples")
     add("--batches", type=at_least(16), default=TASK.batches, help="of all nodes together")
-    add("--step", type=float, default=0.08, help="seconds per step; must leave the shared cores time for all nodes")
+    add("--step", type=float, default=0.13, help="seconds per step; must leave the shared cores time for all nodes")
     add("--out", type=csv_file, default=RESULTS / "from_scratch_wall_clock.csv", help="existing rows are kept")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.distributed import HashStore
 
-from benchmarks.from_scratch import report
+from benchmarks.from_scratch import ratios, report
 from benchmarks.from_scratch.__main__ import main
 from benchmarks.from_scratch.plan import planned
 from benchmarks.from_scratch.simulation import METHODS, Case, Simulation, loss_of
@@ -104,8 +104,8 @@ def test_the_table_compares_with_tuned_baselines():
 def test_the_wall_clock_speedup_interpolates_the_single_nodes_steps():
     alone = [{"loss": loss, "steps": steps, "lr": "1", "seed": "0"} for loss, steps in [("3", "100"), ("1", "400")]]
     run = {"loss": "2", "seconds": "25", "single_node_step": "0.5"}
-    assert report.wall_clock_speedup(run, alone) == pytest.approx(4)
-    assert math.isnan(report.wall_clock_speedup(run | {"loss": "0.9"}, alone))
+    assert ratios.wall_clock_speedup(run, alone) == pytest.approx(4)
+    assert math.isnan(ratios.wall_clock_speedup(run | {"loss": "0.9"}, alone))
 
 
 def test_the_plan_has_every_method_on_every_task_and_size():
