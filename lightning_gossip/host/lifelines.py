@@ -1,7 +1,7 @@
 """Idle connections by which a process notices at once that one on another machine has ended.
 
 A process has ended if its connection has closed, and its machine then refuses a new one. Neither suffices alone: a
-router may close a connection, and a firewall may refuse one. Nothing is sent, so a cut closes no connection.
+router may close a connection, and a firewall may refuse one. Nothing is sent, so a brief outage closes none.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import socket
 import threading
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 
 from lightning_gossip.host.addresses import family_of
@@ -42,6 +43,14 @@ class Lifelines:
             while True:
                 self._watchers.append(self._listener.accept()[0])
                 self._watchers[-1].setblocking(False)
+                # a machine that is turned off closes nothing; by default, the system notices after two hours
+                self._watchers[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    def release(self, is_obsolete: Callable[[str], bool]) -> None:
+        """Close the connections to the processes whose names satisfy ``is_obsolete``."""
+        with self._lock:
+            for name in list(filter(is_obsolete, self._lines)):
+                self._lines.pop(name).close()
 
     def is_gone(self, name: str, address: str) -> bool:
         """Whether the process ``name``, which has this :attr:`address`, has ended since an earlier call reached it."""

@@ -104,6 +104,16 @@ def test_a_replacement_at_the_port_of_a_killed_rank_is_admitted(start, monkeypat
     until(lambda: donor.candidate == (2, 1), 5)
 
 
+def test_the_connection_to_a_rank_is_closed_when_it_is_lost_for_any_reason(start):
+    watcher, *_ = start(0), start(1, "another host"), start(2, "a third host")
+    until(lambda: len(watcher._lifelines._lines) == 2, 5)
+    lines = dict(watcher._lifelines._lines)
+    watcher._declare(watcher._store, 2, 0, "no sign of life")
+    until(lambda: lines["2.0"].fileno() < 0, 5)
+    await_looks(watcher)
+    assert watcher._lifelines._lines == {"1.0": lines["1.0"]}
+
+
 def test_a_rank_that_lost_its_donor_keeps_its_actions_and_hears_requests(monkeypatch):
     store, ran = HashStore(), []
     store.set("process/1.0", "ended|1|0")
