@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -24,6 +25,7 @@ from lightning_gossip.exchange.asynchronous.exchange import Applied, Asynchronou
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.transport.header import Header
 
 STEPS, RANKS, SIZE = 300, 5, 6
 
@@ -185,9 +187,9 @@ def test_a_late_answer_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
         sent: list[int] = []
         send, decide = mine._send_message, mine._decide
 
-        def recording(link: Any, message: Message, number: int = 0) -> None:
+        def recording(link: Any, message: Message) -> None:
             sent.append(int(message))
-            send(link, message, number)
+            send(link, message)
 
         vars(mine)["_send_message"] = recording
         if rank.rank == 1:
@@ -376,3 +378,25 @@ def test_a_rank_that_trains_alone_does_not_listen(monkeypatch: pytest.MonkeyPatc
     [(values, stats)] = run_ranks(1, body)
     assert values == [1, 1]
     assert stats.rounds == stats.exchanges == stats.bytes_sent == 0
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+@pytest.mark.parametrize("rule", RULES)
+def test_an_answer_to_a_peer_that_has_closed_its_link_is_not_awaited(rule, is_away):
+    """gloo would not end that wait before its timeout."""
+    link = Mock()
+    link.receive_header.side_effect = [Header(Message.REQUEST, 1, 0, number=1), RuntimeError("closed by peer")]
+
+    def body(rank):
+        exchange = rank.asynchronous(Schedule("uniform"), RULES[rule], {"theta": nn.Parameter(torch.ones(2))})
+        exchange.begin_step()
+        exchange.end_step()
+        peers = exchange._partners
+        (peers.leave if is_away else peers.resume)()
+        with pytest.raises(RuntimeError, match="closed by peer"):
+            peers._serve(1, link)
+        exchange.close()
+
+    run_ranks(1, body)
+    assert link.send.call_args.args[0].kind == (Message.BUSY if is_away else Message.ANSWER)
+    assert [call[0] for call in link.method_calls[-2:]] == ["send", "receive_header"]

@@ -88,8 +88,8 @@ def accept(link: Link, own: Snapshot, number: int = 0) -> bool:
         LinkError, RuntimeError: if the link is broken, or the peer sends an unexpected message.
     """
     link.send(own.header(Message.ANSWER, number))
-    link.flush()
     decision = link.receive_header()
+    link.flush()  # not earlier: if the link breaks, gloo reliably ends only the wait for a receive
     if decision.kind not in (Message.GO, Message.CANCELLED):
         raise LinkError(f"{link.peer} sent a message of kind {decision.kind} after an answer")
     return decision.kind == Message.GO
