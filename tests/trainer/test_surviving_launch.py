@@ -186,8 +186,8 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
     ranks[0].kill()
     ranks.append(start(0))
     second = start(1)
-    refused = second.communicate(timeout=60)[0]
     wait_for(ranks[1], tmp_path / "training_0", other_than=first)
+    refused = second.communicate(timeout=60)[0]  # timed from here, when both new processes have imported torch
     (tmp_path / "enough").touch()
     printed = [process.communicate(timeout=150)[0] for process in ranks]
     assert [process.returncode for process in ranks] == [-signal.SIGKILL, 0, 0, 0], printed
