@@ -229,12 +229,20 @@ def shipping_cost(which: Any = median) -> float:
     return float(which(100 * (float(row["seconds"]) / float(baseline["seconds"]) - 1) for baseline, row in pairs))
 
 
-def scratch(task: str, nodes: int, method: str = "local-sgd", gain: float = 0, which: Any = fmean) -> float:
+def scratch(
+    task: str, nodes: int, method: str = "local-sgd", gain: float = 0, period: int = 16, which: Any = fmean
+) -> float:
     """Return the final loss from scratch at the best learning rate, by default as the mean over seeds."""
     usual = {"signs": 0, "warmup": 100, "matrices": "all", "work": 1}
-    usual |= {"period": 16} if method == "local-sgd" else {}
+    usual |= {"period": period} if method == "local-sgd" else {}
     runs = _rows("from_scratch", {"task": task, "nodes": nodes, "method": method, "gain": gain} | usual)
     return float(which([float(run["loss"]) for run in scratch_ratios.tuned(runs)]))
+
+
+def scratch_accuracy(run: str) -> float:
+    """Return AlexNet's test accuracy after 20 epochs on four ranks, in percent. ``"AR-4"`` is DDP."""
+    file = "thesis_cifar10_alexnet" if run == "AR-4" else "from_scratch_cifar10"
+    return 100 * value(file, "consensus_test_accuracy", id=run)
 
 
 def scratch_speedup(step: float, against_rule: bool = False) -> float:
@@ -282,7 +290,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, rule_share, sooner, in_steps, min, max,
+        shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, in_steps, min, max,
     )
 }  # fmt: skip
 

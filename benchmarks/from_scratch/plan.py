@@ -19,8 +19,9 @@ def with_rule(case: Case) -> Case:
 
 
 def comparison(case: Case) -> Iterator[Case]:
-    """Yield LocalSGD with and without the rule, and DDP at two learning rates."""
-    yield from (with_rule(case), case, replace(case, method="ddp"), replace(case, method="ddp", lr=2))
+    """Yield LocalSGD with the rule at two periods and without it, and DDP at two learning rates."""
+    yield from (with_rule(replace(case, period=8)), with_rule(case), case)
+    yield from (replace(case, method="ddp"), replace(case, method="ddp", lr=2))
 
 
 def other_methods(case: Case) -> Iterator[Case]:
