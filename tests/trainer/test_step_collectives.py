@@ -111,9 +111,11 @@ def test_ranks_with_collectives_in_callbacks_get_equal_numbers_of_batches(tmp_pa
     assert batches(results, 0) == [3, 3], "5 samples for each rank, as under DDP"
 
 
-@pytest.mark.parametrize("group", [None, pytest.param(timedelta(seconds=1), marks=pytest.mark.long)])
+@pytest.mark.parametrize("group", [None, pytest.param(timedelta(seconds=5), marks=pytest.mark.long)])
 def test_a_callback_that_waits_for_a_rank_without_batches_raises_an_error(tmp_path: Path, group: Any) -> None:
-    probe, strategy = Probe(5, group), asynchronous(timeout=timedelta(seconds=2))
-    expected = rf"Rank 1 waited {2 if group is None else 1} s .*`batch_idx` \d+ for rank 0, which has no batches left"
+    """A group's own timeout starts before the reported wait: rank 0 first ends its batches, and both ranks poll."""
+    timeout, waited = (2, "2") if group is None else (30, "[1-5]")
+    probe, strategy = Probe(5, group), asynchronous(timeout=timedelta(seconds=timeout))
+    expected = rf"Rank 1 waited {waited} s .*`batch_idx` \d+ for rank 0, which has no batches left"
     with pytest.raises(Exception, match=expected):
         train(tmp_path, Walk(60, (0.1, 0.01)), strategy, devices=2, max_epochs=1, callbacks=[probe])
