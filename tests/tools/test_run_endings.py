@@ -189,3 +189,15 @@ def test_min_replicas_is_mentioned_only_where_it_would_have_helped(run, phase, f
     assert leader.wait() == 1
     assert "machine 1" in leader.last_line()
     assert ("min_replicas" in leader.last_line()) == helps
+
+
+@pytest.mark.long
+def test_an_exception_is_recognized_if_the_launcher_sees_the_exit_first(run):
+    leader, member = run.lead(STAGED), run.join(STAGED)
+    run.await_files("train_1")
+    member.send(signal.SIGSTOP)
+    run.touch("fail_train_1")
+    until(lambda: not runs(int((run.folder / "load_1").read_text())), 60, look=0.2)
+    member.send(signal.SIGCONT)
+    assert leader.wait() == 1
+    assert leader.last_line() == "rank 1 has ended with code 3 on machine 1"

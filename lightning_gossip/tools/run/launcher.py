@@ -24,6 +24,9 @@ LOST = "the connection to machine 0 was lost"
 _POLL = 0.1
 """Seconds between two checks of the ranks."""
 
+_LAST_MESSAGE = 0.25
+"""Seconds to read what a rank has sent before its exit. Its DataLoader workers may keep the connection open."""
+
 _DUPLICATE = 0.1
 """Seconds within which signals count as one: wrappers such as ``timeout`` signal both the process and its group."""
 
@@ -195,13 +198,18 @@ class Launcher:
         while not ranks.is_done:
             await asyncio.sleep(_POLL)
             for rank in ranks.poll():
-                self._control.say("failed", f"{rank.failure} on machine {self._state.node}", rank.status.is_training)
+                await self._report_failure(rank)
             if (statuses := [rank.status for rank in ranks.by_number.values()]) != reported:
                 self._control.say("ranks", reported := statuses)
             ranks.restart_due(self._state, is_ending=bool(self.cause))
             ranks.kill_overdue()
         if sum(self._state.sizes) > 1 and not (self._has_heard_ranks or self.cause or ranks.failure):
             tell("warning: the script has exited without connecting to the other ranks, so they have exchanged nothing")
+
+    async def _report_failure(self, rank: Rank) -> None:
+        """Tell the relay of a rank's exit, after its last message, which distinguishes an exception from a kill."""
+        await until(lambda: not rank.watches, _LAST_MESSAGE, look=0.002)
+        self._control.say("failed", f"{rank.failure} on machine {self._state.node}", rank.status.is_training)
 
     async def _answer(self, stream: Stream) -> None:
         """Serve a request of :mod:`~lightning_gossip.host.forwarding`."""
@@ -222,13 +230,16 @@ class Launcher:
     async def _watch_training(self, rank: Rank, stream: Stream) -> None:
         """Count a rank as training until it says otherwise, and tell it if the run fails meanwhile."""
         rank.trainings += 1
+        rank.watches += 1
         rank.is_connected = True
         leaving = spawn(stream.hear())
-        await until(lambda: leaving.done() or self._has_failed, look=_POLL)
+        while not (leaving.done() or self._has_failed):
+            await asyncio.wait([leaving], timeout=_POLL)
         if not leaving.done():
             stream.say(self.cause)
         if await leaving:
             rank.trainings -= 1
+        rank.watches -= 1
 
     # -- endings ------------------------------------------------------------------------------------------------
 

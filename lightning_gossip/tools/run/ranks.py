@@ -46,6 +46,7 @@ class Rank:
         stage, min_ranks: see :class:`~.messages.RankStatus`.
         is_connected: whether it has passed a start-up stage with the other ranks.
         trainings: the number of training runs that it has entered and not left.
+        watches: the number of those whose connection has not closed, and may hold an unread message.
         restarts, max_restarts: how often the rank has been restarted, and how often it may be.
         restart_at: when it is due to be restarted, after a failure.
     """
@@ -56,6 +57,7 @@ class Rank:
     min_ranks: int | None = None
     is_connected: bool = False
     trainings: int = 0
+    watches: int = 0
     restarts: int = 0
     max_restarts: int = 0
     restart_at: float | None = None
