@@ -165,6 +165,7 @@ def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: 
 
 
 @pytest.mark.long
+@pytest.mark.timeout(420)  # the store, the ranks and their successors import torch one after another
 def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: Path, popen: Any) -> None:
     """Rank 0 is killed and started by hand.
 
