@@ -37,7 +37,7 @@ test: $(INSTALLED) ## run the standard test suite
 test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(INSTALLED) ## run the standard and the long tests (about an hour)
+test-long: $(INSTALLED) ## run the standard and the long tests (up to two hours on 2 cores)
 	$(BIN)/python -m pytest --long $(IN_ORDER)
 
 # The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
