@@ -8,6 +8,7 @@ import re
 import signal
 import socket
 import ssl
+import time
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -19,7 +20,7 @@ from one_port import FIT, JOIN, LOOP, PLAIN, SECRET, Member, launchers, runs, se
 
 from lightning_gossip import __main__, __version__
 from lightning_gossip.host import addresses, forwarding, systems
-from lightning_gossip.tools.run import launcher, streams
+from lightning_gossip.tools.run import launcher, relay, streams
 from lightning_gossip.tools.run import ranks as ranks_module
 from lightning_gossip.tools.run.keys import context_of
 
@@ -225,14 +226,19 @@ def test_an_elastic_run_gives_the_place_of_a_lost_machine_to_another(run):
     run.finish(leader, again)
 
 
-def test_another_version_and_missing_machines_are_named(run):
-    leader = run.lead("--wait", 2, PLAIN, machines=3)
+def test_another_version_and_missing_machines_are_named(run, monkeypatch):
+    # the test decides when the wait is over, so that the join does not race it
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 600 * (run.folder / "late").exists())
+    monkeypatch.setattr(relay, "time", clock)
+    leader = run.lead("--wait", 600, PLAIN, machines=3)
     kind, text = json.loads(run.say("join", "0.0.1", "token", 1, "laptop").readline())
     assert (kind, text) == ("end", f"laptop has lightning-gossip 0.0.1, machine 0 {__version__}. Install the same")
     member = run.join(PLAIN)
+    leader.await_text("has joined, 2 of 3")
+    run.touch("late")
     for command in (leader, member):
         assert command.wait() == 1
-        assert command.last_line().startswith("only 2 of 3 machines have joined within 2 s. Check that the others")
+        assert command.last_line().startswith("only 2 of 3 machines have joined within 600 s. Check that the others")
     assert text in leader.output()
 
 
