@@ -16,7 +16,7 @@ from torch.distributed import ProcessGroupGloo
 from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass_type
 
 from benchmarks.shared.stand_in.memory import is_locked, launch, pinned, transfer, used_by_host
-from benchmarks.shared.stand_in.streams import NAME, count, current_stream, report, where
+from benchmarks.shared.stand_in.streams import NAME, count, current_stream, lock, report, where
 
 aten = torch.ops.aten
 
@@ -40,6 +40,10 @@ class Tracer(TorchDispatchMode):
         return False  # its import takes seconds
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # The operation's cached properties need its `__dict__`, which is created on first use. Python 3.11 corrupts
+        # memory if a garbage collection at that moment lets another thread create it too.
+        with lock:
+            vars(func)
         kwargs, kind = dict(kwargs or {}), func.overloadpacket
         if FakeTensor in types or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
             return func(*args, **kwargs)
