@@ -10,10 +10,34 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
+from datetime import timedelta
+from functools import cache
 from typing import Any, NoReturn
 
 from lightning_gossip.__main__ import main as run_command
+from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.parameter_server.__main__ import main as run_shard
+
+
+@cache
+def warm_up_store() -> None:
+    """Make each kind of store request once. Call it before forking ranks that will fork shards.
+
+    torch initializes a C++ static at the first request of each kind. If a rank forks while its heartbeat or poller
+    thread does that, the shard inherits the static's lock, and its own first request of that kind never returns.
+    """
+    store = listen("127.0.0.1", 0, timedelta(seconds=60))
+    store.set("key", "1")
+    store.add("key", 1)
+    store.append("key", "0")
+    store.compare_set("key", "20", "1")
+    store.multi_set(["key"], ["1"])
+    store.check(["key"])
+    store.wait(["key"])
+    store.get("key")
+    store.multi_get(["key"])
+    store.num_keys()
+    store.delete_key("key")
 
 
 class ForkedShard:
