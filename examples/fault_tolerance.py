@@ -6,6 +6,7 @@ The last rank crashes at step 50. The others continue, and the rank is restarted
 import argparse
 import os
 import time
+from datetime import timedelta
 
 import lightning as L
 import torch
@@ -52,7 +53,8 @@ if __name__ == "__main__":
     model = Regression()
     trainer = L.Trainer(
         # Continue as long as one replica is alive, and restart each failed rank up to three times.
-        strategy=ElasticGossipStrategy(period=8, min_replicas=1, restarts=3),
+        # A rank that hangs for ten minutes counts as failed too.
+        strategy=ElasticGossipStrategy(period=8, min_replicas=1, restarts=3, progress_timeout=timedelta(minutes=10)),
         accelerator="cuda" if torch.cuda.device_count() >= args.devices else "cpu",
         devices=args.devices,
         max_steps=1000,

@@ -102,6 +102,10 @@ class Stoppable:
                 return False
         return True
 
+    def wait_briefly(self, changed: threading.Condition, predicate: Callable[[], bool]) -> bool:
+        """Wait for ``predicate`` for up to :data:`POLL` seconds, in a way that the watchdog recognizes as a wait."""
+        return changed.wait_for(predicate, POLL)
+
     def poll(self, condition: Callable[[], T | None], deadline: float, longest: float = POLL / 10) -> T | None:
         """Call ``condition`` until it returns a value, and return it; None at ``deadline`` (of :func:`time.monotonic`).
 

@@ -15,7 +15,15 @@ log = logging.getLogger(__name__)
 Identity = dict[str, str]
 """Settings and tensors in words, by name."""
 
-_OF_A_PROCESS = {"timeout", "lost_after", "restarts", "start_method", "min_replicas", "shard_addresses"}
+_OF_A_PROCESS = {
+    "timeout",
+    "lost_after",
+    "progress_timeout",
+    "restarts",
+    "start_method",
+    "min_replicas",
+    "shard_addresses",
+}
 """Arguments that are not compared."""
 
 _OF_A_RANK = {"alpha", "nonfinite", "shared_memory", "n_push", "n_pull", "max_staleness"}

@@ -26,7 +26,7 @@ class LocalSGD(Replicas):
         period, delay, fragments, wire_dtype: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
         options: same as in :class:`~lightning_gossip.Gossip`: ``timeout``, ``nonfinite``, ``on_heal``,
             ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size``,
-            ``replica_size`` and ``orthogonalize``.
+            ``replica_size``, ``orthogonalize`` and ``progress_timeout``.
 
     Raises:
         ValueError, RuntimeError, RunStopped, SystemExit: as :class:`~lightning_gossip.Gossip`.

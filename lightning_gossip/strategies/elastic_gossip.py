@@ -90,6 +90,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         mixing: MixingRule | None = None,
         *,
         orthogonalize: bool | float = False,
+        progress_timeout: timedelta | None = None,
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())

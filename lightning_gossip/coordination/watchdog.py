@@ -1,0 +1,147 @@
+"""Detection of a rank that is alive but makes no progress, for example because its DataLoader or its GPU hangs.
+
+Heartbeats come from a thread of their own, so they continue in such a rank. Its step counter does not identify it
+either, because the ranks that wait for it stand still too. Each rank therefore watches itself: if it has not finished a
+batch or a barrier for a while, its stack shows whether it waits for other ranks. Only the stack also shows the waits
+inside gloo, including those of the training script's own collectives.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import ExitStack
+from datetime import timedelta
+from types import FrameType
+from typing import NamedTuple
+
+from lightning_gossip.coordination.coordinator import Coordinator
+from lightning_gossip.host.helper_thread import HelperThread
+from lightning_gossip.host.hung_thread import (
+    current_frame,
+    exit_now,
+    interruptible,
+    module_of,
+    outside_standard_library,
+)
+
+log = logging.getLogger(__name__)
+
+GRACE = 30.0
+"""Seconds in which a rank must react to :class:`NoProgress`. After that, its process exits without cleaning up."""
+
+
+class NoProgress(Exception):
+    """This rank has made no progress for ``progress_timeout``.
+
+    It is not a ``RuntimeError``, because a collective that raises one is repeated.
+    """
+
+
+class Progress(NamedTuple):
+    """How far a rank has come: its step, its count of batches and barriers, and the thread that trains."""
+
+    step: int
+    events: int
+    thread: int
+
+
+class Watchdog:
+    """Reports a stall of this rank to the ranks that wait for it, and ends the rank after ``progress_timeout``.
+
+    Args:
+        coordinator: returns this rank's coordinator, which a joining rank may replace.
+        progress: returns how far this rank has come.
+        progress_timeout: None if a stalled rank never fails.
+        report_failure: tells the other ranks that this one has failed, with the cause.
+        waits: prefixes of the modules in which a blocked thread waits for other ranks or for the store.
+    """
+
+    def __init__(
+        self,
+        coordinator: Callable[[], Coordinator],
+        progress: Callable[[], Progress],
+        progress_timeout: timedelta | None,
+        report_failure: Callable[[str], object],
+        waits: tuple[str, ...],
+    ) -> None:
+        self._coordinator, self._progress, self._report_failure = coordinator, progress, report_failure
+        self._rank, self._timeout = coordinator().rank, coordinator().timeout.total_seconds()
+        self._limit = math.inf if progress_timeout is None else progress_timeout.total_seconds()
+        self._last, self._waits = progress(), waits
+        self._idle = self._stalled = 0.0  # seconds since the last progress, and since the last progress or wait
+        self._has_logged = False
+        self._closing, self._cleanup = threading.Event(), ExitStack()
+        self._interrupt: Callable[[Exception], None] = lambda error: None
+
+    def start(self) -> None:
+        """Start the thread that calls :meth:`advance`."""
+        if self._limit < math.inf:
+            self._interrupt = self._cleanup.enter_context(interruptible())
+        thread = HelperThread(self._run, f"watchdog-{self._rank}", self._closing.set)
+        self._cleanup.callback(thread.join, 2.0)
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._closing.set()
+        self._cleanup.close()
+
+    def advance(self, seconds: float) -> str | None:
+        """Check the rank, ``seconds`` after the last check; return the cause if it has failed."""
+        coordinator = self._coordinator()
+        stalls = coordinator.stalls
+        self._idle, self._stalled = self._idle + seconds, self._stalled + seconds
+        if (progress := self._progress()) != self._last:
+            self._last, self._idle = progress, 0.0
+        frame = current_frame(progress.thread) if self._idle else None
+        if frame is None or module_of(outside_standard_library(frame)).startswith(self._waits):
+            self._stalled, self._has_logged = 0.0, False
+            stalls.stall, stalls.waited = "", self._idle // self._timeout * self._timeout
+            return None
+        if self._stalled >= self._limit:
+            self._log_stack(frame)
+            return f"it {self._describe(frame)}, and `progress_timeout` is {self._limit:g} s"
+        if (
+            self._stalled >= self._timeout / 2
+        ):  # so that it is ready to answer when the others have waited for `timeout`
+            stalls.stall = self._describe(frame)
+            # If all ranks are in a long step, none of them waits, and nothing is logged.
+            if (stalls.is_awaited or coordinator.stopped is not None) and not self._has_logged:
+                self._log_stack(frame)
+        return None
+
+    def _describe(self, frame: FrameType) -> str:
+        frame = outside_standard_library(frame)
+        where = f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{frame.f_lineno})"
+        return f"has made no progress for {self._stalled:.0f} s at step {self._last.step:,}, in {where}"
+
+    def _log_stack(self, frame: FrameType) -> None:
+        self._has_logged = True
+        # without source lines, because the file system may be what hangs
+        calls = [
+            f'  File "{each.f_code.co_filename}", line {line}, in {each.f_code.co_name}'
+            for each, line in traceback.walk_stack(frame)
+        ]
+        advice = "" if self._limit < math.inf else " Set `progress_timeout` to treat such a rank as failed."
+        log.warning("rank %d %s.%s Its stack:\n%s", self._rank, self._describe(frame), advice, "\n".join(calls[::-1]))
+
+    def _run(self) -> None:
+        interval, before = min(1.0, self._timeout / 8, self._limit / 8), time.monotonic()
+        while not self._closing.wait(interval):
+            now = time.monotonic()
+            # the time in which the whole process was suspended does not count
+            if cause := self.advance(min(now - before, 2 * interval)):
+                self._fail(cause)
+            before = now
+
+    def _fail(self, cause: str) -> None:
+        self._report_failure(cause)
+        self._interrupt(NoProgress(f"rank {self._rank} has failed: {cause}"))
+        self._coordinator().stop_locally("error", cause)  # in case the script catches the exception and continues
+        if not self._closing.wait(GRACE):
+            log.error("rank %d could not be interrupted within %g s, so its process exits", self._rank, GRACE)
+            exit_now()
