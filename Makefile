@@ -14,6 +14,7 @@ WINE_FOLDER ?= build/wine
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
+DEMO := $(VENV)/.installed-demo
 INSTALLED := $(VENV)/.installed
 DOCS := $(VENV)/.installed-docs
 
@@ -21,14 +22,14 @@ export OMP_NUM_THREADS ?= 1
 
 .PHONY: help demo demo-faults test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
 
-demo: $(INSTALLED) ## train Iris on 4 ranks with elastic gossip (the default target)
+demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
 
 help: ## list these targets
 	@echo "Usage: make TARGET [PYTHON=/path/to/python]. Targets install what they need on first use."
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo-faults: $(INSTALLED) ## kill and restart two of 4 ranks during a run
+demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 	$(BIN)/python examples/faults.py
 
 test: $(INSTALLED) ## run the standard test suite
@@ -90,14 +91,17 @@ build: $(INSTALLED) ## build and check the wheel and the sdist in dist/
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
 
-$(INSTALLED): pyproject.toml
+# `dev` contains `demo`, so installing it serves both.
+$(DEMO): EXTRA := demo
+$(INSTALLED): EXTRA := dev
+$(DEMO) $(INSTALLED): pyproject.toml
 	@test -x $(BIN)/python || test -n "$(PYTHON)" || { \
 	  echo "make needs Python 3.11 or newer with its venv and ensurepip modules (Debian: apt install python3-venv);" \
 	    "none of $(CANDIDATES) is one. Name another: make PYTHON=/path/to/python $(MAKECMDGOALS)" >&2; exit 1; }
-	@echo "Installing PyTorch and the other dependencies into $(VENV). The first time takes a few minutes (about 7 GB on Linux)."
+	@echo "Installing PyTorch and the other dependencies into $(VENV). The first time takes a few minutes (6 to 7 GB on Linux)."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --editable '.[dev]'
-	touch $@
+	$(BIN)/python -m pip install --editable '.[$(EXTRA)]'
+	touch $@ $(DEMO)
 
 clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) $(OLDEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache

@@ -22,3 +22,9 @@ def test_help_describes_every_target():
 def test_the_demo_shows_the_progress_of_its_installation():
     [install] = re.findall(r".*pip install.*", make("--dry-run", "--always-make", "demo", "PYTHON=python3"))
     assert "--quiet" not in install
+
+
+@pytest.mark.parametrize(("target", "extra"), [("demo", "demo"), ("demo-faults", "demo"), ("test", "dev")])
+def test_a_target_installs_only_what_it_needs(target, extra):
+    commands = make("--dry-run", "--always-make", target, "PYTHON=python3")
+    assert re.findall(r"pip install --editable '\.\[(.*)\]'", commands) == [extra]
