@@ -263,11 +263,6 @@ def sooner(setup: str, which: Any = median) -> float:
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
 
 
-def in_steps(case: str) -> float:
-    """Return the same for a case of the simulation, whose time is counted in steps."""
-    return ratios.sooner_in_steps(_file("second_machine_simulation"), case)
-
-
 def storm(scheme: str, column: str = "") -> float:
     """Return a column of a run with frequent faults; without a column, the share of the possible steps."""
     runs = [row for row in _rows("faults_storm", {"scheme": scheme}) if row["faults"] != "0"]
@@ -290,7 +285,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, in_steps, min, max,
+        shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, min, max,
     )
 }  # fmt: skip
 

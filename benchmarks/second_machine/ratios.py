@@ -47,11 +47,3 @@ def sooner(rows: list[Row], setup: str) -> list[float]:
     losses = [-fmean(float(row["loss"]) for row in some) for some in found]
     ends = [(float(row["loss"]), float(row["seconds"])) for row in best(rows, setup=setup)]
     return [float(np.exp(np.interp(-reached, losses, np.log(seconds)))) / took for reached, took in ends]
-
-
-def sooner_in_steps(rows: list[Row], case: str) -> float:
-    """Return the same for a case of the simulation; NaN if no training of one machine was long or short enough."""
-    (row,), prefix = find(rows, {"case": case}), case.partition(":")[0] + ":alone"
-    own = sorted((-float(one["loss"]), np.log(float(one["steps"]))) for one in rows if one["case"].startswith(prefix))
-    steps = np.interp(-float(row["loss"]), *zip(*own, strict=True), left=np.nan, right=np.nan) if own else np.nan
-    return float(np.exp(steps)) / float(row["steps"])

@@ -58,11 +58,12 @@ def test_the_worth_in_loss_follows_the_simulation(plan, machines, transfer_steps
     assert "estimated from a small simulation" in " ".join(text.split())
 
 
-@pytest.mark.parametrize(("transfer", "steps", "simulated"), [(200, 330, 1.53), (400, 240, 1.10)])
-def test_the_worth_of_signs_follows_the_simulation(plan, transfer, steps, simulated):
-    options = f"--parameters 100M --mbit {425 / transfer / TCP_SHARE} --step-ms 1000 1000 --steps {steps}"
+@pytest.mark.parametrize(("transfer", "steps", "measured"), [(50, 720, 1.55), (200, 670, 1.36)])
+def test_the_worth_of_signs_follows_the_benchmark(plan, transfer, steps, measured):
+    mbit = 2.9 * 4.25 / (transfer * 0.13)
+    options = f"--parameters 2.9M --mbit {mbit} --latency-ms 20 --step-ms 130 130 --steps {steps}"
     rows, text = plan(f"{options} --wire-dtype auto")
-    assert float(rows[1]["same_loss"]) == pytest.approx(simulated, abs=0.06)
+    assert float(rows[1]["same_loss"]) == pytest.approx(measured, abs=0.06)
     assert 'LocalSGDStrategy(period="auto", wire_dtype="auto")' in " ".join(text.split())
     assert "With `--wire-dtype auto`" in " ".join(plan(f"{options} --wire-dtype int4")[1].split())
 

@@ -38,9 +38,9 @@ _PERIODS, _BY_PERIOD = (15, 50), (0.67, 0.5)  # of an equal machine
 _SPEEDS, _BY_SPEED = (0.1, 1 / 3, 1.0), (0.0, 0.27, 1.0)  # factor for a slower one
 _BY_OVERLAP = 0.67  # share of it that steps during a transfer lose
 _ROUNDS = 12  # fewest rounds of those trainings
-# The same with signs, by the steps in which a machine would send 4 bits to all others. From
-# benchmarks/results/second_machine_simulation.csv, and never more than with 4 bits on a fast link.
-_TRANSFERS, _BY_TRANSFER = (50, 200, 400, 700), (0.67, 0.64, 0.2, 0.0)
+# The same with signs, by the steps in which a machine would send 4 bits to all others. The first two values fit
+# the `far-auto` runs of benchmarks/results/second_machine_loss.csv, and the last one extends their line to zero.
+_TRANSFERS, _BY_TRANSFER = (50, 200, 550), (0.67, 0.47, 0.0)
 
 
 @dataclass(frozen=True)
