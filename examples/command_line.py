@@ -95,6 +95,13 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="steps between sending and applying an update, which overlaps communication with computation",
     )
     add(
+        "--overlap",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="synchronous gossip, local-sgd, diloco: send the weights from before a round's step, during that step."
+        " --no-overlap steps first and then averages, as the LocalSGD and DiLoCo papers do",
+    )
+    add(
         "--wire-dtype",
         choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
@@ -342,6 +349,8 @@ def make_strategy(args: argparse.Namespace) -> Any:
     """
     if args.orthogonalize and args.strategy in ("local", "all-reduce", "none", "downpour"):
         raise ValueError(f"--orthogonalize needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
+    if not args.overlap and args.strategy in ("local", "all-reduce", "none", "downpour"):
+        raise ValueError(f"--no-overlap needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
     timeout = timedelta(seconds=args.timeout)
     if args.strategy == "local":
         return "auto"
@@ -354,7 +363,7 @@ def make_strategy(args: argparse.Namespace) -> Any:
     common |= {"min_replicas": args.min_replicas, "restarts": args.restarts}
     if args.strategy == "downpour":
         return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, shards=args.shards, **common)
-    common |= {"period": args.period, "delay": args.delay, "orthogonalize": args.orthogonalize}
+    common |= {"period": args.period, "delay": args.delay, "overlap": args.overlap, "orthogonalize": args.orthogonalize}
     common |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
     outer = {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}

@@ -31,6 +31,7 @@ def diloco(
     wire_dtype: torch.dtype | str | Codec | None,
     outer_warmup: int | None,
     own_pace: bool = False,
+    overlap: bool = True,
 ) -> PeriodicAveraging:
     """Return the scheme of DiLoCo; a period or warm-up of None and a wire dtype of "auto" stand for the default."""
     outer = OuterStep(outer_lr, outer_momentum)
@@ -38,7 +39,7 @@ def diloco(
     def with_defaults(steps: int, dtype: str | None, warmup: int) -> PeriodicAveraging:
         step = replace(outer, warmup=warmup if outer_warmup is None else outer_warmup)
         wire = dtype if wire_dtype == "auto" else wire_dtype
-        return PeriodicAveraging(steps if period is None else period, delay, fragments, wire, step, own_pace)
+        return PeriodicAveraging(steps if period is None else period, delay, fragments, wire, step, own_pace, overlap)
 
     # programs for version 0.3 could count on room for a delay of 99
     fits = period is not None or (

@@ -96,12 +96,18 @@ class Orthogonalizer:
             self._track_trained()
 
     def end_step(self) -> None:
-        """End a step of the exchange; then apply the rule if it is due, so that the next step sends the result."""
+        """End a step of the exchange. If the rule is due, apply it right before the snapshot that sends its result."""
+        if not self._exchange.overlap:
+            self._apply_if_due(self._exchange.step)
         self._call(self._exchange.end_step)
-        if orthogonal.is_due(step := self._exchange.step + 1, self._period):
+        if self._exchange.overlap:
+            self._apply_if_due(self._exchange.step + 1)
+        self._note_versions()
+
+    def _apply_if_due(self, step: int) -> None:
+        if orthogonal.is_due(step, self._period):
             self._track_trained()
             self._orthogonalize(step)
-        self._note_versions()
 
     def finish(self) -> None:
         """Apply the exchanges in flight."""

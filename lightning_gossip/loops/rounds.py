@@ -23,7 +23,7 @@ class LocalSGD(Replicas):
 
     Args:
         module: this rank's replica, not wrapped in DDP.
-        period, delay, fragments, wire_dtype: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
+        period, delay, fragments, wire_dtype, overlap: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
         options: same as in :class:`~lightning_gossip.Gossip`: ``timeout``, ``nonfinite``, ``on_heal``,
             ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size``,
             ``replica_size``, ``orthogonalize`` and ``progress_timeout``.
@@ -50,9 +50,11 @@ class LocalSGD(Replicas):
         delay: int = 0,
         fragments: int = 1,
         wire_dtype: torch.dtype | str | Codec | None = None,
+        overlap: bool = True,
         **options: Unpack[LoopOptions],
     ) -> None:
-        super().__init__(module, PeriodicAveraging(period, delay, fragments, wire_dtype, None), **options)
+        scheme = PeriodicAveraging(period, delay, fragments, wire_dtype, None, overlap=overlap)
+        super().__init__(module, scheme, **options)
 
 
 class DiLoCo(Replicas):
@@ -63,7 +65,7 @@ class DiLoCo(Replicas):
     Args:
         module: this rank's replica, not wrapped in DDP.
         period, outer_lr, outer_momentum, delay: same as in :class:`~lightning_gossip.DiLoCoStrategy`.
-        fragments, wire_dtype, outer_warmup: same as in :class:`~lightning_gossip.DiLoCoStrategy`.
+        fragments, wire_dtype, outer_warmup, overlap: same as in :class:`~lightning_gossip.DiLoCoStrategy`.
         options: as in :class:`LocalSGD`.
 
     Raises:
@@ -81,7 +83,8 @@ class DiLoCo(Replicas):
         fragments: int = 1,
         wire_dtype: torch.dtype | str | Codec | None = "auto",
         outer_warmup: int | None = None,
+        overlap: bool = True,
         **options: Unpack[LoopOptions],
     ) -> None:
-        scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup)
+        scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup, overlap=overlap)
         super().__init__(module, scheme, **options)

@@ -53,6 +53,9 @@ class ElasticGossipStrategy(ReplicaStrategy):
             applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable it. 0.7 and 0.9 help if
             ``period`` is 25 or more.
         outer_warmup: number of initial steps in which the outer momentum rises from 0. Use it to train from scratch.
+        overlap: if True, the snapshot is sent during the step, as in the paper. If False, replicas step first and then
+            mix, so s includes u. This tolerates higher learning rates with a short period. Must be True with
+            ``asynchronous=True``.
 
     :class:`~lightning_gossip.trainer.options.CommonOptions` describes the other arguments, which all strategies share.
     """
@@ -91,6 +94,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         *,
         orthogonalize: bool | float = False,
         progress_timeout: timedelta | None = None,
+        overlap: bool = True,
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
@@ -107,6 +111,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
             shared_memory=shared_memory,
             outer=OuterStep(outer_lr, outer_momentum, outer_warmup),
             mixing=mixing,
+            overlap=overlap,
         )
         scheme.check_backend(process_group_backend)
         super().__init__(scheme, options)

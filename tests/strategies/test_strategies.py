@@ -418,6 +418,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "period": 2,
         "peers": "WeightedPeers(penalty=2.0)",
         "delay": 0,
+        "overlap": True,
         "wire_dtype": "bfloat16",
         "seed": 0,
         "evaluate": "consensus",
