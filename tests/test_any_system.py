@@ -17,9 +17,9 @@ from helpers.environments import ENVIRONMENT, LEAN
 from helpers.ports import free_port
 from helpers.schemes import BY_STEPS, BY_THE_CLOCK
 from helpers.suites import ON_LINUX
-from helpers.waiting import until
+from helpers.waiting import LIMIT, SOON, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900), *([pytest.mark.long] if ON_LINUX else [])]
+pytestmark = [pytest.mark.processes, *([pytest.mark.long] if ON_LINUX else [])]
 
 PROGRAM = ROOT / "tests" / "programs" / "every_strategy.py"
 VARIABLES = {"WITHOUT_LINUX": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONUTF8": "0"}
@@ -30,7 +30,7 @@ def run(folder, *arguments, environment=LEAN):
     command, output = [sys.executable, *map(str, arguments)], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, cwd=folder, env=environment | VARIABLES, errors="replace", **output) as process:
         try:
-            printed = process.communicate(timeout=800)[0]
+            printed = process.communicate(timeout=5 * LIMIT)[0]
         except BaseException:
             with suppress(psutil.NoSuchProcess):
                 for each in (*psutil.Process(process.pid).children(recursive=True), process):
@@ -73,7 +73,7 @@ def test_the_end_of_one_rank_ends_all_long_before_the_timeout(tmp_path, scheme, 
     assert code != 0, printed
     assert ("ZeroDivisionError: of rank 1" if ending == "error" else "KeyboardInterrupt") in printed
     assert "killing it" not in printed
-    assert seconds < 30, printed
+    assert seconds < SOON, printed
     until(lambda: not any(psutil.pid_exists(int(file.read_text())) for file in tmp_path.glob("pid_*")))
 
 

@@ -10,6 +10,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT
 
 ROOT = Path(__file__).parents[1]
 
@@ -49,14 +50,13 @@ if __name__ == "__main__":
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.timeout(600)
 @pytest.mark.linux
 def test_the_installed_wheel_trains_and_runs_its_command(tmp_path: Path) -> None:
     pytest.importorskip("build")
 
     def run(*command: str | Path, cwd: Path = tmp_path) -> str:
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-        done = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=cwd, env=environment)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=2 * LIMIT, cwd=cwd, env=environment)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import LIMIT
 from torch.distributed import HashStore
 
 from lightning_gossip.batches.batch_queue import AHEAD, BatchQueue, ClaimedBatches
@@ -277,12 +278,12 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
 
 def test_a_rank_that_waits_for_the_store_sees_the_stop_message() -> None:
     may_answer, answered = threading.Event(), threading.Event()
-    both_stopped = threading.Barrier(2, may_answer.set, timeout=20)
+    both_stopped = threading.Barrier(2, may_answer.set, timeout=LIMIT)
 
     class Silent(HashStore):
         def add(self, key: str, amount: int) -> int:
             if "count" in key:
-                may_answer.wait(10)
+                may_answer.wait(LIMIT)
                 answered.set()
             return super().add(key, amount)
 

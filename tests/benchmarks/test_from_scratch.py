@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import torch
+from helpers.waiting import LIMIT
 from torch import nn
 from torch.distributed import HashStore
 
@@ -58,7 +59,7 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
         return module.state_dict()
 
     with ThreadPoolExecutor(2) as pool:
-        real = list(pool.map(train, range(2), timeout=300))
+        real = list(pool.map(train, range(2), timeout=2 * LIMIT))
     simulation.run()
     torch.testing.assert_close([node.model.state_dict() for node in simulation.nodes], real)
 

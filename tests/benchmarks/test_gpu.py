@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
 from benchmarks.gpu.rows import SPEED
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.processes
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "benchmarks.gpu", *arguments]
-    return subprocess.run(command, cwd=ROOT, env=LEAN, capture_output=True, text=True, timeout=170, check=False)
+    return subprocess.run(command, cwd=ROOT, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False)
 
 
 @pytest.mark.soak

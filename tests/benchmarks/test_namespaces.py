@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from benchmarks import ROOT
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, burst_bytes, check_requirements, remove_leftovers
@@ -73,7 +73,7 @@ def test_transfer_time_matches_the_link_rate(network: Any) -> None:
     receiver = network.start(0, [*command, RECEIVE, *arguments], os.environ, stdout=subprocess.PIPE)
     assert receiver.stdout.readline() == b"listening\n"
     sender = network.start(1, [*command, SEND, *arguments], os.environ, stdout=subprocess.PIPE)
-    out, _ = sender.communicate(timeout=30)
+    out, _ = sender.communicate(timeout=LIMIT)
     seconds = sorted(map(float, out.split()))[1]
     assert seconds > (payload - burst_bytes(megabits)) * 8 / (megabits * 1e6), "never faster than the bucket"
     assert seconds < 1.5 * payload * 8 / (megabits * 1e6), "not much slower on a machine that others use"
@@ -85,7 +85,9 @@ def test_a_delayed_link_answers_no_sooner_than_its_round_trip(network: Any) -> N
     command, arguments = [sys.executable, "-c"], [network.address(0), "100000"]
     receiver = network.start(0, [*command, RECEIVE, *arguments], os.environ, stdout=subprocess.PIPE)
     assert receiver.stdout.readline() == b"listening\n"
-    out, _ = network.start(1, [*command, SEND, *arguments], os.environ, stdout=subprocess.PIPE).communicate(timeout=30)
+    out, _ = network.start(1, [*command, SEND, *arguments], os.environ, stdout=subprocess.PIPE).communicate(
+        timeout=LIMIT
+    )
     assert min(map(float, out.split())) >= 0.1
 
 
@@ -94,7 +96,7 @@ def test_ranks_cannot_reach_the_hosts_loopback(network: Any) -> None:
         port = host.getsockname()[1]
         connect = f"import socket; socket.create_connection(('127.0.0.1', {port}), timeout=5)"
         process = network.start(0, [sys.executable, "-c", connect], os.environ, stderr=subprocess.PIPE)
-        _, error = process.communicate(timeout=20)
+        _, error = process.communicate(timeout=LIMIT)
     assert b"refused" in error, "each rank has its own loopback"
 
 
@@ -112,7 +114,7 @@ def test_no_namespace_or_process_is_left_after_a_signal(network: Any, number: si
             until(lambda: any(pids_in(name) for name in names))  # a process runs in this namespace
             inside = [pid for name in names for pid in pids_in(name)]
             owner.send_signal(number)
-            owner.wait(timeout=30)
+            owner.wait(timeout=LIMIT)
         finally:
             owner.kill()
     if number == signal.SIGKILL:

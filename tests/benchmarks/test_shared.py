@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
 from benchmarks.shared.options import at_least, csv_file, listed, one_of
@@ -84,7 +85,7 @@ def test_environment_of_ranks_on_two_nodes() -> None:
 @pytest.mark.linux
 def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, message: str) -> None:
     command = [sys.executable, "-c", FORK, str(tmp_path), how]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=LIMIT)
     assert ran.returncode == 1
     assert message in ran.stderr.splitlines()[-1]
     assert [(tmp_path / f"{rank}").read_text() for rank in range(2)] == ["0 2 127.0.0.1\n", "1 2 127.0.0.1\n"]
@@ -93,7 +94,7 @@ def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, me
 @pytest.mark.long
 @pytest.mark.linux
 def test_forked_ranks_end_without_an_error(tmp_path: Path) -> None:
-    subprocess.run([sys.executable, "-c", FORK, str(tmp_path), "end"], cwd=ROOT, check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", FORK, str(tmp_path), "end"], cwd=ROOT, check=True, timeout=LIMIT)
     assert len(list(tmp_path.iterdir())) == 2
 
 

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT
 
 from benchmarks.faults import storm_report as report
 from benchmarks.faults.storm import CALM, Plan, run
@@ -96,7 +97,7 @@ MINUTES = float(os.environ.get("MINUTES", "60"))
 @pytest.mark.soak
 @pytest.mark.storm
 @pytest.mark.skipif(MINUTES < 5, reason="growth needs five minutes of measurements: `make soak MINUTES=20`")
-@pytest.mark.timeout(1400 + 60 * MINUTES)
+@pytest.mark.timeout(8 * LIMIT + 60 * MINUTES)
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
 def test_an_hour_of_faults_leaks_no_resources(scheme: str, tmp_path: Path) -> None:
     """Run with 125 faults an hour; the environment variable MINUTES makes it shorter."""

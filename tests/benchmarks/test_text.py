@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
 from benchmarks.shared.rows import append, read
@@ -97,7 +98,6 @@ def test_complete_trainings_are_loaded(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.timeout(750)
 def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:
     line = [
         sys.executable,
@@ -112,7 +112,7 @@ def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:
     ]
     line += ["--after", "0", "--steps", "100", "--batch", "4", "--context", "16"]
     for _ in range(2):
-        subprocess.run(line, cwd=ROOT, check=True, timeout=300)
+        subprocess.run(line, cwd=ROOT, check=True, timeout=2 * LIMIT)
     [row] = read(tmp_path / "text.csv")
     points = read(tmp_path / "text_curves.csv")
     assert [int(point["updates"]) for point in points] == [0, 50, 100]
@@ -120,5 +120,5 @@ def test_a_stored_training_is_not_repeated(tmp_path: Path) -> None:
     assert len(points[-1]["replicas"].split()) == 4
     # two ranks of each pair send all parameters in each of four rounds
     assert float(row["mb_sent"]) == pytest.approx(4 * payload("nano") / 1e6, rel=1e-4)
-    shown = subprocess.run([*line, "--table"], cwd=ROOT, check=True, timeout=120, capture_output=True, text=True)
+    shown = subprocess.run([*line, "--table"], cwd=ROOT, check=True, timeout=LIMIT, capture_output=True, text=True)
     assert "elastic gossip, outer step, period 25" in shown.stdout

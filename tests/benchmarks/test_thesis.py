@@ -11,6 +11,7 @@ from typing import Any
 import pandas as pd
 import pytest
 import torch
+from helpers.waiting import LIMIT
 from torch.utils.tensorboard import SummaryWriter
 
 from benchmarks import RESULTS, ROOT
@@ -149,7 +150,7 @@ def test_the_example_accepts_the_command_line(tmp_path: Path) -> None:
         str(tmp_path / "none"),
     ]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
-    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=120)
+    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=LIMIT)
     assert ran.returncode == 1
     assert "ended with exit code 2" in ran.stderr
     [log] = (tmp_path / "work" / "mnist").glob("*.log")
@@ -164,7 +165,7 @@ def test_the_example_accepts_the_command_line(tmp_path: Path) -> None:
 def test_rows_that_need_gpus_end_with_an_error(tmp_path: Path) -> None:
     script = [sys.executable, "-m", "benchmarks.thesis", "--table", "cifar10-resnet18-w4"]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
-    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=120)
+    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=LIMIT)
     assert ran.returncode == 1
     assert "rows of 4 workers need as many GPUs" in ran.stderr
     assert not any(tmp_path.iterdir())

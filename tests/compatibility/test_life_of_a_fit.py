@@ -15,7 +15,6 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.forked_ranks import fork
 from helpers.ports import free_port
 from helpers.schemes import strategy_of
+from helpers.waiting import LOST_AFTER, SOON, TIMEOUT
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -34,8 +34,8 @@ from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 
 pytestmark = pytest.mark.forks
 
-LAUNCH: Any = {"start_method": "fork", "timeout": timedelta(seconds=60)}
-SURVIVING: Any = {"min_replicas": 1, "lost_after": timedelta(seconds=20)} | LAUNCH
+LAUNCH: Any = {"start_method": "fork", "timeout": TIMEOUT}
+SURVIVING: Any = {"min_replicas": 1, "lost_after": LOST_AFTER} | LAUNCH
 
 
 def started(folder: Path, script: Callable[[int], Any], world_size: int = 2) -> list[Any]:
@@ -48,7 +48,7 @@ def started(folder: Path, script: Callable[[int], Any], world_size: int = 2) -> 
         os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(world_size))
         torch.save(script(rank), folder / f"returned_{rank}.pt")
 
-    assert fork(become, world_size, 120) == [0] * world_size
+    assert fork(become, world_size) == [0] * world_size
     return [torch.load(folder / f"returned_{rank}.pt", weights_only=False) for rank in range(world_size)]
 
 
@@ -56,7 +56,7 @@ def trainer_of(folder: Path, *callbacks: Callback, **strategy: Any) -> pl.Traine
     return pl.Trainer(
         accelerator="cpu",
         devices=2,
-        strategy=ElasticGossipStrategy(timeout=timedelta(seconds=60), **strategy),
+        strategy=ElasticGossipStrategy(timeout=TIMEOUT, **strategy),
         max_epochs=1,
         default_root_dir=folder,
         logger=False,
@@ -281,7 +281,7 @@ def test_collectives_after_an_exception_do_not_wait_for_other_ranks(tmp_path: Pa
     (first, *others) = started(tmp_path, script)
     assert first[0].startswith("rank 1 stopped at step ")
     for _, seconds, exchange in (first, *others):
-        assert 0 < seconds < 20
+        assert 0 < seconds < SOON
         assert exchange is None, "its links are closed"
     assert [path.name for path in tmp_path.glob("*.ckpt*")] == ["failed_0.ckpt"], "only rank 0's replica is saved"
 

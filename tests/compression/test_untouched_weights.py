@@ -1,11 +1,10 @@
 """Sparse embeddings: unused rows keep their exact values, and the final model has the updates of the used ones."""
 
-from datetime import timedelta
-
 import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded
 from helpers.forked_ranks import run_processes
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -58,7 +57,7 @@ def train(folder, kind, arguments):
     """Return the ranks' records after 120 steps."""
     rows = 2 * torch.randint(2048, (240, 64), generator=torch.Generator().manual_seed(0)) + 1
     rows[:, 0] = 0
-    strategy = kind(**arguments, dealt=False, start_method="fork", timeout=timedelta(seconds=120))
+    strategy = kind(**arguments, dealt=False, start_method="fork", timeout=TIMEOUT)
     saving = {"callbacks": [ModelCheckpoint(folder, "saved")], "enable_checkpointing": True}
     return fit(folder, OddRows(), strategy, train=DataLoader(rows), val=DataLoader(rows[:2]), max_epochs=1, **saving)
 

@@ -6,22 +6,19 @@ import math
 import threading
 from collections import Counter, OrderedDict, namedtuple
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from functools import partial
 from itertools import permutations
 
 import numpy as np
 import pytest
 import torch
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.arrivals import Arrival, as_text, complete, from_text, outcome
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
-
-TIMEOUT = timedelta(seconds=20)
 
 
 class Counting:
@@ -64,7 +61,7 @@ def test_the_last_rank_needs_one_round_trip_and_old_keys_go(coordinators, ranks,
             barrier = last.barrier("a test", value=lambda: "0")
             assert store.round_trips[threading.current_thread()] == before + 1
             assert barrier.values == tuple(map(str, range(ranks)))
-            assert [each.result(20) for each in waiting] == [barrier] * (ranks - 1)
+            assert [each.result(LIMIT) for each in waiting] == [barrier] * (ranks - 1)
     until(lambda: not any(store.store.check([arrivals.key_of(number)]) for number in (1, 2)))
 
 
@@ -79,7 +76,7 @@ def test_a_wait_for_all_follows_other_barriers_and_ends_in_one_round_trip(coordi
         before = store.round_trips[threading.current_thread()]
         barrier = last.wait_for_all("the end", pytest.fail)
         assert store.round_trips[threading.current_thread()] == before + 1
-        assert [each.result(20) for each in waiting] == [barrier] * 2
+        assert [each.result(LIMIT) for each in waiting] == [barrier] * 2
 
 
 @pytest.mark.parametrize("elastic", [False, True], ids=["fixed", "elastic"])
@@ -95,7 +92,7 @@ def test_a_wait_for_all_shares_the_values_from_after_the_barriers_that_it_follow
         until(lambda: arrivals.read(store.store, arrivals.key_of(1)))
         last.barrier("a save")
         barrier = last.wait_for_all("the end", pytest.fail, value=lambda: "last")
-        assert waiting.result(20).values == barrier.values == ("last", "after ['a save']")
+        assert waiting.result(LIMIT).values == barrier.values == ("last", "after ['a save']")
 
 
 def test_waits_for_different_reasons_do_not_hang(coordinators):
@@ -105,7 +102,7 @@ def test_waits_for_different_reasons_do_not_hang(coordinators):
     _, both = coordinators(2, elastic=False)
     with ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(each.wait_for_all, f"end {each.rank}", follow) for each in both]
-        assert [str(each.exception(20)) for each in waiting] == ["end 1", "end 0"]
+        assert [str(each.exception(LIMIT)) for each in waiting] == ["end 1", "end 0"]
 
 
 def test_ranks_that_wait_continue_without_a_rank_that_is_lost_meanwhile(coordinators):
@@ -114,7 +111,7 @@ def test_ranks_that_wait_continue_without_a_rank_that_is_lost_meanwhile(coordina
         waiting = [pool.submit(each.barrier, "a test", value=partial(str, each.rank)) for each in (first, second)]
         until(lambda: len(arrivals.read(store.store, arrivals.key_of(1))) == 2)
         first.declare_lost(2, "a test")
-        one, other = (each.result(20) for each in waiting)
+        one, other = (each.result(LIMIT) for each in waiting)
     assert one == other
     assert (one.members, one.values) == ((0, 1), ("0", "1"))
 

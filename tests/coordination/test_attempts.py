@@ -8,17 +8,17 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
+from helpers.waiting import LIMIT, TIMEOUT
 from torch.distributed import HashStore, Store, TCPStore
 
 from lightning_gossip.coordination.store.attempts import agree, prefix, store_of_attempt, store_of_group
 from lightning_gossip.host.systems import uses_libuv
 
 RANKS = 3
-LIMIT = timedelta(seconds=20)
 SHORT = timedelta(seconds=0.3)
 
 
-def names(store: Store, ranks: Iterable[int], timeout: timedelta = LIMIT, run: str | None = None) -> list[str]:
+def names(store: Store, ranks: Iterable[int], timeout: timedelta = TIMEOUT, run: str | None = None) -> list[str]:
     """Return the names on which ``ranks`` agree; each rank is a newly started process."""
     with ThreadPoolExecutor(RANKS) as pool:
         return list(pool.map(lambda rank: agree(store, rank, RANKS, timeout, run), ranks))
@@ -54,9 +54,9 @@ def test_a_restarted_rank_rejoins_a_run_that_continues_without_it() -> None:
         assert names(store, [2], run="fit") == [running]
         store.set(f"{running}/fit/stop", "")  # the other ranks end, and will be restarted
         with ThreadPoolExecutor(RANKS) as pool:
-            waiting: Future[str] = pool.submit(agree, store, 2, RANKS, LIMIT, "fit")
+            waiting: Future[str] = pool.submit(agree, store, 2, RANKS, TIMEOUT, "fit")
             assert not waiting.done()
-            [restarted] = {*names(store, [0, 1], run="fit"), waiting.result(20)}
+            [restarted] = {*names(store, [0, 1], run="fit"), waiting.result(LIMIT)}
     finally:
         ended.set()
         thread.join()

@@ -5,13 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
 from helpers.gossip_failures import all_at_once, initial
-from helpers.waiting import until
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore
 
@@ -30,11 +29,9 @@ from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank
 from lightning_gossip.transport.pairwise.shared_memory import SLOTS
 
-TIMEOUT = timedelta(seconds=20)
-
 
 def coordinator_of(store: HashStore, rank: int, size: int, incarnation: int = 0) -> ElasticCoordinator:
-    fault_tolerance = FaultTolerance(1, timedelta(seconds=10), f"host{rank}|{incarnation}|0")
+    fault_tolerance = FaultTolerance(1, LOST_AFTER, f"host{rank}|{incarnation}|0")
     return ElasticCoordinator(lambda: store, rank, size, TIMEOUT, fault_tolerance, incarnation)
 
 
@@ -51,7 +48,7 @@ def test_claiming_a_dead_rank_logs_the_step_of_its_loss() -> None:
     tell_clock(store, "0.0", 1203)
     tell_clock(store, "1.0", 1204)
     store.set("process/1.0", "host|1|0")
-    assert claim_rank(store, 1, 2, FaultTolerance(1, timedelta(seconds=10), "host|2|0", lambda _: True)) == 1
+    assert claim_rank(store, 1, 2, FaultTolerance(1, LOST_AFTER, "host|2|0", lambda _: True)) == 1
     log = MemberLog(2, 0, lambda change: None)
     log.read(store)
     assert str(log.last_change(1)) == "rank 1 lost at step 1,204 (its process is gone)"
@@ -103,7 +100,7 @@ def test_buffers_that_a_lost_process_held_are_free_after_its_rank_rejoins() -> N
         transport.reset(1)  # as after a barrier, if a rank skipped an exchange before it
         lose_and_rejoin(store, 1, 2, by=0)
         buffer = ThreadPoolExecutor(1).submit(transport.send_buffer, 8, 8)
-        assert buffer.result(timeout=5).nbytes == 8
+        assert buffer.result(timeout=LIMIT).nbytes == 8
     finally:
         transport.close()
         coordinator.close()
@@ -128,10 +125,10 @@ def test_an_asynchronous_rank_sends_requests_to_a_rejoined_peer(
         try:
             if rank == 1:
                 mine._decide = lambda peer, number: time.sleep(3)  # it receives requests but does not reply
-                coordinator.begin(10)
-                over.wait(10)
+                coordinator.begin(LIMIT)
+                over.wait(LIMIT)
                 return
-            coordinator.begin(10)
+            coordinator.begin(LIMIT)
             exchange.begin_step()
             assert exchange.in_flight
             exchange.end_step()

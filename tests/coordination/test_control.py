@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 from helpers.threaded_ranks import Rank, run_ranks
-from helpers.waiting import until
+from helpers.waiting import LIMIT, SOON, until
 from torch.distributed import HashStore, PrefixStore
 
 from lightning_gossip.coordination.actions import ScheduledActions
@@ -47,11 +47,11 @@ def test_the_first_stop_message_counts_and_wakes_all_ranks() -> None:
             rank.coordinator.stop("error", "second")
             return time.monotonic()
         with pytest.raises(RunStopped, match="rank 0 stopped at step 0: first"):
-            rank.coordinator.wait(threading.Event(), time.monotonic() + 10)
+            rank.coordinator.wait(threading.Event(), time.monotonic() + LIMIT)
         return time.monotonic()
 
     stopped, *woken = run_ranks(4, body)
-    assert max(woken) - stopped < 2
+    assert max(woken) - stopped < SOON
 
 
 def test_a_signal_to_one_rank_raises_its_exception_on_the_others() -> None:
@@ -59,7 +59,7 @@ def test_a_signal_to_one_rank_raises_its_exception_on_the_others() -> None:
         if rank.rank == 0:
             rank.coordinator.stop("SIGINT", "it received SIGINT")
         else:
-            rank.coordinator.wait(threading.Event(), time.monotonic() + 10)
+            rank.coordinator.wait(threading.Event(), time.monotonic() + LIMIT)
 
     _, error = run_ranks(2, body, expect_errors=True)
     assert isinstance(error, KeyboardInterrupt)
@@ -86,7 +86,7 @@ def test_ranks_see_the_barrier_at_which_another_rank_waits() -> None:
         seen: list[str | None] = []
         for turn in range(6):
             if turn % 3 != rank.rank:
-                seen.append(rank.coordinator.poll(lambda: pending_barriers.awaited_barrier, time.monotonic() + 5))
+                seen.append(rank.coordinator.poll(lambda: pending_barriers.awaited_barrier, time.monotonic() + LIMIT))
             rank.coordinator.barrier(f"turn {turn}")
             # the rank with the next turn may already be at that barrier
             assert pending_barriers.awaited_barrier in (None, f"turn {turn + 1}")
@@ -104,7 +104,7 @@ def test_watching_ranks_see_that_another_rank_waits_for_all() -> None:
             assert not pending_barriers.is_awaited("the end of an epoch")
             if rank.rank != epoch:
                 seen = rank.coordinator.poll(
-                    lambda: pending_barriers.is_awaited("the end of an epoch") or None, time.monotonic() + 5
+                    lambda: pending_barriers.is_awaited("the end of an epoch") or None, time.monotonic() + LIMIT
                 )
                 assert seen
             rank.coordinator.wait_for_all("the end of an epoch", lambda reason: None)
@@ -142,7 +142,7 @@ def test_barriers_leave_no_keys_behind() -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(20)
+        thread.join(LIMIT)
     until(lambda: store.num_keys() < 20)  # a helper thread deletes them
     for coordinator in reversed(coordinators):
         coordinator.close(grace=1)

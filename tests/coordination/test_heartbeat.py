@@ -2,28 +2,25 @@
 
 import threading
 from contextlib import closing
-from datetime import timedelta
 
 import pytest
 import torch
 from helpers.on_device import busy, counts, device, needs_stand_in, on_device
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.latest_values import LatestValues
 
-TIMEOUT = timedelta(seconds=20)
-
 
 def test_heartbeats_go_on_while_the_thread_that_reads_the_store_is_blocked():
     store, blocked, free = HashStore(), threading.Event(), threading.Event()
     with closing(Coordinator(lambda: store, 0, 1, TIMEOUT)) as coordinator:
-        coordinator.actions.pending_barriers.after_poll = lambda store: (blocked.set(), free.wait(20))
-        assert blocked.wait(20)
+        coordinator.actions.pending_barriers.after_poll = lambda store: (blocked.set(), free.wait(LIMIT))
+        assert blocked.wait(LIMIT)
         before = store.add("alive/0", 0)
         try:
-            until(lambda: store.add("alive/0", 0) > before + 1, 10)
+            until(lambda: store.add("alive/0", 0) > before + 1)
         finally:
             free.set()
 

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from helpers.ports import free_port
+from helpers.waiting import TIMEOUT
 from torch.distributed import DistNetworkError
 
 from lightning_gossip.coordination.store import watch as store_watch
@@ -18,10 +19,10 @@ def test_a_client_tries_again_at_short_intervals(monkeypatch):
     def sleep(seconds):
         pauses.append(seconds)
         if len(pauses) == 3:
-            stores.append(listen("127.0.0.1", port, timedelta(seconds=30)))
+            stores.append(listen("127.0.0.1", port, TIMEOUT))
 
     monkeypatch.setattr(store_watch, "time", SimpleNamespace(monotonic=store_watch.time.monotonic, sleep=sleep))
-    store_watch.client("127.0.0.1", port, timedelta(seconds=30)).set("key", "value")
+    store_watch.client("127.0.0.1", port, TIMEOUT).set("key", "value")
     assert stores[0].get("key") == b"value"
     assert pauses == [0.05] * 3
 

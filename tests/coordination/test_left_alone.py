@@ -8,19 +8,19 @@ from datetime import timedelta
 
 import pytest
 from helpers.rejoin_common import let_all_come_soon
+from helpers.waiting import SOON, TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic.claims import claim_rank
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance, RunOver
 from lightning_gossip.coordination.stop import RunStopped
 
-LONG = timedelta(seconds=60)
 TOLERANCE = FaultTolerance(1, timedelta(seconds=1), "", lambda process: False)  # its processes are not visible
 
 
 def coordinator_of(store: HashStore, rank: int, incarnation: int = 0) -> ElasticCoordinator:
     fault_tolerance = FaultTolerance(1, TOLERANCE.lost_after, f"host{rank}|{incarnation}|0", TOLERANCE.is_gone)
-    return ElasticCoordinator(lambda: store, rank, 3, LONG, fault_tolerance, incarnation)
+    return ElasticCoordinator(lambda: store, rank, 3, TIMEOUT, fault_tolerance, incarnation)
 
 
 def die(member: ElasticCoordinator) -> None:
@@ -58,7 +58,7 @@ def test_a_joining_rank_stops_when_no_active_rank_is_left(
     began = time.monotonic()
     with pytest.raises(RunStopped, match="no active rank is left that could admit rank 2"):
         wait(joiner)
-    assert time.monotonic() - began < 20
+    assert time.monotonic() - began < SOON
     joiner.close()
 
 
@@ -69,7 +69,7 @@ def test_a_silent_rank_can_be_claimed_when_no_other_rank_is_left() -> None:
         die(coordinator_of(store, rank))
     began = time.monotonic()
     assert claim_rank(store, 1, 3, TOLERANCE) == 1
-    assert TOLERANCE.lost_after.total_seconds() <= time.monotonic() - began < 20
+    assert TOLERANCE.lost_after.total_seconds() <= time.monotonic() - began < SOON
 
 
 def test_the_end_of_training_is_reported_instead_of_missing_ranks() -> None:

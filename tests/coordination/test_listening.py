@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import torch.distributed as dist
 from helpers.network_nodes import Machines, training
-from helpers.waiting import until
+from helpers.waiting import SOON, until
 from lightning.fabric import Fabric
 from torch import nn
 
@@ -49,7 +49,7 @@ def loop(folder, replicas, rank):
             with replicas.step():
                 pass
         (folder / f"training_{rank}").touch()
-        until((folder / "enough").exists, 60, look=0.1)
+        until((folder / "enough").exists, look=0.1)
 
 
 @pytest.mark.cases("pull-None")
@@ -119,7 +119,7 @@ def test_workers_on_one_machine_reach_a_shard_on_another(machines, tmp_path):
 )
 def test_all_ranks_refuse_a_public_address(machines, tmp_path, public, min_replicas):
     nodes = machines.nodes(training(tmp_path, "elastic", nodes=2, min_replicas=min_replicas), range(2), **public)
-    assert machines.exit_codes(nodes, 30) == [1, 1]
+    assert machines.exit_codes(nodes, SOON) == [1, 1]
     for node in nodes:
         assert "would use the public address 203.0.113." in node.printed()
         assert "LIGHTNING_GOSSIP_ALLOW_PUBLIC=1" in node.printed()
@@ -147,7 +147,7 @@ def test_the_guard_judges_the_address_that_gloo_binds(tmp_path, interface, refus
         machines.run(0, "echo 0 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
         machines.run(0, "ip address add 2001:db8::1/64 dev eth0 nodad")
         process = machines.fork(0, choose, "both", GLOO_SOCKET_IFNAME=interface)
-        assert machines.exit_codes([process], 20) == [refused], process.printed()
+        assert machines.exit_codes([process], SOON) == [refused], process.printed()
     assert ("the public address 2001:db8::1" in process.printed()) == refused
 
 
@@ -176,5 +176,5 @@ def test_servers_refuse_bad_addresses(machines):
         (partial(main, ["store"]), dict.fromkeys(ALLOWED, "yes"), "must be 0 or 1, got 'yes'"),
     ]:
         server = machines.fork(0, serve, **environment)
-        assert machines.exit_codes([server], 20) == [1]
+        assert machines.exit_codes([server], SOON) == [1]
         assert message in server.printed()

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from helpers.waiting import LIMIT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic.member_log import MemberLog
@@ -50,7 +51,7 @@ class Turns:
         with self.lock:
             self.waiting[rank] = event
             self._next()
-        assert event.wait(20)
+        assert event.wait(LIMIT)
 
     def leave(self) -> None:
         with self.lock:
@@ -122,7 +123,7 @@ def test_all_ranks_agree_on_the_members_at_each_step(seed: int) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(LIMIT)
         assert not thread.is_alive(), "a rank hangs"
     if errors:
         raise errors[0]
@@ -170,7 +171,7 @@ def test_two_threads_of_a_rank_can_share_one_log(seed: int) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(30)
+        thread.join(LIMIT)
         assert not thread.is_alive(), "a thread hangs"
     if errors:
         raise errors[0]
@@ -195,20 +196,20 @@ def test_reading_members_does_not_wait_for_another_threads_store_request() -> No
 
         def wait_for_answer(self) -> None:
             asked.set()
-            assert answer.wait(20)
+            assert answer.wait(LIMIT)
 
     log = MemberLog(3, 0, lambda change: None)
     with ThreadPoolExecutor(2) as threads:
         reading = threads.submit(log.read, Slow())
-        assert asked.wait(10)
+        assert asked.wait(LIMIT)
         try:
             reads = [partial(log.at, 0), partial(log.all_at, 0), partial(log.last_change, 1), partial(log.active_by, 0)]
             reads += [partial(log.incarnation_at, 0, 1), partial(log.await_known_until, 0, 1.0)]
             for read_log in reads:
-                threads.submit(read_log).result(timeout=5)
+                threads.submit(read_log).result(timeout=LIMIT)
         finally:
             answer.set()
-        reading.result(10)
+        reading.result(LIMIT)
 
 
 def test_a_process_is_distinguished_from_a_later_one_with_its_pid() -> None:

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.network_nodes import Machines, training
-from helpers.waiting import until
+from helpers.waiting import SOON, until
 from torch import nn
 
 from lightning_gossip import Gossip
@@ -24,7 +24,7 @@ from lightning_gossip.coordination.store.server import VARIABLE
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
-NEVER = timedelta(hours=1)
+NEVER = timedelta(hours=1)  # not a hang guard
 """A `lost_after` by which no test can notice a loss."""
 
 
@@ -62,7 +62,7 @@ def test_a_killed_process_is_noticed_without_waiting_for_silence(tmp_path, strat
     with Machines(2, tmp_path) as machines:
         _, ranks = start_job(machines, strategy, start_store(machines)[1])
         ranks[1].kill()
-        machines.finish(ranks[:1], 20)
+        machines.finish(ranks[:1], SOON)
     assert changes_of_rank_zero(machines) == ["lost"]
 
 
@@ -97,13 +97,13 @@ def test_another_job_gets_a_lost_rank_only_if_it_names_the_run(tmp_path):
         ranks[1].kill()
         ranks[1].join()
         stranger = machines.fork(1, train, **found, **task(18, 1, (1, 1)))
-        assert machines.exit_codes([stranger], 15) == [1]
+        assert machines.exit_codes([stranger], SOON) == [1]
         assert "belongs to the run '17', but this process to '18'" in stranger.printed()
 
         (tmp_path / "training_1").unlink()
         place = {"LIGHTNING_GOSSIP_RUN": "17", "RANK": "1", "WORLD_SIZE": "2"}
         later = machines.fork(1, train, **found, **task(19, 0, (1,)), **place)
-        until(lambda: (tmp_path / "training_1").exists() or not later.is_alive(), 60)
+        until(lambda: (tmp_path / "training_1").exists() or not later.is_alive())
         machines.finish([ranks[0], later])
     assert changes_of_rank_zero(machines) == ["lost", "joining", "joined"]
 
@@ -118,7 +118,7 @@ def test_a_run_without_min_replicas_refuses_another_job(tmp_path):
         ranks = [machines.fork(k, train, **found, **task(17, k, (1, 1))) for k in range(2)]
         machines.await_training(2)
         stranger = machines.fork(1, train, **found, **task(18, 1, (1, 1)))
-        assert machines.exit_codes([stranger], 15) == [1]
+        assert machines.exit_codes([stranger], SOON) == [1]
         assert "belongs to the run '17'" in stranger.printed()
         machines.finish(ranks)
 
@@ -131,7 +131,7 @@ def test_a_store_that_is_given_a_run_refuses_the_loop_of_another(tmp_path):
         machines.fork(0, partial(main, ["store"]), LIGHTNING_GOSSIP_RUN="first")
         until(partial(machines.listening, 0), look=0.1)
         stranger = machines.fork(0, loop, LIGHTNING_GOSSIP_RUN="second")
-        assert machines.exit_codes([stranger], 15) == [1]
+        assert machines.exit_codes([stranger], SOON) == [1]
         assert "belongs to the run 'first', but this process to 'second'" in stranger.printed()
 
 
@@ -168,10 +168,10 @@ def test_a_store_that_stays_answers_a_rank_that_starts_after_the_end(tmp_path):
         train, ranks = start_job(machines, "elastic", found)
         ranks[1].kill()
         machines.finish(ranks[:1])
-        assert machines.exit_codes([store], 5) == [None]
-        machines.finish([machines.fork(1, train, **found, **task(17, 1, (1, 1)))], 15)
+        assert machines.exit_codes([store], 5) == [None]  # not a hang guard
+        machines.finish([machines.fork(1, train, **found, **task(17, 1, (1, 1)))], SOON)
         store.terminate()
-        assert machines.exit_codes([store], 5) == [143]
+        assert machines.exit_codes([store], SOON) == [143]
 
 
 def test_nodes_may_have_different_numbers_of_tasks(tmp_path):
@@ -182,7 +182,7 @@ def test_nodes_may_have_different_numbers_of_tasks(tmp_path):
             machines.fork(node, training(tmp_path, "elastic", 2, devices), **found, **task(17, rank, (2, 1)))
             for rank, (node, devices) in enumerate([(0, 2), (0, 2), (1, 1)])
         ]
-        machines.finish(ranks, 20)
+        machines.finish(ranks, SOON)
     assert len({torch.load(tmp_path / f"result_{rank}.pt")["weight"].sum().item() for rank in range(3)}) == 1
 
 
@@ -193,7 +193,7 @@ def test_a_main_machine_that_finds_loopback_for_its_name_uses_its_only_interface
         train = training(tmp_path, "elastic", nodes=2, min_replicas=min_replicas)
         mains = enumerate(["127.0.1.1", machines.address(0)])
         nodes = [machines.fork(k, train, NODE_RANK=str(k), MASTER_ADDR=main, MASTER_PORT="29500") for k, main in mains]
-        machines.finish(nodes, 20)
+        machines.finish(nodes, SOON)
 
 
 @pytest.mark.parametrize("program", ["store", "training"])
@@ -205,7 +205,7 @@ def test_a_main_address_that_no_other_machine_reaches_is_named_at_once(tmp_path,
     with Machines(2, tmp_path) as machines:
         machines.run(0, "ip link add eth1 type veth; ip address add 10.78.0.1/24 dev eth1")
         process = machines.fork(0, with_log, NODE_RANK="0", MASTER_ADDR="127.0.1.1", MASTER_PORT="29500")
-        until(lambda: (tmp_path / "printed_0").exists() and "no other machine reaches" in process.printed(), 10)
+        until(lambda: (tmp_path / "printed_0").exists() and "no other machine reaches" in process.printed())
 
 
 def test_the_store_outlasts_ranks_that_get_sigterm_with_it(tmp_path, capfd):
@@ -214,5 +214,5 @@ def test_the_store_outlasts_ranks_that_get_sigterm_with_it(tmp_path, capfd):
         _, ranks = start_job(machines, "elastic", found)
         for process in (store, *ranks):
             process.terminate()
-        assert machines.exit_codes([*ranks, store], 20) == [143] * 3
+        assert machines.exit_codes([*ranks, store], SOON) == [143] * 3
     assert "TCPStore" not in capfd.readouterr().err

@@ -12,7 +12,7 @@ from functools import partial
 import psutil
 import pytest
 from helpers.network_nodes import Machines, training
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.coordination.store.server import VARIABLE, connect
@@ -20,9 +20,7 @@ from lightning_gossip.coordination.store.watch import clone
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
-TIMEOUT = 6
-HANGS = 30
-"""Seconds after which a process counts as hanging, also on a busy machine."""
+TIMEOUT = 6  # not a hang guard
 
 
 def start_store(machines):
@@ -50,14 +48,14 @@ def test_all_processes_end(tmp_path, strategy, min_replicas, fault):
         else:
             machines.set_link(0, up=False)
         began = time.monotonic()
-        assert machines.exit_codes(ranks, HANGS) == [1, 1]
+        assert machines.exit_codes(ranks) == [1, 1]
         print(f"ranks ended after {time.monotonic() - began:.1f} s")
         for rank in ranks:
             assert re.search(f"store (at 10.77.0.1:29500 has not answered for|within) {TIMEOUT} s", rank.printed())
         os.kill(store.pid, signal.SIGCONT)
-        assert machines.exit_codes([store], HANGS) == [0]
+        assert machines.exit_codes([store]) == [0]
         print(f"store ended after {time.monotonic() - began:.1f} s")
-        until(lambda: not any(map(machines.processes, range(3))), HANGS, look=0.2)
+        until(lambda: not any(map(machines.processes, range(3))), look=0.2)
 
 
 @pytest.mark.cases("1-15")
@@ -66,13 +64,13 @@ def test_all_processes_end(tmp_path, strategy, min_replicas, fault):
 def test_a_signal_ends_ranks_that_wait_for_the_store(tmp_path, ending, min_replicas):
     with Machines(3, tmp_path) as machines:
         store = start_store(machines)
-        ranks = start_ranks(machines, "elastic", min_replicas=min_replicas, timeout=600)
+        ranks = start_ranks(machines, "elastic", min_replicas=min_replicas, timeout=4 * LIMIT)
         os.kill(store.pid, signal.SIGSTOP)
         (tmp_path / "enough").touch()  # the end of training needs the store
         assert machines.exit_codes(ranks, 1) == [None, None]
         for rank in ranks:
             os.kill(rank.pid, ending)
-        assert None not in machines.exit_codes(ranks, HANGS)
+        assert None not in machines.exit_codes(ranks)
 
 
 @pytest.mark.parametrize("first", [True, False])
@@ -92,7 +90,7 @@ def test_connecting_to_a_stopped_store_ends(tmp_path, first):
         os.kill(store.pid, signal.SIGSTOP)
         until(lambda: psutil.Process(store.pid).status() == psutil.STATUS_STOPPED)
         (tmp_path / "stopped").touch()
-        assert machines.exit_codes([rank], HANGS) == [1]
+        assert machines.exit_codes([rank]) == [1]
         assert "has not answered for 2 s" in rank.printed()
 
 
@@ -101,7 +99,7 @@ def test_an_outage_of_the_store_is_no_silence_of_the_ranks(tmp_path):
     """One rank reaches the store again before the other, and finds a heartbeat that is older than `lost_after`."""
     with Machines(3, tmp_path) as machines:
         store = start_store(machines)
-        ranks = start_ranks(machines, "elastic", min_replicas=2, lost_after=timedelta(seconds=10))
+        ranks = start_ranks(machines, "elastic", min_replicas=2, lost_after=timedelta(seconds=10))  # not a hang guard
         os.kill(ranks[1].pid, signal.SIGSTOP)
         time.sleep(1.5)
         os.kill(store.pid, signal.SIGSTOP)

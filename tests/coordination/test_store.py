@@ -13,6 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT, SOON, TIMEOUT
 from torch.distributed import HashStore, TCPStore
 
 from lightning_gossip.__main__ import main
@@ -48,8 +49,8 @@ def test_the_store_exits_after_the_last_client_disconnects() -> None:
         assert server.poll() is None, "one client is left"
         clients[1].kill()
         start = time.monotonic()
-        assert server.wait(10) == 0
-        assert time.monotonic() - start < 10
+        assert server.wait(LIMIT) == 0
+        assert time.monotonic() - start < SOON
         for client in clients:
             client.wait()
 
@@ -57,7 +58,7 @@ def test_the_store_exits_after_the_last_client_disconnects() -> None:
 @pytest.mark.long
 def test_the_store_exits_if_no_client_connects() -> None:
     command = [sys.executable, "-m", "lightning_gossip", "store", "--port", "0", "--wait", "0.5"]
-    assert subprocess.run(command, capture_output=True, timeout=60).returncode == 0
+    assert subprocess.run(command, capture_output=True, timeout=LIMIT).returncode == 0
 
 
 def test_bad_ports_are_named(capsys: pytest.CaptureFixture[str]) -> None:
@@ -132,7 +133,7 @@ def test_a_disconnected_rank_does_not_wait_for_keys_that_others_delete(
     key: str, value: str, read: Callable[[ElasticCoordinator], str], expected: str
 ) -> None:
     store = HashStore()
-    coordinator = ElasticCoordinator(lambda: store, 0, 2, timedelta(seconds=20), FaultTolerance(process="host|1|0"))
+    coordinator = ElasticCoordinator(lambda: store, 0, 2, TIMEOUT, FaultTolerance(process="host|1|0"))
     try:
         coordinator._store = Vanishing(**{key: value})
         assert read(coordinator) == expected
@@ -147,7 +148,7 @@ def test_a_deleted_key_has_no_value_on_a_tcp_store() -> None:
     was_read = threading.Event()
 
     def remove() -> None:
-        was_read.wait(10)
+        was_read.wait(LIMIT)
         server.delete_key("word")
         server.set("word", "")
 
@@ -168,7 +169,7 @@ def test_the_number_of_connections_is_zero_without_any(tmp_path: Path, monkeypat
 
 
 def test_a_later_process_group_shares_the_store_that_an_earlier_one_has_left() -> None:
-    timeout = timedelta(seconds=20)
+    timeout = TIMEOUT
     first = run_store.listen("127.0.0.1", 0, timeout, share=True)
     first.add("groups", 1)
     assert run_store.listen("127.0.0.1", first.port, timeout, share=True).add("groups", 1) == 2

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from datetime import timedelta
 
 from helpers.gossip_failures import all_at_once
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.barrier import Barrier
@@ -19,12 +19,10 @@ def outcomes(size: int, attempt: object, min_replicas: int = 1) -> list[BaseExce
     store, found = HashStore(), list[BaseException | object]([None] * size)
 
     def body(rank: int) -> None:
-        fault_tolerance = FaultTolerance(
-            min_replicas, timedelta(seconds=10), f"threads|{rank}|0", lambda process: False
-        )
-        coordinator = ElasticCoordinator(lambda: store, rank, size, timedelta(seconds=20), fault_tolerance)
+        fault_tolerance = FaultTolerance(min_replicas, LOST_AFTER, f"threads|{rank}|0", lambda process: False)
+        coordinator = ElasticCoordinator(lambda: store, rank, size, TIMEOUT, fault_tolerance)
         try:
-            coordinator.begin(10)
+            coordinator.begin(LIMIT)
             found[rank] = collective_with_retry(
                 coordinator, lambda: coordinator.barrier("it"), lambda barrier: attempt(rank, barrier)
             )  # type: ignore[operator]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from helpers.waiting import until
+from helpers.waiting import TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic import failure_detection
@@ -24,8 +24,6 @@ from lightning_gossip.replica.frozen import Held
 from lightning_gossip.transport.pairwise.shared_memory import LocalBuffer, RemoteBuffer
 
 pytestmark = pytest.mark.faults
-
-TIMEOUT = timedelta(seconds=20)
 
 
 @contextmanager
@@ -59,7 +57,7 @@ def await_looks(coordinator):
     """Wait until the coordinator has looked at the others twice."""
     looks = []
     coordinator.actions.pending_barriers.after_poll = looks.append
-    until(lambda: len(looks) > 2 or coordinator.stopped, 5)
+    until(lambda: len(looks) > 2 or coordinator.stopped)
 
 
 @pytest.mark.linux
@@ -101,15 +99,15 @@ def test_a_replacement_at_the_port_of_a_killed_rank_is_admitted(start, monkeypat
     replacement = start(2, "another host", incarnation=1)
     assert replacement._lifelines.address == killed._lifelines.address
     replacement.ask()
-    until(lambda: donor.candidate == (2, 1), 5)
+    until(lambda: donor.candidate == (2, 1))
 
 
 def test_the_connection_to_a_rank_is_closed_when_it_is_lost_for_any_reason(start):
     watcher, *_ = start(0), start(1, "another host"), start(2, "a third host")
-    until(lambda: len(watcher._lifelines._lines) == 2, 5)
+    until(lambda: len(watcher._lifelines._lines) == 2)
     lines = dict(watcher._lifelines._lines)
     watcher._declare(watcher._store, 2, 0, "no sign of life")
-    until(lambda: lines["2.0"].fileno() < 0, 5)
+    until(lambda: lines["2.0"].fileno() < 0)
     await_looks(watcher)
     assert watcher._lifelines._lines == {"1.0": lines["1.0"]}
 
@@ -129,7 +127,7 @@ def test_a_rank_that_lost_its_donor_keeps_its_actions_and_hears_requests(monkeyp
         membership.fetch_state(Held(torch.nn.Module()))
         assert membership.coordinator.incarnation == 2
         store.set("call/3", "save")
-        until(lambda: membership.actions.called == "save", 5)
+        until(lambda: membership.actions.called == "save")
         assert membership.actions.run("save")
     assert ran == ["save"]
 

@@ -16,6 +16,7 @@ import torch
 from helpers.fake_images import EXAMPLES, idx_files
 from helpers.forked_ranks import run_program
 from helpers.logged_curves import scalars
+from helpers.waiting import LIMIT
 from torch import nn
 from torchvision.transforms.functional import crop, hflip, normalize, pad
 
@@ -275,11 +276,10 @@ def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
 @pytest.mark.soak
 @pytest.mark.faults
 @pytest.mark.processes
-@pytest.mark.timeout(600)
 def test_killed_ranks_rejoin(tmp_path: Path) -> None:
     """`make demo-faults`."""
     command = [sys.executable, str(EXAMPLES / "faults.py"), "--log-dir", str(tmp_path)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=580, check=False)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT, check=False)
     assert ended.returncode == 0, ended.stderr
     _, _, events = ended.stdout.partition("What happened:\n")
     changes = [re.sub(r" at step [\d,]+", "", line.strip()) for line in events.splitlines()]

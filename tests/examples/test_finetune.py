@@ -14,6 +14,7 @@ import pytest
 import torch
 from helpers.forked_ranks import run_program
 from helpers.tiny_language import texts, tiny_model
+from helpers.waiting import LIMIT
 
 pytestmark = pytest.mark.forks
 
@@ -50,12 +51,11 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, pe
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
 def test_a_model_of_hugging_face_learns_as_a_user_starts_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RES_OPTIONS")  # the download needs the name lookups that conftest.py turns off
     options = "--devices 2 --text-bytes 8000 --context 32 --batch-size 4"
     command = [sys.executable, str(PROGRAM), *options.split(), "--log-dir", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=590, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     before, after = map(float, re.findall(r"\d\.\d{4}", done.stdout)[-2:])
     assert after < before - 0.1

@@ -17,6 +17,7 @@ import pytest
 import torch
 from helpers.fake_images import EXAMPLES
 from helpers.forked_ranks import run_program
+from helpers.waiting import LIMIT
 
 sys.path.insert(0, str(EXAMPLES))
 
@@ -213,7 +214,7 @@ def test_a_run_from_the_command_line(
     if as_a_user:
         command = [sys.executable, str(program), *arguments.split()]
         whole = os.environ | environment
-        done = subprocess.run(command, capture_output=True, text=True, timeout=150, env=whole, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, env=whole, check=False)
         assert done.returncode == 0, done.stderr[-2000:]
         printed = done.stdout
     else:

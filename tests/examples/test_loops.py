@@ -13,9 +13,10 @@ import pytest
 from helpers.environments import ENVIRONMENT
 from helpers.forked_ranks import run_program
 from helpers.ports import free_port
+from helpers.waiting import LIMIT
 
 # As a user starts them, the two runs of the Fabric loop take 80 s on two idle cores, which four tests share.
-pytestmark = [pytest.mark.forks, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.forks]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RUN = pytest.mark.parametrize("as_a_user", [False, pytest.param(True, marks=pytest.mark.soak)])
@@ -27,7 +28,7 @@ def run(folder: Path, command: list[str], arguments: list[Any]) -> list[str]:
         env=ENVIRONMENT,
         capture_output=True,
         text=True,
-        timeout=290,
+        timeout=2 * LIMIT,
         cwd=folder,
         check=False,
     )

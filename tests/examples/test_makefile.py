@@ -6,12 +6,15 @@ import subprocess
 
 import pytest
 from helpers.doc_pages import ROOT
+from helpers.waiting import LIMIT
 
 pytestmark = [pytest.mark.linux, pytest.mark.skipif(not shutil.which("make"), reason="needs make")]
 
 
 def make(*arguments):
-    return subprocess.run(["make", *arguments], cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
+    return subprocess.run(
+        ["make", *arguments], cwd=ROOT, capture_output=True, text=True, check=True, timeout=LIMIT
+    ).stdout
 
 
 def test_help_describes_every_target():

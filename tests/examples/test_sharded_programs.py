@@ -13,6 +13,7 @@ import torch
 from helpers.environments import LEAN
 from helpers.forked_ranks import run_processes
 from helpers.ports import free_port
+from helpers.waiting import LIMIT
 from lightning.pytorch import LightningModule, Trainer
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -31,7 +32,9 @@ def test_the_program_of_the_guide_runs_on_two_nodes(tmp_path):
 
     def node(rank):
         command = [sys.executable, "-m", "torch.distributed.run", *options.split(), f"--node-rank={rank}", "train.py"]
-        return subprocess.run(command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=170, check=False)
+        return subprocess.run(
+            command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False
+        )
 
     with ThreadPoolExecutor() as pool:
         for done in pool.map(node, range(2)):
@@ -87,7 +90,7 @@ def fit_test_and_save(rank, folder):
 @pytest.mark.soak
 def test_lora_on_a_sharded_base_in_several_calls_of_a_trainer(tmp_path):
     before = Adapted().training_step(TOKENS).item()
-    losses = run_processes(tmp_path, 4, lambda rank: fit_test_and_save(rank, tmp_path), timeout=150)
+    losses = run_processes(tmp_path, 4, lambda rank: fit_test_and_save(rank, tmp_path), timeout=LIMIT)
     after = Adapted.load_from_checkpoint(tmp_path / "end.ckpt").training_step(TOKENS).item()
     assert losses == [pytest.approx([after, after], rel=1e-5)] * 4
     assert after < before - 0.05

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 from helpers.doc_pages import ROOT
 from helpers.environments import LEAN
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
-pytestmark = [pytest.mark.soak, pytest.mark.launches, pytest.mark.faults, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.soak, pytest.mark.launches, pytest.mark.faults]
 
 UNPACKED, RECIPE, TASK = ROOT / "build/slurm/root", ROOT / "examples/slurm.sh", ROOT / "tests/programs/cluster_task.py"
 Step = namedtuple("Step", "time number members job")
@@ -34,7 +34,7 @@ class Cluster:
     def __call__(self, *arguments, **variables):
         command = [Path(__file__).with_name("slurm_cluster.sh"), self.folder, *map(str, arguments)]
         environment = self.environment | variables
-        done = subprocess.run(command, env=environment, cwd=self.folder, capture_output=True, text=True, timeout=90)
+        done = subprocess.run(command, env=environment, cwd=self.folder, capture_output=True, text=True, timeout=LIMIT)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
@@ -79,13 +79,13 @@ class Job:
             assert not self.has_ended(), self.printed()
             return all(sum(step.members == members for step in self.steps(k)[n:]) >= 10 for k, n in before.items())
 
-        until(have, 150, look=0.5)
+        until(have, look=0.5)
 
     def kill(self, rank):
         (order := self.folder / f"kill_{rank}").touch()
         until(lambda: not order.exists())
 
-    def end(self, seconds=60):
+    def end(self, seconds=LIMIT):
         (self.folder / "enough").touch()
         until(self.has_ended, seconds, look=0.5)
         return self.field("JobState")
@@ -163,7 +163,7 @@ def test_a_second_job_fills_the_place_of_a_crashed_node_only_if_it_names_the_run
     stranger = Job(
         cluster, tmp_path, "--nodelist=node[3-4]", "--ntasks-per-node=1", task, **found | {"LIGHTNING_GOSSIP_RUN": ""}
     )
-    until(stranger.has_ended, 120, look=0.5)
+    until(stranger.has_ended, look=0.5)
     assert f"belongs to the run '{job.id}', but this process to '{stranger.id}'" in stranger.printed()
 
     later = Job(cluster, tmp_path, "--nodelist=node3", "--ntasks=1", task, **found, RANK="1", WORLD_SIZE="2")
@@ -195,7 +195,7 @@ def test_nodes_that_find_loopback_for_their_names_train_or_are_told(cluster, tmp
 def test_scancel_ends_all_without_stack_traces(cluster, tmp_path):
     job = recipe(cluster, tmp_path, nodes=2)
     cluster("on", "head", "scancel", job.id)
-    until(job.has_ended, 25, look=0.5)  # SLURM kills what is left after 30 s
+    until(job.has_ended, 25, look=0.5)  # not a hang guard: SLURM kills what is left after 30 s
     until(lambda: not cluster.pythons(), look=0.5)
     assert not re.search("Traceback|TCPStore|frame #", job.printed()), job.printed()
 
@@ -203,7 +203,7 @@ def test_scancel_ends_all_without_stack_traces(cluster, tmp_path):
 def test_the_signal_before_the_end_saves_and_requeues(cluster, tmp_path):
     job = recipe(cluster, tmp_path, nodes=2)
     cluster("on", "head", "scancel", "--signal=USR1", job.id)
-    until(lambda: job.field("Restarts") == "1" and job.field("JobState") == "PENDING", 60, look=0.5)
+    until(lambda: job.field("Restarts") == "1" and job.field("JobState") == "PENDING", look=0.5)
     before = job.steps(0)
     cluster("on", "head", "scontrol", "update", f"JobId={job.id}", "StartTime=now")
     job.trains(range(2), 2)

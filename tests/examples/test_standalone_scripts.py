@@ -12,6 +12,7 @@ from helpers.launched_programs import Executed
 from helpers.logged_curves import scalars
 from helpers.process_list import kill, members
 from helpers.tiny_language import tiny_model
+from helpers.waiting import LIMIT
 
 
 def copied(name, folder):
@@ -42,12 +43,11 @@ def test_a_minimal_script_learns_and_logs_on_every_rank(tmp_path, name):
 @pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.launches
-@pytest.mark.timeout(600)
 def test_the_crashed_rank_rejoins(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     process = Executed([copied("fault_tolerance.py", tmp_path).name], LEAN, "printed.txt")
     try:
-        code = process.wait(550)
+        code = process.wait(4 * LIMIT)
     finally:
         kill(members(process.pid))
     printed = (tmp_path / "printed.txt").read_text()

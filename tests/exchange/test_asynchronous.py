@@ -16,7 +16,7 @@ import torch
 from helpers.asynchronous_replay import replay
 from helpers.quantization_replay import around, to_blocks
 from helpers.threaded_ranks import Rank, run_ranks
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from torch import nn
 
 from lightning_gossip.exchange.asynchronous import peers as peers_module
@@ -79,7 +79,7 @@ class Run:
 def let_links_catch_up(exchange: Any, step: int, everybody: threading.Barrier) -> None:
     """Wait in every fifth step for the other ranks and for messages; else a slow host would make few exchanges."""
     if step % 5 == 0:
-        everybody.wait(20)
+        everybody.wait(LIMIT)
         until(lambda: exchange._partners._side.is_settled)
 
 
@@ -267,7 +267,7 @@ def test_a_narrow_wire_equals_its_replay(
 
 def test_other_ranks_do_not_wait_for_a_slow_rank() -> None:
     """Rank 0 stands in its step until each of the other ranks has made ten exchanges."""
-    exchanges, deadline = [0] * 4, time.monotonic() + 60
+    exchanges, deadline = [0] * 4, time.monotonic() + LIMIT
 
     def is_over() -> bool:
         return min(exchanges[1:]) >= 10 or time.monotonic() > deadline
@@ -279,7 +279,7 @@ def test_other_ranks_do_not_wait_for_a_slow_rank() -> None:
             exchange.begin_step()
             time.sleep(0.01)
             if rank.rank == 0:
-                until(is_over, 70)
+                until(is_over)
             exchange.end_step()
             exchanges[rank.rank] = exchange.stats.exchanges * (time.monotonic() < deadline)
         exchange.finish()

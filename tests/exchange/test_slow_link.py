@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT
 
 from benchmarks.shared.namespaces import INTERFACE, Network, NetworkUnavailable, check_requirements
 
@@ -36,7 +37,7 @@ def test_a_payload_may_take_longer_than_lost_after() -> None:
             )
             for rank in range(2)
         ]
-        results = [json.loads(rank.communicate(timeout=150)[0]) for rank in ranks]
+        results = [json.loads(rank.communicate(timeout=LIMIT)[0]) for rank in ranks]
     assert [rank["members"] for rank in results] == [[0, 1], [0, 1]]
     assert [rank["value"] for rank in results] == [0.5, 0.5]
     assert all(min(rank["seconds"]) > 8 for rank in results), "the link was not slow enough for this test"

@@ -55,7 +55,7 @@ def test_a_death_at_a_barrier(point: str) -> None:
 
 def test_a_death_while_the_others_connect_to_it() -> None:
     """No event interrupts gloo's constructor: a rank that waits there for one that has left waits until the timeout."""
-    run = of_four({1: (7, "joining the group")}, longest=4.0)
+    run = of_four({1: (7, "joining the group")})
     check(run, run.go())
 
 
@@ -137,6 +137,5 @@ def test_a_random_walk_keeps_the_invariants(seed: int) -> None:
         delay=int(rng.integers(period)),
         shared_memory=bool(rng.random() < 0.5),
         barriers=(6, 12),
-        longest=5.0,  # only detects hangs: the tests above check the delay for each point of failure
     )
     check(run, run.go())

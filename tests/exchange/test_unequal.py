@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from helpers.threaded_ranks import Rank, Script, run_ranks
+from helpers.waiting import TIMEOUT
 from torch import nn
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
@@ -71,7 +71,7 @@ def test_finished_ranks_do_not_delay_the_others(shared_memory: bool) -> None:
         exchange.finish()
         return parameter[0].item()
 
-    assert run_ranks(4, body, timeout=timedelta(seconds=5)) == [2.125, 0.5, 1.25, 2.125]
+    assert run_ranks(4, body, timeout=TIMEOUT) == [2.125, 0.5, 1.25, 2.125]
 
 
 def test_a_request_to_end_lasts_until_all_ranks_reach_the_barrier() -> None:

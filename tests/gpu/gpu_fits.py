@@ -65,6 +65,6 @@ def started(folder, ranks, body, variable="LOCAL_RANK"):
             raise
 
     port = free_port()
-    if (codes := fork(become, ranks, 100)) != [0] * ranks:
+    if (codes := fork(become, ranks)) != [0] * ranks:
         raise RuntimeError(f"{codes}\n" + "".join(file.read_text() for file in sorted(folder.glob("error_*.txt"))))
     return [torch.load(folder / f"result_{rank}.pt", "cpu") for rank in range(ranks)]

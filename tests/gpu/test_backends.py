@@ -11,6 +11,7 @@ import torch.distributed as dist
 from gpu_fits import Counts, Network, loader, started, states, train
 from helpers.on_device import Accelerator, needs_nccl, needs_stand_in, on_device
 from helpers.schemes import strategy_of
+from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import LambdaCallback
 from torch.distributed.fsdp import fully_shard
 
@@ -22,7 +23,7 @@ pytestmark = pytest.mark.device
 BACKENDS = [None, pytest.param("nccl", marks=needs_nccl())]
 
 
-def gossip(folder, backend, timeout=60, **options):
+def gossip(folder, backend, timeout=LIMIT, **options):
     strategy = strategy_of("elastic", process_group_backend=backend, timeout=timedelta(seconds=timeout))
     return on_device(lambda: train(folder, strategy, **options))
 
@@ -60,7 +61,7 @@ def test_a_transfer_over_nccl_that_stalls_ends_by_the_timeout(tmp_path):
             dist.batch_isend_irecv = lambda operations: time.sleep(100)
 
     with pytest.raises(RuntimeError, match="rank 0 lost its partner rank 1 at step 3: it stayed silent for 8 s"):
-        gossip(tmp_path, "nccl", timeout=8, callbacks=[LambdaCallback(on_train_batch_start=stall)])
+        gossip(tmp_path, "nccl", timeout=8, callbacks=[LambdaCallback(on_train_batch_start=stall)])  # not a hang guard
 
 
 @pytest.mark.long

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
 from helpers.on_device import REAL, busy, device, on_device
+from helpers.waiting import TIMEOUT
 from torch import Tensor
 from torch.distributed import HashStore
 
@@ -32,7 +32,6 @@ pytestmark = [pytest.mark.device, pytest.mark.long]
 
 _STEPS = 5
 _BUSY_SECONDS = 0.1
-_TIMEOUT = timedelta(seconds=60)
 _SHARED_MEMORY, _LINKS, _ALL_REDUCE = "shared memory", "links", "LocalSGD's all-reduce"
 
 
@@ -57,8 +56,8 @@ def _rank(
     rank: int, store: HashStore, device: torch.device, sizes: list[int], side: bool, how: str
 ) -> tuple[float, bool]:
     """Return the largest error of a replica, and whether it has begun an exchange while its stream was busy."""
-    coordinator = Coordinator(lambda: store, rank, 2, _TIMEOUT)
-    links = Links(store, f"rank{rank}", _TIMEOUT)
+    coordinator = Coordinator(lambda: store, rank, 2, TIMEOUT)
+    links = Links(store, f"rank{rank}", TIMEOUT)
     start = _starts(how)[rank]
     parameters = {
         f"p{n}": torch.full((size,), start, device=device, requires_grad=True) for n, size in enumerate(sizes)

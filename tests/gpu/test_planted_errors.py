@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
 from benchmarks.shared import stand_in
@@ -97,6 +98,6 @@ def test_a_planted_error_is_found(tmp_path, error):
     file = tmp_path / "lightning_gossip" / path
     file.write_text(file.read_text().replace(old, new))
     command = sys.executable, "-m", "pytest", test
-    done = subprocess.run(command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=170, check=False)
+    done = subprocess.run(command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False)
     assert done.returncode == 1, done.stdout[-3000:]
     assert said in done.stdout, done.stdout[-3000:]

@@ -10,6 +10,7 @@ import torch
 from helpers.forked_fit import Linear, Recorder, fit
 from helpers.on_device import Accelerator, counts, needs_stand_in, on_device
 from helpers.schemes import strategy_of
+from helpers.waiting import LIMIT
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -94,7 +95,7 @@ class Phases(Recorder):
         torch.save(seen, self.folder / f"rank_{trainer.global_rank}.pt")
 
 
-def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2, timeout=170):
+def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2, timeout=LIMIT):
     name, options = CASES[case]
     data = {"train": DataLoader(torch.zeros(ranks * 500)), "val": DataLoader(torch.zeros(ranks)), "max_epochs": 1}
     more = {"accelerator": Accelerator(), "recorder": Phases(folder), "num_sanity_val_steps": 0, "devices": ranks}
@@ -120,7 +121,6 @@ def test_waits_do_not_grow_with_the_tensors(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)  # the stand-in traces every call on 272 tensors, which takes minutes on a slow core
 @pytest.mark.parametrize(("case", "ranks"), [("diloco", 2), ("local sgd", 3), ("auto", 2), ("signs", 2)])
 def test_a_round_of_135_million_parameters_waits_40_times_and_a_validation_200(tmp_path, case, ranks):
-    check(tmp_path, case, WHOLE, 40, 200, ranks, timeout=590)
+    check(tmp_path, case, WHOLE, 40, 200, ranks, timeout=4 * LIMIT)

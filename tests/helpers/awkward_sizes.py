@@ -1,7 +1,6 @@
 """A training script with BatchNorm, a metric, a logger and a progress bar, for any dataset size and batch sizes."""
 
 import time
-from datetime import timedelta
 
 import lightning.pytorch as pl
 import torch
@@ -12,6 +11,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import MeanMetric
 
 from helpers.forked_fit import Recorder, recorded
+from helpers.waiting import TIMEOUT
 from lightning_gossip import LocalSGDStrategy
 
 
@@ -62,7 +62,7 @@ class EqualSteps(Script):
 
 
 def auto(**options):
-    options = {"start_method": "fork", "timeout": timedelta(seconds=120)} | options
+    options = {"start_method": "fork", "timeout": TIMEOUT} | options
     return LocalSGDStrategy(period="auto", wire_dtype="auto", **options)
 
 

@@ -16,14 +16,17 @@ from lightning.pytorch.callbacks import Callback
 from torch.utils.data import DataLoader
 
 from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.trainer.checkpoints import files
 
 STEPS = 6  # per epoch of four ranks
 
 
-def surviving(min_replicas: int = 1, lost_after: float = 20, **options: Any) -> ElasticGossipStrategy:
-    options = {"start_method": "fork", "timeout": timedelta(seconds=60), **options}
+def surviving(
+    min_replicas: int = 1, lost_after: float = LOST_AFTER.total_seconds(), **options: Any
+) -> ElasticGossipStrategy:
+    options = {"start_method": "fork", "timeout": TIMEOUT, **options}
     return ElasticGossipStrategy(min_replicas=min_replicas, lost_after=timedelta(seconds=lost_after), **options)
 
 

@@ -17,10 +17,11 @@ import torch
 import torch.distributed as dist
 
 from helpers.ports import free_port
+from helpers.waiting import LIMIT
 
 
 def run_processes(
-    folder: Path, world_size: int, body: Callable[[int], Any], expect_errors: bool = False, timeout: float = 60
+    folder: Path, world_size: int, body: Callable[[int], Any], expect_errors: bool = False, timeout: float = LIMIT
 ) -> list[Any]:
     """Call ``body`` with each rank, in its own process; return the results, or raise the first error.
 
@@ -61,11 +62,11 @@ def run_program(folder: Path, program: Path, arguments: list[Any], world_size: i
         with open(folder / f"printed_{rank}.txt", "w", buffering=1) as file, redirect_stdout(file):
             runpy.run_path(str(program), run_name="__main__")
 
-    assert fork(become, world_size, 120) == [0] * world_size
+    assert fork(become, world_size) == [0] * world_size
     return (folder / "printed_0.txt").read_text().splitlines()
 
 
-def fork(become: Callable[[int], None], world_size: int, timeout: float) -> list[int | None]:
+def fork(become: Callable[[int], None], world_size: int, timeout: float = LIMIT) -> list[int | None]:
     """Call ``become`` with each rank in a fork; return the exit codes, or None for a rank that hung and was killed."""
     gc.collect()  # otherwise the ranks would destroy objects of earlier tests, whose threads a fork does not have
     context = multiprocessing.get_context("fork")

@@ -10,10 +10,10 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from datetime import timedelta
 from functools import cache
 from typing import Any, NoReturn
 
+from helpers.waiting import LIMIT, TIMEOUT
 from lightning_gossip.__main__ import main as run_command
 from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.parameter_server.__main__ import main as run_shard
@@ -26,7 +26,7 @@ def warm_up_store() -> None:
     torch initializes a C++ static at the first request of each kind. If a rank forks while its heartbeat or poller
     thread does that, the shard inherits the static's lock, and its own first request of that kind never returns.
     """
-    store = listen("127.0.0.1", 0, timedelta(seconds=60))
+    store = listen("127.0.0.1", 0, TIMEOUT)
     store.set("key", "1")
     store.add("key", 1)
     store.append("key", "0")
@@ -56,7 +56,7 @@ class ForkedShard:
         os.close(stdout)
         self.stdin, self.stdout = os.fdopen(write, "w"), os.fdopen(read)
 
-    def wait(self, timeout: float = 60) -> int:
+    def wait(self, timeout: float = LIMIT) -> int:
         deadline = time.monotonic() + timeout
         while self.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG)

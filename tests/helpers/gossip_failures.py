@@ -16,6 +16,7 @@ import torch
 from torch import nn
 from torch.distributed import HashStore, PrefixStore
 
+from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT
 from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 from lightning_gossip.coordination.elastic.retry import collective_with_retry
@@ -87,7 +88,7 @@ class Recording(LinkTransport):
 
 def control_of(mortal: Any, incarnation: int) -> ElasticCoordinator:
     """Return the coordinator of a rank that runs as a thread, for this incarnation of the rank."""
-    run, timeout = mortal.run, timedelta(seconds=20)
+    run, timeout = mortal.run, TIMEOUT
     return ElasticCoordinator(
         lambda: run.store,
         mortal.rank,
@@ -119,7 +120,7 @@ class Mortal:
         """Connect to the run as this incarnation of the rank."""
         run, rank = self.run, self.rank
         self.coordinator = control_of(self, incarnation)
-        self.links = Links(run.store, end_of_rank(rank, incarnation), timedelta(seconds=20))
+        self.links = Links(run.store, end_of_rank(rank, incarnation), TIMEOUT)
         self.transport = Recording(self.links, self.coordinator, run.shared_memory)
         self.transport.received = {}
 
@@ -144,7 +145,7 @@ class Mortal:
     def live(self) -> None:
         parameter = nn.Parameter(torch.tensor(initial(self.rank)))
         exchange = self.exchange_of(parameter)
-        self.coordinator.begin(10)
+        self.coordinator.begin(LIMIT)
         self.train(exchange, parameter)
 
     def exchange_of(self, parameter: nn.Parameter) -> PairwiseExchange:
@@ -230,7 +231,7 @@ class Mortal:
                     raise RuntimeError("a member was lost")
                 time.sleep(seconds)
 
-            fresh = RendezvousStore(self.run.store, pause, "a member did not connect", timedelta(seconds=5))
+            fresh = RendezvousStore(self.run.store, pause, "a member did not connect", TIMEOUT)
             store = PrefixStore(f"group/{barrier.number}", fresh)
             index = barrier.members.index(self.rank)
             options = ProcessGroupGloo._Options()
@@ -241,9 +242,9 @@ class Mortal:
             number = torch.tensor([float(2**self.rank)])
             self.at("joining the group")
             try:
-                group.barrier().wait(timedelta(seconds=5))
+                group.barrier().wait(TIMEOUT)
                 self.at("within the collective")
-                group.allreduce([number]).wait(timedelta(seconds=5))
+                group.allreduce([number]).wait(TIMEOUT)
             except RuntimeError:
                 give_up(group, index, len(barrier.members))  # non-neighbours of the killed rank wait
                 raise
@@ -271,8 +272,7 @@ class Run:
     shared_memory: bool = True
     barriers: tuple[int, ...] = ()
     min_replicas: int = 1
-    lost_after: timedelta = timedelta(seconds=10)
-    longest: float = 1.0
+    lost_after: timedelta = LOST_AFTER
 
     def __post_init__(self) -> None:
         self.store, self.gone, self.device = HashStore(), set[str](), gloo_device()
@@ -321,7 +321,7 @@ def all_at_once(count: int, run: Callable[[int], None]) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(timeout=60)
+        thread.join(timeout=LIMIT)
         assert not thread.is_alive(), "a rank hangs"
     if errors:
         raise errors[0]
@@ -355,7 +355,7 @@ def check(run: Run, lives: list[Life]) -> None:
         if life.error is not None:
             raise life.error
         assert life.steps == run.steps, f"rank {rank} skipped a step"
-        assert life.longest < run.longest, f"rank {rank} was blocked for {life.longest:.2f} s"
+        assert life.longest < SOON, f"rank {rank} was blocked for {life.longest:.2f} s"
     for step in range(1, run.steps + 1):
         drawn = {life.drawn[step] for life in lives if step in life.drawn}
         assert len(drawn) <= 1, f"ranks drew peers of step {step} from different members: {drawn}"

@@ -25,11 +25,10 @@ from helpers.checkpoint_files import replica_of
 from helpers.environments import ENVIRONMENT, LEAN
 from helpers.ports import free_port
 from helpers.process_list import kill, members
+from helpers.waiting import LIMIT, SOON
 from lightning_gossip.trainer.checkpoints import files
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
-HANGS_AFTER = 150
-"""Seconds for a program to start or to end. On a busy machine, the imports of spawned ranks alone take a minute."""
 
 
 @dataclass
@@ -67,7 +66,7 @@ class Program:
     lean: bool = False
     nodes: int = 1
     after: Callable[[Any, Path], None] | None = None
-    linger: float = 5
+    linger: float = SOON
 
     def run(self, out: Path) -> Ended:
         if self.nodes == 1:
@@ -98,11 +97,11 @@ class Program:
             try:
                 if self.after is not None:
                     self.after(process, out)
-                code = process.wait(HANGS_AFTER)
+                code = process.wait(LIMIT)
                 assert_nothing_is_left(process.pid, out, Path(tmp), self.linger, printed.read())
             finally:
                 kill(members(process.pid))
-                process.wait(10)
+                process.wait(LIMIT)
             printed.seek(0)
             return Ended(out, code, printed.read())
 
@@ -141,7 +140,7 @@ class Forked:
         self._zygote = self._idle.pop() if self._idle else self._start()
         self._pipe = self._zygote[1]
         self._pipe.send((command, environment, printed))
-        self.pid = int(self._receive(HANGS_AFTER))
+        self.pid = int(self._receive(LIMIT))
         self._code: int | None = None
 
     def poll(self) -> int | None:
@@ -175,7 +174,7 @@ class Forked:
         while cls._idle:
             process, pipe = cls._idle.pop()
             pipe.close()
-            process.wait(10)
+            process.wait(LIMIT)
 
 
 Process = Executed | Forked
@@ -200,7 +199,7 @@ def assert_nothing_is_left(session: int, out: Path, tmp: Path, linger: float, pr
 
 def wait_for(process: Process | subprocess.Popen[str], path: Path, other_than: str = "") -> str:
     """Wait until a program's rank has written a file whose content is not ``other_than``; return the content."""
-    deadline = time.monotonic() + HANGS_AFTER
+    deadline = time.monotonic() + LIMIT
     while (text := path.read_text() if path.exists() else "") in ("", other_than):
         assert process.poll() is None, "the program has ended"
         assert time.monotonic() < deadline, "the program did not start"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +13,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from helpers.forked_fit import Linear, Recorder, recorded, regression
+from helpers.waiting import TIMEOUT
 from lightning_gossip import DownpourStrategy
-
-TIMEOUT = timedelta(seconds=30)
 
 SLOW = (0.06, 0.02, 0.02, 0.02)
 """Seconds per step of four ranks, one of which is slow."""

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
 from helpers.schemes import SCHEMES
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from lightning_gossip.host import process_id
 
 
@@ -56,7 +56,7 @@ class Machines(Network):
         super().close()
         self._numbers.close()
         for process in self.forks:
-            process.join(10)
+            process.join(LIMIT)
 
     def fork(self, machine, function, host_name="127.0.1.1", **environment):
         """Call ``function`` on a machine whose name is the address ``host_name``; its result is the exit code."""
@@ -98,20 +98,20 @@ class Machines(Network):
             assert all(process.is_alive() for process in self.forks), [process.printed() for process in self.forks]
             return len(list(self.folder.glob("training_*"))) == ranks
 
-        until(all_train, 90, look=0.1)
+        until(all_train, look=0.1)
 
     def listening(self, machine):
         """Return the addresses of all listening ports of a machine."""
         return {row.split()[3].rpartition(":")[0] for row in self.run(machine, "ss -Hltn").splitlines()}
 
-    def exit_codes(self, processes, seconds):
+    def exit_codes(self, processes, seconds=LIMIT):
         """Return the exit codes after at most ``seconds``; None for a process that still runs."""
         deadline = time.monotonic() + seconds
         while any(process.is_alive() for process in processes) and time.monotonic() < deadline:
             time.sleep(0.05)
         return [process.exitcode for process in processes]
 
-    def finish(self, processes, seconds=60):
+    def finish(self, processes, seconds=LIMIT):
         """Let the training end, and check that it does."""
         (self.folder / "enough").touch()
         codes = self.exit_codes(processes, seconds)
@@ -149,7 +149,7 @@ class Drift(pl.LightningModule):
         torch.save(result, self.folder / f"result_{self.global_rank}.pt")
 
 
-def training(folder, strategy, nodes=1, devices=1, size=8, timeout=60, **options):
+def training(folder, strategy, nodes=1, devices=1, size=8, timeout=2 * LIMIT, **options):
     """Return a function that trains until the file "enough" exists."""
 
     def train():

@@ -17,6 +17,7 @@ from lightning.pytorch.accelerators import CUDAAccelerator
 
 from benchmarks.shared import stand_in
 from benchmarks.shared.stand_in import streams
+from helpers.waiting import LIMIT
 
 REAL = os.environ.get("TEST_DEVICE") == "cuda"
 GPUS = torch.cuda.device_count() if REAL else 0  # this does not initialize CUDA, so forks can use it
@@ -72,7 +73,7 @@ def busy(seconds, kernels=1):
         torch.cuda._sleep(int(seconds / kernels * 1.7e9))  # cycles
 
 
-def on_device(function, piece=2**11, timeout=120, traced=True):
+def on_device(function, piece=2**11, timeout=LIMIT, traced=True):
     """Return the result of `function`, called in a fork that has the device; its pieces suit small models."""
     if not REAL and stand_in.COMPILER is None:
         pytest.skip("the stand-in device needs a C++ compiler")

@@ -53,7 +53,7 @@ def run_nodes(folder, disks, body):
     with listener:
         (store := multiprocessing.get_context("fork").Process(target=hold_store)).start()
     try:
-        assert None not in fork(become, len(disks), 120), "a rank hangs"
+        assert None not in fork(become, len(disks)), "a rank hangs"
     finally:
         store.kill()
         store.join()

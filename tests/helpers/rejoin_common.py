@@ -6,7 +6,6 @@ import json
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
 from types import ModuleType
 from typing import Any
 
@@ -15,6 +14,7 @@ import torch
 from torch.distributed import Store
 
 from helpers.gossip_failures import Killed, all_at_once
+from helpers.waiting import SOON, TIMEOUT
 from lightning_gossip.coordination import coordinator as run
 from lightning_gossip.coordination import heartbeat, poller, stop
 from lightning_gossip.coordination.elastic import claims as joining
@@ -25,8 +25,6 @@ from lightning_gossip.coordination.elastic.joining import RunOver
 from lightning_gossip.coordination.elastic.members import JOINED, JOINING
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.link import Link
-
-TIMEOUT = timedelta(seconds=10)
 
 OF_A_JOINER = ("claimed", "asked", "admitted", "loaded", "joined")
 
@@ -159,7 +157,7 @@ class WithReturns:
         assert ended, "no rank reached the end"
         for stay in ended:
             assert stay.life.steps == self.steps
-            assert stay.life.longest < self.longest, f"rank {stay.rank} was blocked for {stay.life.longest:.2f} s"
+            assert stay.life.longest < SOON, f"rank {stay.rank} was blocked for {stay.life.longest:.2f} s"
         self.check(ended)
         return [stay for stay in ended if stay.donor is not None]
 

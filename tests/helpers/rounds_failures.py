@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import reduce
 from typing import Any
 
@@ -17,6 +16,7 @@ from torch import Tensor, nn
 from torch.distributed import HashStore
 
 from helpers.gossip_failures import Killed, all_at_once, control_of
+from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT
 from lightning_gossip.coordination.elastic.joining import FaultTolerance
 from lightning_gossip.coordination.elastic.votes import Decision, Vote, Votes
 from lightning_gossip.exchange.rounds.buffers import Round
@@ -171,7 +171,7 @@ class Mortal:
         self.lock, self.burial = threading.Lock(), threading.Lock()
         self.doom = run.dooms.get(rank, (0, ""))
         self.process = f"threads|{rank}|{run.number()}"
-        self.fault_tolerance = FaultTolerance(run.min_replicas, timedelta(seconds=10), self.process, run.is_gone)
+        self.fault_tolerance = FaultTolerance(run.min_replicas, LOST_AFTER, self.process, run.is_gone)
         self.start_as(0)
 
     def start_as(self, incarnation: int) -> None:
@@ -186,7 +186,7 @@ class Mortal:
 
         vars(self.coordinator)["check"] = checking
         store: Any = MortalStore(self)
-        self.links = MortalLinks(run.store, end_of_rank(rank, incarnation), timedelta(seconds=20))
+        self.links = MortalLinks(run.store, end_of_rank(rank, incarnation), TIMEOUT)
         votes = MortalVotes(store, self.coordinator)
         self.links.me = votes.me = self
         self.transport = MortalReducer(self.links, self.coordinator, votes)
@@ -222,7 +222,7 @@ class Mortal:
     def live(self) -> None:
         model = {name: nn.Parameter(torch.tensor(value)) for name, value in initial().items()}
         rounds = self.rounds_of(model)
-        self.coordinator.begin(10)
+        self.coordinator.begin(LIMIT)
         self.train(rounds, model)
 
     def rounds_of(self, model: dict[str, nn.Parameter]) -> Rounds:
@@ -321,7 +321,6 @@ class Run:
     barriers: tuple[int, ...] = ()
     early: Mapping[int, int] = field(default_factory=dict)
     min_replicas: int = 1
-    longest: float = 3.0
 
     def __post_init__(self) -> None:
         self.store, self.gone = HashStore(), set[str]()
@@ -368,7 +367,7 @@ def check(run: Run, lives: Sequence[Life]) -> None:
     for rank in survivors:
         if (error := lives[rank].error) is not None:
             raise error
-        assert lives[rank].longest < run.longest, f"rank {rank} was blocked for {lives[rank].longest:.2f} s"
+        assert lives[rank].longest < SOON, f"rank {rank} was blocked for {lives[rank].longest:.2f} s"
         assert lives[rank].applied == lives[survivors[0]].applied
     check_kept(lives)
     if not run.early:

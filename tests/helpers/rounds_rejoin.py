@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from helpers.rejoin_common import Rejoining, Stay, WithReturns
 from helpers.rounds_failures import SHAPES, Mortal, Run, check_kept, initial, update
+from helpers.waiting import LIMIT
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.admission import ADMISSION, admit_together
 from lightning_gossip.rules.fragments import strided
@@ -45,7 +46,7 @@ class Returning(Rejoining, Mortal):
             coordinator.actions.request(ADMISSION)
 
     def _agreement(self, agreed: Any) -> int:
-        step = self.coordinator.poll(agreed, time.monotonic() + 20)
+        step = self.coordinator.poll(agreed, time.monotonic() + LIMIT)
         assert step is not None, "the other ranks did not agree on a step at which all can stop"
         return step
 

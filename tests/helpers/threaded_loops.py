@@ -24,6 +24,7 @@ from torch.distributed import HashStore
 from helpers import asynchronous_replay
 from helpers.gossip_failures import SIZE, Killed, initial
 from helpers.rejoin_common import let_all_come_soon
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from lightning_gossip import Gossip
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.stop import DeclaredLost
@@ -118,7 +119,7 @@ class Loops:
         **options: Any,
     ) -> None:
         self.size, self.lives, self.ends, self.replicas = size, lives, ends, replicas
-        self.options: dict[str, Any] = {"min_replicas": 1, "lost_after": timedelta(seconds=10)} | options
+        self.options: dict[str, Any] = {"min_replicas": 1, "lost_after": LOST_AFTER} | options
         self.store, self.gone = HashStore(), set[str]()
         self.stays: list[Stay] = []
         self.given: list[tuple[tuple[int, int], dict[str, Any]]] = []
@@ -151,8 +152,8 @@ class Loops:
             stay = self.here.stay
             stay.dies("before serving", step)
             if stay.doom is not None and stay.doom[1] == "while serving":
-                link = donor_link(store, coordinator.rank, *joining, timedelta(seconds=10))
-                link.submit(lambda: link.send(Header(Kind.STATE, step, 10_000))).result(timeout=10)
+                link = donor_link(store, coordinator.rank, *joining, TIMEOUT)
+                link.submit(lambda: link.send(Header(Kind.STATE, step, 10_000))).result(timeout=LIMIT)
                 donor._links.append(link)
                 raise Killed
             self.given.append((joining, copy.deepcopy(state)))
@@ -169,7 +170,7 @@ class Loops:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(timeout=60)
+            thread.join(timeout=LIMIT)
             assert not thread.is_alive(), "a rank hangs"
         return self
 

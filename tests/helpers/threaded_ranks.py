@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.distributed import HashStore
 
+from helpers.waiting import LIMIT, TIMEOUT
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
@@ -71,7 +72,7 @@ class Script:
 def run_ranks(
     world_size: int,
     body: Callable[[Rank], T],
-    timeout: timedelta = timedelta(seconds=20),
+    timeout: timedelta = TIMEOUT,
     expect_errors: bool = False,
 ) -> list[Any]:
     """Call ``body`` for each rank in its own thread; return the results, or the errors if errors are expected."""
@@ -95,7 +96,7 @@ def run_ranks(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(timeout=120)
+        thread.join(timeout=LIMIT)
         assert not thread.is_alive(), "a rank hangs"
     if not expect_errors:
         for result in results:

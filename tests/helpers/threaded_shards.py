@@ -11,6 +11,7 @@ from torch.distributed import HashStore, Store
 
 from helpers.downpour_client import Client
 from helpers.threaded_ranks import Rank
+from helpers.waiting import TIMEOUT
 from lightning_gossip.parameter_server.server.accept import ShardServer
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.transport.link import link_device
@@ -21,7 +22,7 @@ class Shards:
     """A context manager that runs shards in threads of this process."""
 
     count: int
-    timeout: timedelta = timedelta(seconds=20)
+    timeout: timedelta = TIMEOUT
     servers: list[ShardServer] = field(default_factory=list)
 
     def __post_init__(self) -> None:

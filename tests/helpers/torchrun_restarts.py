@@ -20,7 +20,7 @@ from helpers.environments import LEAN
 from helpers.forked_ranks import fork
 from helpers.ports import free_port
 from helpers.process_list import kill, members, running
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 RANKS = 2
@@ -87,7 +87,7 @@ def fork_agents(folder: Path, command: list[str], nodes: int, static: bool, envi
     sessions = [int(path.read_text()) for path in folder.glob("agent_*")]
     try:
         assert codes == [0] * nodes
-        until(lambda: not any(map(members, sessions)), 10, look=0.1)
+        until(lambda: not any(map(members, sessions)), look=0.1)
     finally:
         for session in sessions:
             kill(members(session))
@@ -114,11 +114,11 @@ def run_commands(folder: Path, command: list[str], nodes: int, static: bool, env
                 )
         codes = [agent.wait(LONG) for agent in agents]
         assert codes == [0] * nodes, (folder / "printed.txt").read_text()[-3000:]
-        until(lambda: not started_in(folder), 10, look=0.1)
+        until(lambda: not started_in(folder), look=0.1)
     finally:
         kill(started_in(folder))
         for agent in agents:
-            agent.wait(10)
+            agent.wait(LIMIT)
 
 
 def started_in(folder: Path) -> list[Any]:

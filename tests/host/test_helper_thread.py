@@ -8,6 +8,7 @@ import textwrap
 
 import pytest
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 
 pytestmark = pytest.mark.processes
 
@@ -59,7 +60,7 @@ GOSSIP = """
 
 def exit_code_of(program: str) -> int:
     command = [sys.executable, "-c", textwrap.dedent(program)]
-    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=LIMIT)
     print(done.stderr)
     return done.returncode
 

@@ -13,6 +13,7 @@ from itertools import chain
 from pathlib import Path
 
 import pytest
+from helpers.waiting import LIMIT
 from packaging.requirements import Requirement
 
 from lightning_gossip.host import versions
@@ -75,7 +76,7 @@ def test_the_package_refuses_before_it_imports_lightning(tmp_path: Path) -> None
     install_fake(tmp_path, "lightning", "2.6.3")
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
     command = [sys.executable, "-c", "import lightning_gossip; lightning_gossip.GossipStrategy()"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=LIMIT, check=False)
     assert done.returncode == 1
     assert "RuntimeError: lightning 2.6.3 is installed, a malicious release" in done.stderr
     assert done.stdout == ""

@@ -237,7 +237,7 @@ def test_a_killed_process_returns(tmp_path: Path) -> None:
         train(rank)
 
     callback: Any = None
-    assert fork(become, 2, 120) == [0, 0]
+    assert fork(become, 2) == [0, 0]
     [(steps, one), (same, other)] = [torch.load(tmp_path / f"rank_{rank}.pt") for rank in range(2)]
     assert steps == same
     assert_equal(one, other)

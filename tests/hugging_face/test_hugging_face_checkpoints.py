@@ -101,7 +101,7 @@ def test_save_on_each_node_with_a_store_has_one_writer_on_each_disk(tmp_path):
         assert_equal(*states)
         assert len(writes) == (3, 3, 0)[rank]
 
-    assert fork(become, 3, 120) == [0, 0, 0]
+    assert fork(become, 3) == [0, 0, 0]
     assert names_in(tmp_path / "two") == ["checkpoint-5", "checkpoint-9"]
 
 

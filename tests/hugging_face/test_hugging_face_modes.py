@@ -4,7 +4,6 @@ import os
 import signal
 import sys
 from contextlib import contextmanager
-from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -25,6 +24,7 @@ from helpers.hugging_face_trainers import (
     trainer_of,
     transformers,
 )
+from helpers.waiting import TIMEOUT
 from torch.distributed import TCPStore
 
 from lightning_gossip import Gossip, LocalSGD, ReplicaCallback
@@ -298,7 +298,7 @@ def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_
         events = on(on_evaluate=partial(ask, 3, (0, 1)), on_log=partial(ask, 4, (1,)), on_save=note)
         again = on(on_log=partial(ask, 3, (0, 1)))  # also within that save
         settings = {"save_strategy": "no", "eval_strategy": "steps", "eval_steps": 3, "logging_steps": 1}
-        callback = ReplicaCallback(LocalSGD, period=4, independent=True, timeout=timedelta(seconds=60))
+        callback = ReplicaCallback(LocalSGD, period=4, independent=True, timeout=TIMEOUT)
         trainers.append(trainer_of(tmp_path, callback, events, again, max_steps=100_000, **settings))
         trainers[0].train()
         return saved
@@ -329,7 +329,7 @@ def test_sigterm_to_one_process_leaves_the_other_training(tmp_path):
         [saved] = tmp_path.glob("checkpoint-*/trainer_state.json")
         sys.exit(trainer.state.global_step <= int(saved.parent.name.split("-")[1]))
 
-    assert fork(become, 2, 120) == [128 + signal.SIGTERM, 0]
+    assert fork(become, 2) == [128 + signal.SIGTERM, 0]
 
 
 def test_an_untested_version_of_transformers_gets_a_warning(monkeypatch):

@@ -221,7 +221,7 @@ def test_a_process_joins_with_its_own_accumulation(tmp_path):
         os.waitpid(second, 0)
         return train(1, 3)
 
-    assert fork(become, 2, 120) == [0, 0]
+    assert fork(become, 2) == [0, 0]
     assert "`gradient_accumulation_steps=2`" in (tmp_path / "message").read_text()
     slow, fast = (torch.load(tmp_path / f"rank_{rank}.pt") for rank in range(2))
     assert max(slow) == max(fast)

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from helpers.environments import ENVIRONMENT
 from helpers.process_list import kill, members
+from helpers.waiting import LIMIT
 
 BATCHES = {
     "chemprop": (4, 24),
@@ -38,7 +39,7 @@ CLASSES = {
 EXCHANGES = {"elastic_gossip": 1, "downpour": 5, "diloco": 4}
 """Steps between two exchanges, by strategy."""
 
-pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.timeout(600), pytest.mark.linux]
+pytestmark = [pytest.mark.processes, pytest.mark.soak, pytest.mark.linux]
 
 
 def trained(library: str, strategy: str, out: Path) -> list[dict[str, Any]]:
@@ -49,7 +50,7 @@ def trained(library: str, strategy: str, out: Path) -> list[dict[str, Any]]:
             command, env=ENVIRONMENT, cwd=out, stdout=printed, stderr=subprocess.STDOUT, start_new_session=True
         )
         try:
-            code = program.wait(500)
+            code = program.wait(3 * LIMIT)
         finally:
             left = members(program.pid)
             kill(left)

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 from helpers.hugging_face_trainers import on
 from helpers.network_nodes import Machines
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from torch.distributed import TCPStore
 
 trl = pytest.importorskip("trl")
 peft = pytest.importorskip("peft")
 pytest.importorskip("bitsandbytes")
 
-pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.soak, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.soak, pytest.mark.timeout(9 * LIMIT)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAGE = Path(__file__).parents[2] / "docs" / "howto" / "other_trainers.md"
@@ -37,7 +37,9 @@ SMALL = {
 def downloaded():
     code = f"import huggingface_hub as h; print(h.snapshot_download({MODEL!r}, allow_patterns=['*.json', '*tensors']))"
     environment = {name: value for name, value in os.environ.items() if name != "RES_OPTIONS"}  # it turns off lookups
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(
+        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=4 * LIMIT
+    )
     if done.returncode:
         pytest.skip(f"cannot download {MODEL}")
     return done.stdout.strip()
@@ -88,10 +90,10 @@ def test_a_process_rejoins_the_run_resumes_and_the_adapter_has_the_evaluated_los
             assert all(process.is_alive() for process in processes), [process.printed() for process in processes]
             return len(steps(name)) >= count
 
-        until(has_steps, 400, look=0.2)
+        until(has_steps, 3 * LIMIT, look=0.2)
 
     def finish(*processes):
-        assert machines.exit_codes(processes, 400) == [0, 0], [process.printed()[-3000:] for process in processes]
+        assert machines.exit_codes(processes, 3 * LIMIT) == [0, 0], [process.printed()[-3000:] for process in processes]
 
     def serve():
         stores = [

@@ -13,7 +13,7 @@ import pytest
 from helpers.doc_pages import ROOT
 from helpers.environments import LEAN
 from helpers.network_nodes import Machines
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from benchmarks.faults import ray_nodes
 
@@ -21,7 +21,6 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.forks,
     pytest.mark.faults,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(not find_spec("ray"), reason="needs the extra `ray`"),
 ]
 
@@ -45,11 +44,11 @@ def drive(tmp_path_factory):
 
         for k in range(3):
             node = start(k, *ray_nodes.node_arguments(machines.address(k), machines.address(0)))
-            until(lambda: (folder / f"printed_{k}").exists() and ray_nodes.STARTED in node.printed(), 60, 0.2)  # noqa: B023
+            until(lambda: (folder / f"printed_{k}").exists() and ray_nodes.STARTED in node.printed(), LIMIT, 0.2)  # noqa: B023
 
         def drive(*arguments):
             driver = start(0, ROOT / "tests/programs/on_ray.py", *arguments)
-            assert machines.exit_codes([driver], 240) == [0], driver.printed()
+            assert machines.exit_codes([driver], 3 * LIMIT) == [0], driver.printed()
 
         yield drive
 

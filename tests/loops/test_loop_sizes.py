@@ -3,14 +3,13 @@
 import os
 import signal
 import time
-from datetime import timedelta
 
 import pytest
 import torch
 import torch.distributed as dist
 from helpers.forked_ranks import fork, run_processes
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import TIMEOUT, until
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -103,14 +102,14 @@ def test_a_rank_is_lost_and_joins(tmp_path, before, after):
 
     def become(number):
         if number == 2:
-            store = listen("127.0.0.1", port, timedelta(seconds=60))
-            until(lambda: len(list(tmp_path.glob("*.pt"))) == 2 and store, 60)
+            store = listen("127.0.0.1", port, TIMEOUT)
+            until(lambda: len(list(tmp_path.glob("*.pt"))) == 2 and store)
             return
         if number == 1:
-            assert fork(lambda _: live(1, before, dies=True), 1, 60) == [-signal.SIGKILL]
+            assert fork(lambda _: live(1, before, dies=True), 1) == [-signal.SIGKILL]
         torch.save(live(number, (6, after)[number]), tmp_path / f"{number}.pt")
 
-    assert fork(become, 3, 90) == [0, 0, 0]
+    assert fork(become, 3) == [0, 0, 0]
     first, joined = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     at, whole = joined
     assert {len(batch) for batch in joined[at]} == {after}

@@ -2,13 +2,13 @@
 
 import copy
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 
 import numpy as np
 import pytest
 import torch
 from helpers.on_device import device, on_device, take_peak
 from helpers.orthogonal_reference import LR, correction, initial, replay, target
+from helpers.waiting import LIMIT, TIMEOUT
 from torch import nn
 from torch.distributed import HashStore
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -25,7 +25,7 @@ class Loop:
         self.rank = rank
         self.model = model or nn.ParameterDict({"weight": torch.tensor(initial())})
         self.optimizer = torch.optim.SGD([self.model.weight], LR)
-        options = {"orthogonalize": 3, "period": 100 * 16, "timeout": timedelta(seconds=120)} | options
+        options = {"orthogonalize": 3, "period": 100 * 16, "timeout": TIMEOUT} | options
         self.replicas = kind(
             self.model, store=store or HashStore(), rank=rank, world_size=world_size, min_replicas=1, **options
         )
@@ -57,7 +57,7 @@ def on_two_ranks(body, kind, **options):
             return body(loop)
 
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(run, range(2), timeout=300))
+        return list(pool.map(run, range(2), timeout=2 * LIMIT))
 
 
 def descend(weight, steps):
@@ -229,5 +229,5 @@ def test_a_device_corrects_each_block_with_memory_that_does_not_grow():
         np.testing.assert_allclose(loop.values, np.hstack(expected), atol=1e-11)
         return extra
 
-    small, large = on_device(lambda: (peak(2), peak(12)), timeout=300)
+    small, large = on_device(lambda: (peak(2), peak(12)), timeout=2 * LIMIT)
     assert 0 < large <= 1.05 * small

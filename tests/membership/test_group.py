@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +12,13 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.forked_ranks import run_processes
+from helpers.waiting import SOON, TIMEOUT
 
 from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.membership import process_groups as group_of_torch
 from lightning_gossip.membership.process_groups import DefaultGroup
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
-
-LONG = timedelta(seconds=40)
-SOON = 10  # seconds
 
 
 class Loss:
@@ -104,13 +101,13 @@ def test_no_rank_waits_for_a_lost_rank(
 
         def attempt(number: int) -> None:
             with group.collective():
-                group.update(Barrier(0, False, False, number, (0, 1), (0, 0)), store, lambda: loss.seen, LONG)
+                group.update(Barrier(0, False, False, number, (0, 1), (0, 0)), store, lambda: loss.seen, TIMEOUT)
                 if rank == 0:
                     dist.all_reduce(torch.ones(1))
 
         if not new_group:
             with group.collective():
-                group.update(Barrier(0, False, False, 1, (0, 1), (0, 0)), store, lambda: False, LONG)
+                group.update(Barrier(0, False, False, 1, (0, 1), (0, 0)), store, lambda: False, TIMEOUT)
                 dist.all_reduce(torch.ones(1))
         if rank == 0:
             moment(group, loss)
@@ -118,14 +115,14 @@ def test_no_rank_waits_for_a_lost_rank(
         if rank == 1:
             with suppress(RuntimeError):  # if rank 0 closed the group before it was complete
                 attempt(2)
-            store.wait(["through"], LONG)
+            store.wait(["through"], TIMEOUT)
             store.set("seen", "")
             return 0.0
         with pytest.raises(RuntimeError):
             attempt(2)
         seconds = time.monotonic() - began
         store.set("through", "")
-        store.wait(["seen"], LONG)  # this process hosts the store
+        store.wait(["seen"], TIMEOUT)  # this process hosts the store
         return seconds
 
     seconds, _ = run_processes(tmp_path, 2, body)

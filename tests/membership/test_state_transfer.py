@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import threading
 import tracemalloc
-from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.header import LinkError
 from lightning_gossip.transport.link import Link, link_device
 
-LIMIT = timedelta(seconds=20)
-
 
 def joining_end(store: HashStore, incarnation: int) -> Link:
-    return Link(store, link_device(), f"joining2.{incarnation}", "donor0", LIMIT)
+    return Link(store, link_device(), f"joining2.{incarnation}", "donor0", TIMEOUT)
 
 
 def fetch(link: Link) -> Any:
@@ -31,11 +28,11 @@ def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
     store = HashStore()
     for incarnation in range(3):
         state = {"theta": torch.full((5,), float(incarnation))}
-        donors = state_transfer.donor_link(store, 0, 2, incarnation, LIMIT)
+        donors = state_transfer.donor_link(store, 0, 2, incarnation, TIMEOUT)
         sent = state_transfer.serve(donors, 7, lambda state=state: state)  # type: ignore[misc]
         joining = joining_end(store, incarnation)
-        assert torch.equal(fetch(joining).result(20)["theta"], state["theta"])
-        sent.result(20)
+        assert torch.equal(fetch(joining).result(LIMIT)["theta"], state["theta"])
+        sent.result(LIMIT)
         joining.close()
         until(lambda donors=donors: donors.has_ended)  # type: ignore[misc]
     until(lambda: not _links())
@@ -47,20 +44,20 @@ def test_the_donor_holds_one_piece_of_the_file_at_a_time(monkeypatch: pytest.Mon
     store, state = HashStore(), {"theta": torch.randn(2**22 + 3)}
     tracemalloc.start()  # sees files in memory, but not tensors
     try:
-        state_transfer.serve(state_transfer.donor_link(store, 0, 2, 0, LIMIT), 7, lambda: state)
+        state_transfer.serve(state_transfer.donor_link(store, 0, 2, 0, TIMEOUT), 7, lambda: state)
         until(lambda: store.num_keys() > 0)  # the donor has something to send
         assert tracemalloc.get_traced_memory()[1] < state["theta"].nbytes / 4
     finally:
         tracemalloc.stop()
     joining = joining_end(store, 0)
-    assert torch.equal(fetch(joining).result(20)["theta"], state["theta"])
+    assert torch.equal(fetch(joining).result(LIMIT)["theta"], state["theta"])
     joining.close()
 
 
 def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_transfer, "_PIECE", 100)  # the donor is in the middle of the file
     store = HashStore()
-    donors = state_transfer.donor_link(store, 0, 2, 0, LIMIT)
+    donors = state_transfer.donor_link(store, 0, 2, 0, TIMEOUT)
     sent = state_transfer.serve(donors, 7, lambda: {"theta": torch.zeros(5)})
     joining = joining_end(store, 0)
 
@@ -69,9 +66,9 @@ def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(state_transfer, "_checksum", wrong_checksum)
     with pytest.raises(LinkError, match="did not arrive whole"):
-        fetch(joining).result(20)
+        fetch(joining).result(LIMIT)
     with pytest.raises(RuntimeError):
-        sent.result(20)
+        sent.result(LIMIT)
     until(lambda: donors.has_ended and joining.has_ended)
 
 

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from helpers.environments import LEAN
 from helpers.logged_curves import scalars
+from helpers.waiting import LIMIT
 from lightning.fabric.utilities.rank_zero import rank_zero_only as fabric_rank_zero_only
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
@@ -43,7 +44,7 @@ def test_every_rank_of_a_launched_run_has_its_values_in_one_folder(tmp_path: Pat
         start_new_session=True,
     )
     try:
-        output, _ = process.communicate(timeout=120)
+        output, _ = process.communicate(timeout=LIMIT)
     finally:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
@@ -79,14 +80,14 @@ def tensorboard(tmp_path: Path) -> Iterator[Callable[[str], Any]]:
         assert found is not None, "TensorBoard did not start"
 
         def ask(path: str) -> Any:
-            with urllib.request.urlopen(found[0] + path, timeout=30) as response:
+            with urllib.request.urlopen(found[0] + path, timeout=LIMIT) as response:
                 return json.load(response)
 
         yield ask
     finally:
         process.terminate()
         try:
-            process.wait(timeout=10)
+            process.wait(timeout=LIMIT)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -107,7 +108,7 @@ def test_tensorboard_serves_the_curves_of_all_ranks(
             logger.log_metrics({"val_acc": step / 8, "gossip/partner": float(rank)}, step=step)
         logger.finalize("success")
     runs = {f"run/version_0/rank_{rank}" for rank in range(4)}
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + LIMIT
     while set(tags := tensorboard("/data/plugin/scalars/tags")) != runs and time.monotonic() < deadline:
         time.sleep(0.2)
     assert {run: set(tags[run]) for run in tags} == {run: {"val_acc", "gossip/partner"} for run in runs}

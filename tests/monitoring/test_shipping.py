@@ -5,7 +5,6 @@ import shutil
 import signal
 import threading
 import time
-from datetime import timedelta
 
 import lightning.pytorch as pl
 import numpy as np
@@ -15,7 +14,7 @@ from helpers.forked_fit import Linear, fit, regression
 from helpers.forked_ranks import fork
 from helpers.logged_curves import scalars
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader
 
@@ -90,7 +89,7 @@ def test_a_restarted_rank_continues_its_curve(tmp_path, receiver):
 def test_a_silent_store_blocks_neither_logging_nor_the_end(writer, monkeypatch, caplog):
     monkeypatch.setattr(shipping, "FLUSH_TIMEOUT", 0.01)
     answers = threading.Event()
-    running = Shipping(Sender(1, writer), lambda: answers.wait(60) and HashStore(), "metrics")
+    running = Shipping(Sender(1, writer), lambda: answers.wait(LIMIT) and HashStore(), "metrics")
     writer.add_scalar("loss", 0, 0)
     running.finish()
     answers.set()
@@ -134,7 +133,7 @@ def test_rank_0s_folder_has_each_scalar_of_every_node_once(tmp_path, monkeypatch
         trainer.test(module, loader)
         assert "metrics" not in [thread.name for thread in threading.enumerate()]
 
-    assert fork(node, len(disks), 90) == [0] * len(disks)
+    assert fork(node, len(disks)) == [0] * len(disks)
     run = read_run(near)
     for rank, disk in enumerate(disks):
         own, copy = tmp_path / disk / f"logs/version_0/rank_{rank}", near / f"rank_{rank}"
@@ -159,7 +158,7 @@ class LosesRankZero(LogsRank):
 @pytest.mark.faults
 @pytest.mark.long
 def test_ranks_keep_their_folders_after_a_failover(tmp_path):
-    strategy = ElasticGossipStrategy(min_replicas=1, restarts=1, start_method="fork", timeout=timedelta(seconds=60))
+    strategy = ElasticGossipStrategy(min_replicas=1, restarts=1, start_method="fork", timeout=TIMEOUT)
     logger = RankTensorBoardLogger(tmp_path, name=None)
     fit(tmp_path, LosesRankZero(), strategy, logger=logger, log_every_n_steps=1, max_epochs=500)
     for rank in range(2):

@@ -5,14 +5,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import torch
 from helpers.downpour_client import Client
 from helpers.threaded_shards import Shards
-from helpers.waiting import until
+from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore
 
@@ -50,12 +49,12 @@ class Worker:
         self.run, self.rank = run, rank
         self.current_step: Callable[[], int] = lambda: 0
         self.process = f"threads|{rank}|{life}"
-        fault_tolerance = FaultTolerance(1, timedelta(seconds=10), self.process, run.gone.__contains__)
+        fault_tolerance = FaultTolerance(1, LOST_AFTER, self.process, run.gone.__contains__)
         self.coordinator = ElasticCoordinator(
             lambda: run.store,
             rank,
             run.workers,
-            timedelta(seconds=20),
+            TIMEOUT,
             fault_tolerance,
             incarnation,
             clock=lambda: self.current_step(),
@@ -126,7 +125,7 @@ class Run:
 
         def run(worker: Worker) -> None:
             try:
-                worker.coordinator.begin(10)
+                worker.coordinator.begin(LIMIT)
                 self.at(worker, BEFORE_THE_START)
                 self.body(worker)
             except Killed:
@@ -143,7 +142,7 @@ class Run:
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(60)
+            thread.join(LIMIT)
             assert not thread.is_alive(), "a worker hangs"
         left = [worker for worker in all_workers if worker not in killed]
         for worker in left:
@@ -155,7 +154,7 @@ class Run:
         """Run, and check that the server has all updates of survivors and the given steps of lost workers, by shard."""
         began = time.monotonic()
         left = self.go()
-        assert time.monotonic() - began < 15
+        assert time.monotonic() - began < SOON
         assert [worker.rank for worker in left] == [rank for rank in range(self.workers) if rank not in lost]
         expected = sum((sum_of(worker.rank, STEPS) for worker in left), np.zeros(SIZE))
         for half, (number, part) in zip(HALVES, enumerate(HALVES), strict=True):
@@ -164,4 +163,4 @@ class Run:
             assert worker.client.step == STEPS
             assert worker.final is not None
             np.testing.assert_allclose(worker.final, expected, rtol=0, atol=1e-10)
-        until(lambda: all(server.finished.is_set() for server in self.server.servers), 5)
+        until(lambda: all(server.finished.is_set() for server in self.server.servers))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 
 import numpy as np
 import pytest
 import torch
+from helpers.waiting import TIMEOUT
 
 from lightning_gossip.coordination.collectives import over
 from lightning_gossip.replica.consensus import mean
@@ -46,7 +46,7 @@ def test_the_mean_equals_its_formula_bit_for_bit(
         group = torch.distributed.ProcessGroup(store, number, ranks)
         options = torch.distributed.ProcessGroupGloo._Options()
         options._devices = [torch.distributed.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-        options._timeout = timedelta(seconds=60)
+        options._timeout = TIMEOUT
         backend = torch.distributed.ProcessGroupGloo(store, number, ranks, options)
         group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)
         with over(group):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from helpers.collective_bytes import count_collectives, here
+from helpers.waiting import TIMEOUT
 from torch import nn
 
 from lightning_gossip.compression.select import codec_for
@@ -38,7 +38,7 @@ def on_ranks(ranks, body):
         group = dist.ProcessGroup(store, number, ranks)
         options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-        options._timeout = timedelta(seconds=60)
+        options._timeout = TIMEOUT
         backend = dist.ProcessGroupGloo(store, number, ranks, options)
         group._set_default_backend(group.BackendType.GLOO)
         group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)

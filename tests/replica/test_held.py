@@ -2,12 +2,12 @@
 
 import os
 import signal
-from datetime import timedelta
 
 import pytest
 import torch
 from helpers.forked_fit import fit
 from helpers.forked_ranks import fork
+from helpers.waiting import TIMEOUT
 from lightning.pytorch import LightningModule
 from torch import nn
 from torch.distributed import TCPStore
@@ -88,7 +88,7 @@ def test_a_loop_gets_only_the_frozen_layer_that_differs(tmp_path, sent, quantize
             replicas.adopt_consensus()
         torch.save((frozen, output(model)), tmp_path / f"rank_{rank}.pt")
 
-    assert fork(become, 2, 60) == [0, 0]
+    assert fork(become, 2) == [0, 0]
     assert sent() == 1
     torch.testing.assert_close(*(torch.load(tmp_path / f"rank_{rank}.pt") for rank in range(2)), rtol=0, atol=0)
 
@@ -119,7 +119,7 @@ class Rejoined(LightningModule):
 @pytest.mark.parametrize("quantized", QUANTIZED)
 @pytest.mark.long
 def test_a_fit_gets_only_the_frozen_layer_that_differs(tmp_path, sent, quantized):
-    options = {"min_replicas": 1, "restarts": 1, "start_method": "fork", "timeout": timedelta(seconds=60)}
+    options = {"min_replicas": 1, "restarts": 1, "start_method": "fork", "timeout": TIMEOUT}
     data = {"train": DataLoader(range(40)), "val": DataLoader(range(2)), "num_sanity_val_steps": 1}
     one, other = fit(
         tmp_path, Rejoined(quantized), LocalSGDStrategy(period=2, **options), devices=2, max_epochs=500, **data

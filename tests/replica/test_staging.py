@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from helpers.threaded_ranks import Rank, Script, run_ranks
+from helpers.waiting import LIMIT
 from torch import Tensor
 
 from lightning_gossip.exchange.gossip import pairwise
@@ -72,14 +73,14 @@ class SlowCopy(Staged):
             if gate is None:
                 time.sleep(0.05)
             else:
-                gate.wait(10)
+                gate.wait(LIMIT)
             buffer.copy_(snapshot)
             self._copied.set()
 
         threading.Thread(target=copy, daemon=True).start()
 
     def ready(self) -> None:
-        assert self._copied.wait(10)
+        assert self._copied.wait(LIMIT)
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
         self.copy_threads.append(threading.current_thread().name)

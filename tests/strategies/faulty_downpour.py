@@ -12,7 +12,7 @@ from helpers.checkpoint_files import replica_of as replica
 from helpers.faulty_fits import run
 from helpers.forked_fit import Linear, fit, regression
 from helpers.process_list import is_running
-from helpers.waiting import until
+from helpers.waiting import LOST_AFTER, TIMEOUT, until
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -23,12 +23,14 @@ from lightning_gossip.trainer.checkpoints import files
 LR = 0.01
 
 
-def downpour(min_replicas: int | None = 1, lost_after: float = 20, **options: Any) -> DownpourStrategy:
+def downpour(
+    min_replicas: int | None = 1, lost_after: float = LOST_AFTER.total_seconds(), **options: Any
+) -> DownpourStrategy:
     options = {"n_push": 1, "n_pull": 2, "shards": 2, "start_method": "fork", "dealt": False, **options}
     return DownpourStrategy(
         min_replicas=min_replicas,
         lost_after=timedelta(seconds=lost_after),
-        timeout=timedelta(seconds=60),
+        timeout=TIMEOUT,
         **options,
     )
 
@@ -97,7 +99,7 @@ def train(folder: Path, *callbacks: Callback, lost: tuple[int, ...], **options: 
     try:
         return run(folder, *callbacks, Shards(folder), lost=lost, **options)
     finally:
-        until(lambda: not running_shards(folder), 10)
+        until(lambda: not running_shards(folder))
 
 
 def check_resume(path: Path, folder: Path, strategy: Any, ranks: tuple[int, ...], rows: int) -> dict[str, Any]:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import time
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
 from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import SOON, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.forks
 
 
 def asynchronous(make: Any = ElasticGossipStrategy, **options: Any) -> Any:
-    options = {"start_method": "fork", "timeout": timedelta(seconds=30), "evaluate": "replica", **options}
+    options = {"start_method": "fork", "timeout": TIMEOUT, "evaluate": "replica", **options}
     return make(asynchronous=True, **{"dealt": False, **options})
 
 
@@ -302,7 +302,7 @@ def test_an_exception_on_one_rank_ends_all_ranks_and_is_reported(
     start = time.monotonic()
     with pytest.raises(Exception, match="enough of this"):
         fit(tmp_path, Fails(0.01), asynchronous(), devices=3, max_epochs=5, train=DataLoader(regression(360), 4))
-    assert time.monotonic() - start < 20
+    assert time.monotonic() - start < SOON
 
 
 @pytest.mark.parametrize("make", [ElasticGossipStrategy, GossipStrategy])

@@ -21,6 +21,7 @@ from helpers.forked_fit import Linear, fit
 from helpers.lightning_modules import Slopes
 from helpers.on_device import LIKE_THE_CPU, Accelerator, needs_nccl, on_device
 from helpers.schemes import BY_STEPS, BY_THE_CLOCK, strategy_of
+from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
@@ -52,7 +53,7 @@ class Copies(Callback):
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:
     """Return what each rank recorded."""
     own = {name: options.pop(name) for name in ("min_replicas", "restarts", "lost_after", BACKEND) if name in options}
-    strategy = fixed_shares(scheme, timeout=timedelta(seconds=60), **own)
+    strategy = fixed_shares(scheme, timeout=TIMEOUT, **own)
     rows = torch.arange(RANKS * steps * 3, dtype=torch.float64).reshape(-1, 3) % 5
     data = DataLoader(TensorDataset(rows), 1)
     options = {"recorder": History(folder), **options}
@@ -138,7 +139,7 @@ class SlowWhileAlone(Pace):
 @pytest.mark.parametrize("scheme", ALL)
 def test_training_continues_without_a_killed_rank(tmp_path: Path, scheme: str, returns: bool) -> None:
     torch.save(None, tmp_path / "rank_1.pt")
-    options = {"min_replicas": 1, "restarts": int(returns), "lost_after": timedelta(seconds=20)}
+    options = {"min_replicas": 1, "restarts": int(returns), "lost_after": LOST_AFTER}
     fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=2)
     ranks = train(tmp_path, scheme, SlowWhileAlone(0.2 * returns), fault, steps=40 if returns else STEPS, **options)
     left = [rank for rank in ranks if rank is not None]

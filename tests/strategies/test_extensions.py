@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-from datetime import timedelta
 
 import numpy as np
 import pytest
@@ -11,6 +10,7 @@ import torch
 from helpers.extensions import SOURCES, DecayingAlpha, Halves, TopK, Torus
 from helpers.forked_fit import Linear, fit, recorded, regression
 from helpers.forked_ranks import run_processes
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader
@@ -161,7 +161,7 @@ STRATEGIES = {
 def train(folder, name, module=Linear, own=None, **options):
     """Train on three ranks. With a fixed period, an exchange is in flight at the end of each epoch."""
     kind, arguments = STRATEGIES[name]
-    arguments = {"period": 4, "delay": 1, "start_method": "fork", "timeout": timedelta(seconds=120)} | arguments
+    arguments = {"period": 4, "delay": 1, "start_method": "fork", "timeout": TIMEOUT} | arguments
     torch.manual_seed(0)
     return fit(folder, module(), kind(**arguments, **own or {}), devices=3, val=DataLoader(regression(), 16), **options)
 

@@ -10,7 +10,7 @@ import pytest
 from helpers.environments import LEAN
 from helpers.launched_programs import PROGRAMS, Forked
 from helpers.process_list import kill, members
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from lightning_gossip import ReplicaFabricStrategy
 
@@ -23,8 +23,8 @@ def test_the_other_ranks_continue_without_a_killed_rank(tmp_path: Path, rank: in
     """The killed rank 0 is the launching process."""
     process = Forked([str(PROGRAMS / "fabric_members.py"), str(tmp_path), str(rank)], LEAN, str(tmp_path / "printed"))
     try:
-        code = process.wait(150)
-        until(lambda: not members(process.pid), 30, look=0.1)
+        code = process.wait(LIMIT)
+        until(lambda: not members(process.pid), look=0.1)
     finally:
         kill(members(process.pid))
     assert code == (-signal.SIGKILL if rank == 0 else 0), (tmp_path / "printed").read_text()[-3000:]

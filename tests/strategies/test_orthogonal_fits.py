@@ -1,7 +1,5 @@
 """`orthogonalize` with a Trainer on forked ranks."""
 
-from datetime import timedelta
-
 import lightning.pytorch as pl
 import numpy as np
 import pytest
@@ -10,6 +8,7 @@ from helpers.faulty_fits import OnceOnly, Pace
 from helpers.forked_fit import fit, recorded
 from helpers.orthogonal_reference import LR, correction, initial, replay, target
 from helpers.schemes import strategy_of
+from helpers.waiting import LOST_AFTER
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch import nn
@@ -126,7 +125,7 @@ class SlowUntilRejoined(Pace):
 @pytest.mark.long
 @pytest.mark.faults
 def test_a_rank_that_rejoins_applies_the_rule(tmp_path):
-    options = {"min_replicas": 1, "restarts": 1, "lost_after": timedelta(seconds=30)}
+    options = {"min_replicas": 1, "restarts": 1, "lost_after": LOST_AFTER}
     callbacks = [SlowUntilRejoined(0.3), OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=2)]
     strategy = strategy_of("local sgd", period=8, orthogonalize=3, **options)
     survivor, rejoined = train(tmp_path, Slope(), strategy, steps=70, callbacks=callbacks)[1]

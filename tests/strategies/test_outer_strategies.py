@@ -275,6 +275,7 @@ def test_an_argument_of_diloco_leaves_the_other_defaults() -> None:
     def rounds(**arguments: Any) -> tuple[Any, ...]:
         return tuple(DiLoCoStrategy(**arguments).hyperparameters[name] for name in names)
 
+    # not a hang guard
     assert rounds() == rounds(outer_momentum=0.5, timeout=timedelta(hours=1)) == (15, 0, 1, "int4", 300)
     assert rounds(outer_warmup=0) == (15, 0, 1, "int4", 0)
     assert rounds(period=50) == (50, 0, 1, "int4", 300)

@@ -4,7 +4,6 @@ import os
 import signal
 import time
 from copy import deepcopy
-from datetime import timedelta
 from itertools import cycle
 
 import numpy as np
@@ -13,6 +12,7 @@ import torch
 from helpers.forked_fit import Linear, fit, recorded
 from helpers.forked_ranks import run_processes
 from helpers.signs_replay import as_signs
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -20,7 +20,7 @@ from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, Lo
 from lightning_gossip.rules import clock
 
 LR, SHAPES = 0.02, {"layer.weight": (64, 128), "layer.bias": (64,)}
-OPTIONS = {"period": "auto", "wire_dtype": "auto", "start_method": "fork", "timeout": timedelta(seconds=60)}
+OPTIONS = {"period": "auto", "wire_dtype": "auto", "start_method": "fork", "timeout": TIMEOUT}
 
 
 @pytest.fixture(autouse=True)

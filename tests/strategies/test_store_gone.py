@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from helpers.forked_fit import Recorder, fit, regression
 from helpers.lightning_modules import Rich
 from helpers.process_list import running
 from helpers.schemes import strategy_of
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
@@ -68,7 +68,7 @@ def test_each_rank_reports_that_the_store_is_gone(tmp_path: Path, strategy: str,
         fit(
             tmp_path,
             Rich(),
-            recording_endings(strategy_of(strategy, timeout=timedelta(seconds=60), min_replicas=1), tmp_path),
+            recording_endings(strategy_of(strategy, timeout=TIMEOUT, min_replicas=1), tmp_path),
             devices=3,
             train=DataLoader(regression(96), 4),
             val=DataLoader(regression(), 4),

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.lightning_modules import Gan
+from helpers.waiting import LIMIT, TIMEOUT
 from lightning.pytorch.callbacks import BatchSizeFinder
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.forks
 
 
 def elastic(**kwargs: Any) -> ElasticGossipStrategy:
-    return ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30), **kwargs)
+    return ElasticGossipStrategy(start_method="fork", timeout=TIMEOUT, **kwargs)
 
 
 class Pairing:
@@ -210,7 +211,7 @@ class SlowRankZero(Linear):
 
     def __init__(self) -> None:
         super().__init__()
-        self.barrier = multiprocessing.Barrier(3, timeout=20)
+        self.barrier = multiprocessing.Barrier(3, timeout=LIMIT)
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         if batch_idx == (3 if self.global_rank else 0):
@@ -393,6 +394,7 @@ def test_world_size_1_trains_and_exchanges_nothing(tmp_path: Path) -> None:
         (GossipStrategy, {"wire_dtype": "int2"}, "`wire_dtype` must be one of .*'int4', or .*; got 'int2'"),
         (GossipStrategy, {"evaluate": "mean"}, "`evaluate` must be one of 'consensus', 'replica'; got 'mean'"),
         (GossipStrategy, {"seed": 1.5}, "`seed`"),
+        # not a hang guard
         (GossipStrategy, {"timeout": 30}, "`timeout` must be a positive datetime.timedelta, got 30"),
         (GossipStrategy, {"timeout": timedelta(0)}, "`timeout`"),
         (GossipStrategy, {"start_method": "thread"}, "`start_method`"),
@@ -422,7 +424,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "wire_dtype": "bfloat16",
         "seed": 0,
         "evaluate": "consensus",
-        "timeout": 300.0,
+        "timeout": 300.0,  # not a hang guard
         "shared_memory": True,
         "asynchronous": False,
         "min_replicas": None,

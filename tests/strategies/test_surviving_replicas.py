@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 from helpers.faulty_fits import Fault, OnceOnly, Pace, check, run
 from helpers.forked_fit import Linear, regression
 from helpers.schemes import strategy_of
+from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 def machines(scheme: str = "elastic", **options: Any) -> Any:
     """Return a strategy for two replicas of two ranks each."""
-    limits = {"timeout": timedelta(seconds=60), "lost_after": timedelta(seconds=20)}
+    limits = {"timeout": TIMEOUT, "lost_after": LOST_AFTER}
     return strategy_of(scheme, replica_size=2, **{"min_replicas": 1, **limits, **options})
 
 

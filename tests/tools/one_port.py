@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 from helpers.environments import LEAN
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from lightning_gossip import __version__
 from lightning_gossip.__main__ import main
@@ -78,7 +78,7 @@ class Command:
     def last_line(self):
         return self.output().splitlines()[-1].removeprefix("lightning-gossip run: ")
 
-    def await_text(self, text, seconds=30):
+    def await_text(self, text, seconds=LIMIT):
         try:
             until(lambda: text in self.output() or not self.process.is_alive(), seconds, look=0.02)
         finally:
@@ -87,7 +87,7 @@ class Command:
     def send(self, number):
         os.kill(self.process.pid, number)
 
-    def wait(self, seconds=60):
+    def wait(self, seconds=LIMIT):
         self.process.join(seconds)
         assert self.process.exitcode is not None, self.output()
         return self.process.exitcode
@@ -126,7 +126,7 @@ class Run:
         until(lambda: len(list(self.folder.glob("rank_*"))) == count)
         return [json.loads((self.folder / f"rank_{rank}").read_text()) for rank in range(count)]
 
-    def await_files(self, *names, seconds=240):
+    def await_files(self, *names, seconds=LIMIT):
         """Wait until ranks have created these files; fail early if all launchers have exited."""
 
         def missing():

@@ -35,7 +35,7 @@ def check(machines, *arguments, on=2, prepare=lambda: None, code=1, **environmen
     own = [{"NODE_RANK": str(node), "MASTER_ADDR": machines.address(0)} for node in range(3)]
     own[on] |= environment
     nodes = [machines.fork(node, partial(run, node), **own[node]) for node in range(3)]
-    assert machines.exit_codes(nodes, 60) == [code] * 3, [node.printed() for node in nodes]
+    assert machines.exit_codes(nodes) == [code] * 3, [node.printed() for node in nodes]
     return [node.printed() for node in nodes]
 
 

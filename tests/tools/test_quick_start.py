@@ -21,10 +21,10 @@ from helpers.environments import ENVIRONMENT
 from helpers.ports import free_port
 from helpers.process_list import is_running, kill
 from helpers.tiny_language import tiny_model
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 ROOT, OTHER_PYTHON = Path(__file__).parents[2], os.environ.get("TEST_OTHER_PYTHON")
-HALFWAY, PATIENCE = 100, 900
+HALFWAY, PATIENCE = 100, 5 * LIMIT
 
 pytestmark = [
     pytest.mark.long,

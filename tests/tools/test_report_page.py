@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers.waiting import LIMIT
 from written_runs import DOWNPOUR, GOSSIP, write_run
 
 from lightning_gossip.__main__ import main
@@ -93,7 +94,7 @@ def test_a_browser_draws_the_plots_and_hides_deselected_runs(page: Path, tmp_pat
     command = [str(BROWSER), "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path / 'profile'}"]
     seen = subprocess.run(
         [*command, "--virtual-time-budget=6000", "--dump-dom", copy.as_uri()],
-        capture_output=True, text=True, timeout=60, check=True,
+        capture_output=True, text=True, timeout=LIMIT, check=True,
     )  # fmt: skip
     [found] = re.findall(r"<pre>(.*?)</pre>", seen.stdout)
     (before, steps), (after, seconds) = json.loads(found)

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from one_port import FIT, JOIN, LOOP, PLAIN, SECRET, Member, launchers, runs, send
 
 from lightning_gossip import __main__, __version__
@@ -41,7 +41,7 @@ run = pytest.fixture(launchers, name="run")
 def test_a_loop_trains(run, tmp_path):
     (program := tmp_path / "train.py").write_text(LOOP)
     for command in (run.lead(program), run.join(program)):
-        assert command.wait(120) == 0
+        assert command.wait(LIMIT) == 0
         assert "weight 6.0" in command.output()
 
 
@@ -50,7 +50,7 @@ def test_a_trainer_needs_the_printed_line_and_no_num_nodes(run, tmp_path):
     program = (FIT, tmp_path, "LocalSGDStrategy(period=2)", 1)
     leader = run.lead(*program, secret="")
     secret = re.search(rf"\n{JOIN}=([0-9a-f]{{32}})@HOST:{run.port} lightning-gossip run {FIT} ", leader.output())[1]
-    assert [run.join(*program, secret=secret).wait(120), leader.wait()] == [0, 0]
+    assert [run.join(*program, secret=secret).wait(LIMIT), leader.wait()] == [0, 0]
     assert re.search(r"machine 1 \(.+, 1 rank\(s\)\) has joined, 2 of 2; round trip \d+ ms", leader.output())
     for rank in range(2):
         result = torch.load(tmp_path / f"result_{rank}.pt")
@@ -173,7 +173,7 @@ def test_ranks_that_ignore_a_signal_are_killed(run, monkeypatch, second):
     until((run.folder / "signal_0").exists)
     if second:
         leader.send(signal.SIGTERM)
-    assert leader.wait(15) == 128 + signal.SIGTERM
+    assert leader.wait(LIMIT) == 128 + signal.SIGTERM
     until(lambda: not any(map(runs, rank["pids"])))
 
 
@@ -182,14 +182,14 @@ def test_a_signal_ends_the_wait_for_other_machines(run):
     dialing = run.join(PLAIN)
     dialing.await_text("cannot reach")
     dialing.send(signal.SIGINT)
-    assert dialing.wait(5) == 128 + signal.SIGINT
+    assert dialing.wait(LIMIT) == 128 + signal.SIGINT
     leader, leaving = run.lead(PLAIN, machines=3), run.join(PLAIN)
     leader.await_text("2 of 3")
     leaving.send(signal.SIGINT)
-    assert leaving.wait(5) == 128 + signal.SIGINT
+    assert leaving.wait(LIMIT) == 128 + signal.SIGINT
     (staying := run.join(PLAIN)).await_text("joined as machine 1")
     leader.send(signal.SIGINT)
-    assert [leader.wait(5), staying.wait(5)] == [128 + signal.SIGINT, 1]
+    assert [leader.wait(LIMIT), staying.wait(LIMIT)] == [128 + signal.SIGINT, 1]
     assert staying.last_line() == "machine 0 was ended by SIGINT"
     assert not any("Traceback" in command.output() for command in run.commands)
 

@@ -18,12 +18,12 @@ from helpers.doc_pages import FENCE, ROOT
 from helpers.environments import ENVIRONMENT
 from helpers.network_nodes import Machines
 from helpers.tiny_language import texts, tiny_model
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from one_port import FIT, JOIN, LOOP, SECRET, Command
 
 from lightning_gossip.tools.run.tunnels import ports_at
 
-pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults]
 
 PLACE = "203.0.113.1:40022"
 
@@ -97,7 +97,9 @@ class Homes:
             for mark in self.folder.glob("training_*"):
                 mark.unlink()
             until(
-                lambda: len(list(self.folder.glob("training_*"))) == len(commands) or not self._run(commands), 180, 0.1
+                lambda: len(list(self.folder.glob("training_*"))) == len(commands) or not self._run(commands),
+                LIMIT,
+                0.1,
             )
             assert self._run(commands)
 
@@ -127,13 +129,13 @@ class Homes:
     def results(self, commands):
         """Let the training end, and return the results of all ranks, which have equal weights."""
         (self.folder / "enough").touch()
-        assert [command.wait(240) for command in commands] == [0] * len(commands)
+        assert [command.wait(LIMIT) for command in commands] == [0] * len(commands)
         results = [torch.load(file) for file in sorted(self.folder.glob("result_*.pt"))]
         assert all(torch.equal(result["weight"], results[0]["weight"]) for result in results)
         return results
 
     def await_no_process(self):
-        until(lambda: not any(self.machines.processes(k) for k in range(self.count)), 30, 0.2)
+        until(lambda: not any(self.machines.processes(k) for k in range(self.count)), LIMIT, 0.2)
 
 
 @contextmanager
@@ -156,7 +158,7 @@ def test_the_lines_of_the_guide(tmp_path):
         assert [re.sub("=.*@", "=SECRET@", variable), *words] == other + small.split()
         join = variable.removeprefix(f"{JOIN}=").replace("HOST:29500", PLACE)
         member = homes.start(1, *words[2:], join=join, environment=ENVIRONMENT)
-        assert [member.wait(280), leader.wait()] == [0, 0]
+        assert [member.wait(2 * LIMIT), leader.wait()] == [0, 0]
     before, after = map(float, re.findall(r"\d\.\d{4}", leader.output())[-2:])
     assert after < before - 0.2
 
@@ -202,7 +204,7 @@ def test_with_min_replicas_a_machine_rejoins_after_each_fault(tmp_path):
             homes.await_steps(commands)
             fault()
             began = time.monotonic()
-            until(lambda count=count: commands[0].output().count("rank 1 joined") == count, 90, 0.2)
+            until(lambda count=count: commands[0].output().count("rank 1 joined") == count, LIMIT, 0.2)
             print(f"fault {count}: rejoined after {time.monotonic() - began:.0f} s")
         assert homes.results(commands)[0]["changes"] == ["lost", "joining", "joined"] * len(faults)
 
@@ -213,7 +215,7 @@ def test_with_min_replicas_the_others_continue_until_ctrl_c(tmp_path):
         first, interrupted, terminated = commands = homes.start_all(*program)
         homes.await_steps(commands)
         homes.cut(2, 5.5)  # the ranks give each other up, but hardly the launchers
-        first.await_text("rank 2 joined", 90)
+        first.await_text("rank 2 joined")
         homes.await_steps(commands)
         terminated.send(signal.SIGTERM)
         assert terminated.wait() == 128 + signal.SIGTERM
@@ -227,11 +229,12 @@ def test_with_min_replicas_the_others_continue_until_ctrl_c(tmp_path):
 @pytest.mark.parametrize("is_silent", [False, True], ids=["reset", "silence"])
 def test_without_min_replicas_a_forgotten_connection_ends_all_with_one_line(tmp_path, is_silent):
     with homes_of(2, tmp_path) as homes:
+        # not a hang guard
         commands = homes.start_all(*["--timeout", 10] * is_silent, FIT, tmp_path, "LocalSGDStrategy(period='auto')")
         homes.await_steps(commands)
         homes.reconnect(1, 9, is_silent)
         for command in commands:
-            assert command.wait(90) == 1
+            assert command.wait(LIMIT) == 1
             assert re.match("the connection to machine . was lost", command.last_line())
         assert commands[0].last_line().endswith("Set `min_replicas` to continue training after such a failure")
         homes.await_no_process()
@@ -241,6 +244,7 @@ def test_without_min_replicas_a_forgotten_connection_ends_all_with_one_line(tmp_
 def test_a_signal_leaves_no_rank_and_no_shard(tmp_path, machine, ending):
     with homes_of(2, tmp_path) as homes:
         elastic = ", min_replicas=1" * (machine == 0)
+        # not a hang guard
         commands = homes.start_all("--timeout", 15, FIT, tmp_path, f"DownpourStrategy(shards=2{elastic})")
         homes.await_steps(commands)
         commands[machine].send(signal.Signals[ending])
@@ -263,7 +267,7 @@ def test_other_trainers(tmp_path, kind):
     (program := tmp_path / "train.py").write_text({"loop": LOOP, "callback": CALLBACK}[kind])
     with homes_of(2, tmp_path) as homes:
         commands = homes.start_all(program, environment=ENVIRONMENT)
-        assert [command.wait(240) for command in commands] == [0, 0]
+        assert [command.wait(LIMIT) for command in commands] == [0, 0]
     (weight,) = {re.search(r"weight (\S+)", command.output())[1] for command in commands}
     assert kind == "callback" or float(weight) == 6
 
@@ -271,7 +275,7 @@ def test_other_trainers(tmp_path, kind):
 def test_check_measures_through_the_port(tmp_path):
     with homes_of(3, tmp_path) as homes:
         commands = homes.start_all("check", "--seconds", 1)
-        assert [command.wait(120) for command in commands] == [0, 0, 0]
+        assert [command.wait(LIMIT) for command in commands] == [0, 0, 0]
     assert all("no problem found" in command.output() for command in commands)
     assert not any("has failed" in command.output() for command in commands), "probes close with data in flight"
     rates = [float(rate) for rate in re.findall(r"([\d.]+) Mbit/s", commands[0].output())]
@@ -287,4 +291,4 @@ def test_a_service_of_all_interfaces_is_no_port_of_the_run(tmp_path):
             return ports_at("127.7.7.1") != [own.getsockname()[1]]
 
     with Machines(2, tmp_path) as machines:
-        assert machines.exit_codes([machines.fork(0, ports_beside_a_service)], 20) == [0]
+        assert machines.exit_codes([machines.fork(0, ports_beside_a_service)]) == [0]

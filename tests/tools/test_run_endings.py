@@ -13,13 +13,13 @@ import pytest
 import torch
 from helpers.environments import LEAN
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from one_port import GATED, JOIN, SECRET, STAGED, fork_here, launchers, runs
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.run import ranks
 
-pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.faults, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.faults]
 
 run = pytest.fixture(launchers, name="run")
 
@@ -53,9 +53,9 @@ def lead_with_output(run, kind, *arguments):
 @pytest.mark.long
 def test_a_closed_terminal_writes_a_checkpoint_as_ctrl_c_does(run):
     leader, terminal = lead_with_output(run, "terminal", "--ranks", 2, GATED, "lg.ElasticGossipStrategy(period=2)")
-    until(lambda: terminal.read() is None and (run.folder / "train_0").exists(), 240, look=0.1)
+    until(lambda: terminal.read() is None and (run.folder / "train_0").exists(), look=0.1)
     terminal.close()
-    leader.join(120)
+    leader.join(LIMIT)
     assert torch.load(run.folder / "checkpoints/last.ckpt")["global_step"] >= 3
     assert leader.exitcode == 128 + signal.SIGHUP
 
@@ -65,7 +65,7 @@ def test_a_trainers_export_outlasts_the_failure_of_another_node(run):
     run.touch("enough", "hold_export_0", "fail_export_1")
     program = (GATED, "lg.LocalSGDStrategy(period=2)")
     leader, member = run.lead(*program), run.join(*program)
-    assert member.wait(240) == 1
+    assert member.wait(LIMIT) == 1
     leader.await_text("Waiting for this machine's ranks")
     (run.folder / "hold_export_0").unlink()
     assert leader.wait() == 1
@@ -79,7 +79,7 @@ def test_a_trainer_learns_of_a_lost_node_without_an_exchange(run):
     leader, member = run.lead(*program), run.join(*program)
     run.await_files("train_0", "train_1")
     member.send(signal.SIGKILL)
-    assert leader.wait(120) == 1
+    assert leader.wait(LIMIT) == 1
     assert "RunStopped: the connection to machine 1 was lost" in leader.output()
     assert torch.load(run.folder / "checkpoints/last.ckpt")["global_step"] >= 3
 
@@ -88,10 +88,10 @@ def test_a_trainer_learns_of_a_lost_node_without_an_exchange(run):
 @pytest.mark.parametrize("kind", ["terminal", "pipe", "closed"])
 def test_ranks_save_although_nobody_reads_their_output(run, kind):
     leader, output = lead_with_output(run, kind, STAGED)
-    until((run.folder / "train_0").exists, 60, look=0.05)
+    until((run.folder / "train_0").exists, look=0.05)
     output.close()
     os.kill(leader.pid, signal.SIGHUP)
-    leader.join(60)
+    leader.join(LIMIT)
     assert (leader.exitcode, (run.folder / "saved_0").read_text()) == (128 + signal.SIGHUP, "SIGINT")
 
 
@@ -130,7 +130,7 @@ def test_a_rank_finishes_saving_after_node_0_and_its_neighbour_are_gone(run):
     leader, member = run.lead(STAGED), run.join("--ranks", 2, STAGED)
     run.await_files("train_1", "train_2")
     leader.send(signal.SIGKILL)
-    until(lambda: not os.path.exists(f"/proc/{(run.folder / 'load_2').read_text()}"), 60, look=0.05)
+    until(lambda: not os.path.exists(f"/proc/{(run.folder / 'load_2').read_text()}"), look=0.05)
     (run.folder / "hold_save_1").unlink()
     assert member.wait() == 1
     assert (run.folder / "saved_1").read_text() == ""
@@ -197,7 +197,7 @@ def test_an_exception_is_recognized_if_the_launcher_sees_the_exit_first(run):
     run.await_files("train_1")
     member.send(signal.SIGSTOP)
     run.touch("fail_train_1")
-    until(lambda: not runs(int((run.folder / "load_1").read_text())), 60, look=0.2)
+    until(lambda: not runs(int((run.folder / "load_1").read_text())), look=0.2)
     member.send(signal.SIGCONT)
     assert leader.wait() == 1
     assert leader.last_line() == "rank 1 has ended with code 3 on machine 1"

@@ -12,10 +12,10 @@ import pytest
 import torch
 from helpers.environments import LEAN
 from helpers.network_nodes import Machines
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from one_port import GATED, JOIN, LOOP, PLAIN, SECRET, launchers
 
-pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 run = pytest.fixture(launchers, name="run")
 
@@ -51,7 +51,7 @@ def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
     machines = run.stack.enter_context(Machines(2, folder, needs=("ssh", "sshd", "ssh-keygen", "unshare")))
     host = machines.address(0)
     for key in ("host", "user"):
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True, timeout=60)
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True, timeout=LIMIT)
     (folder / "known").write_text(f"{host} {(folder / 'host.pub').read_text()}")
     (folder / "sshd_config").write_text(
         f"ListenAddress {host}\nHostKey {folder}/host\nAuthorizedKeysFile {folder}/user.pub\nStrictModes no\n"
@@ -60,7 +60,7 @@ def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
     # sshd needs /run/sshd, which only its service creates
     sshd = f"mount -t tmpfs none /run && mkdir /run/sshd && exec {shutil.which('sshd')} -De -f {folder}/sshd_config"
     machines.start(0, ["unshare", "--mount", "sh", "-c", sshd], os.environ)
-    until(lambda: host in machines.listening(0), 60, look=0.2)
+    until(lambda: host in machines.listening(0), look=0.2)
     ssh = f"ssh -F none -i {folder}/user -o IdentitiesOnly=yes -o IdentityAgent=none -o BatchMode=yes"
     ssh += f" -o UserKnownHostsFile={folder}/known -NL 29500:127.0.0.1:29500 {host}"
     tunnel = machines.start(1, ssh.split(), os.environ)
@@ -71,9 +71,9 @@ def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
     member.await_text("joined as machine 1")
     run.await_files("train_0", "train_1")
     tunnel.kill()
-    member.await_text("tunnel to it is down", 120)
+    member.await_text("tunnel to it is down")
     machines.start(1, ssh.split(), os.environ)
-    leader.await_text("rank 1 joined", 240)
+    leader.await_text("rank 1 joined")
     run.finish(leader, member)
     assert torch.load(folder / "exported_0") == torch.load(folder / "exported_1")
 
@@ -81,7 +81,7 @@ def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
 @pytest.mark.long
 @pytest.mark.faults
 def test_a_node_stops_reconnecting_after_the_timeout_and_names_both_causes(run):
-    leader, member = run.lead(PLAIN, machines=3), run.join("--timeout", 5, PLAIN)
+    leader, member = run.lead(PLAIN, machines=3), run.join("--timeout", 5, PLAIN)  # not a hang guard
     member.await_text("joined as machine 1")
     leader.send(signal.SIGKILL)
     assert member.wait() == 1
@@ -94,7 +94,8 @@ def test_a_transfer_continues_after_its_receiver_has_paused_beyond_the_timeout(r
     """The smaller transfer fits into the buffers on the way, so that its sender closes during the pause."""
     machines = run.stack.enter_context(Machines(2, run.folder))
     (run.folder / "transfer.py").write_text(TRANSFER)
-    program, join = ("--timeout", 5, "transfer.py", receiver, nbytes), f"{SECRET}@{machines.address(0)}:29500"
+    # not a hang guard
+    program, join = (("--timeout", 5, "transfer.py", receiver, nbytes), f"{SECRET}@{machines.address(0)}:29500")
     leader = run.start("--machines", 2, *program, join=join, fork=partial(machines.fork, 0))
     member = run.start(*program, join=join, fork=partial(machines.fork, 1))
     assert [leader.wait(), member.wait()] == [0, 0]
@@ -118,13 +119,13 @@ def test_a_dead_ipv6_address_falls_back_to_ipv4(run, monkeypatch):
 @pytest.mark.long
 def test_a_loop_trains_in_gvisor(tmp_path):
     sandbox = ["runsc", f"--root={tmp_path}/state", "--network=none", "--ignore-cgroups", "do", f"--cwd={tmp_path}"]
-    if not shutil.which("runsc") or subprocess.run([*sandbox, "true"], timeout=120, check=False).returncode:
+    if not shutil.which("runsc") or subprocess.run([*sandbox, "true"], timeout=LIMIT, check=False).returncode:
         pytest.skip("needs gVisor, and the right to start it")
     (tmp_path / "train.py").write_text(LOOP)
     launch = f"timeout 400 {sys.executable} -m lightning_gossip run"
     both = f"{launch} --wait 120 train.py & {launch} --machines 2 --host 127.0.0.1 train.py && wait $!"
     environment = LEAN | {JOIN: f"{SECRET}@127.0.0.1:29500"}
     done = subprocess.run(
-        [*sandbox, "sh", "-c", both], env=environment, capture_output=True, text=True, timeout=500, check=False
+        [*sandbox, "sh", "-c", both], env=environment, capture_output=True, text=True, timeout=3 * LIMIT, check=False
     )
     assert (done.returncode, done.stdout.count("6.0")) == (0, 2), done.stderr

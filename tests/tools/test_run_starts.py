@@ -9,18 +9,19 @@ import pytest
 import torch
 from helpers.doc_pages import FENCE, ROOT
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 from one_port import GATED, JOIN, LOOP, PLAIN, SECRET, STAGED, launchers
 
 from lightning_gossip.__main__ import main
 
-pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 run = pytest.fixture(launchers, name="run")
 
 
 def finish_with_equal_models(run, *commands):
     run.touch("enough")
-    assert [command.wait(240) for command in commands] == [0] * len(commands)
+    assert [command.wait(LIMIT) for command in commands] == [0] * len(commands)
     assert torch.load(run.folder / "exported_0") == torch.load(run.folder / "exported_1")
 
 
@@ -34,7 +35,7 @@ def test_the_script_of_the_readme_trains_on_any_number_of_nodes(run, nodes):
     (run.folder / "train.py").write_text(next(block for block in blocks if "class Regression" in block))
     commands = [run.lead("train.py", machines=nodes), *(run.join("train.py") for _ in range(1, nodes))]
     for command in commands:
-        assert command.wait(300) == 0
+        assert command.wait(2 * LIMIT) == 0
     weights = re.findall(r"\d\.\d*", commands[0].output().rpartition("tensor([[")[2].partition("]]")[0])
     assert list(map(float, weights)) == pytest.approx([1] * 8, abs=0.01)
 
@@ -120,7 +121,7 @@ def test_a_trainer_waits_beyond_its_timeout_for_a_node_that_loads_data(run):
     run.touch("hold_load_1")
     program = (GATED, "lg.LocalSGDStrategy(period=2, timeout=timedelta(seconds=15))")
     leader, member = run.lead(*program), run.join(*program)
-    leader.await_text("(`--wait`) for machine 1", 240)
+    leader.await_text("(`--wait`) for machine 1")
     time.sleep(18)
     (run.folder / "hold_load_1").unlink()
     finish_with_equal_models(run, leader, member)
@@ -133,7 +134,7 @@ def test_a_loop_waits_before_and_after_it_has_a_process_group(run):
     (run.folder / "train.py").write_text(script)
     leader, member = run.lead("train.py"), run.join("train.py")
     for goal, file in (("`init_process_group`", "first"), ("the start of training", "second")):
-        leader.await_text(f"to reach {goal}", 120)
+        leader.await_text(f"to reach {goal}")
         run.touch(file)
     run.finish(leader, member)
     assert "weight 6.0" in leader.output()
@@ -175,7 +176,7 @@ def test_a_trainer_starts_with_min_machines_and_another_joins_later(run, strateg
     leader = run.lead("--min-machines", 1, *program, machines=3)
     run.await_files("train_0")
     member = run.join(*program)
-    leader.await_text("rank 1 joined", 240)
+    leader.await_text("rank 1 joined")
     finish_with_equal_models(run, leader, member)
 
 
@@ -201,8 +202,8 @@ def test_a_trainers_ranks_are_restarted_and_rejoin(run):
     run.await_files("train_0", "train_1")
     for rank in (1, 0):
         run.touch(f"fail_train_{rank}")
-        commands[rank].await_text("restarting it (1 of 3)", 120)
-        commands[1 - rank].await_text(f"rank {rank} joined", 240)
+        commands[rank].await_text("restarting it (1 of 3)")
+        commands[1 - rank].await_text(f"rank {rank} joined")
     finish_with_equal_models(run, *commands)
 
 

@@ -10,7 +10,8 @@ import pytest
 import torch
 from helpers.faulty_fits import OnceOnly
 from helpers.forked_fit import Linear, Recorder, recorded, regression
-from helpers.load_balancing import TIMEOUT, Numbered
+from helpers.load_balancing import Numbered
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 

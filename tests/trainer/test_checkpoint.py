@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import time
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ from helpers.environments import LEAN
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.lightning_modules import Noisy
 from helpers.schemes import strategy_of
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch.utils.data import DataLoader
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.forks
 
 def make(name: str, **kwargs: Any) -> Any:
     alpha = {"alpha": 0.3} if name == "elastic" else {}
-    return strategy_of(name, timeout=timedelta(seconds=30), peers="uniform", seed=4, **alpha, **kwargs)
+    return strategy_of(name, timeout=TIMEOUT, peers="uniform", seed=4, **alpha, **kwargs)
 
 
 def train(

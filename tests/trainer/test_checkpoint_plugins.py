@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded
+from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 
@@ -27,7 +28,7 @@ class ForkingIO(TorchCheckpointIO):
             self.child = os.fork()
             if not self.child:
                 try:
-                    select.select([wait], [], [], 60)
+                    select.select([wait], [], [], LIMIT)
                     torch.save(checkpoint, f"{path}.late")
                 finally:
                     os._exit(0)

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 from helpers.forked_fit import Linear, fit
-from helpers.load_balancing import TIMEOUT, Numbered, Walk, alike, downpour, samples, train
+from helpers.load_balancing import Numbered, Walk, alike, downpour, samples, train
 from helpers.schemes import strategy_of
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
 from torch.utils.data import DataLoader, Subset
 

@@ -17,6 +17,7 @@ from helpers.checkpoint_files import replica_of
 from helpers.forked_fit import fit
 from helpers.lightning_modules import Noisy
 from helpers.schemes import strategy_of
+from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_gossip.trainer.checkpoints import files
@@ -73,7 +74,6 @@ def save_at_every_step(folder: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize("kills", [4, pytest.param(15, marks=pytest.mark.long)])
 def test_a_kill_at_any_moment_leaves_checkpoints_intact(tmp_path: Path, kills: int) -> None:
     """Kill trainings at random points of saving: every file with a checkpoint's name loads, with its replica files."""
@@ -83,7 +83,7 @@ def test_a_kill_at_any_moment_leaves_checkpoints_intact(tmp_path: Path, kills: i
         folder.mkdir()
     loaded = 0
     for _ in range(kills):
-        begun, deadline = time.time(), time.monotonic() + 20
+        begun, deadline = time.time(), time.monotonic() + LIMIT
         fork = multiprocessing.get_context("fork").Process
         processes = [fork(target=save_at_every_step, args=(folder,)) for folder in folders]
         try:
@@ -107,7 +107,7 @@ def kill_all(process: Any) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.kill()
-    process.join(10)
+    process.join(LIMIT)
 
 
 def saved_since(path: Path, begun: float) -> bool:

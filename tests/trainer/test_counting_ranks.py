@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 from helpers.forked_fit import Linear, Recorder, regression
 from helpers.schemes import strategy_of
 from helpers.threaded_ranks import Rank, run_ranks
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import Callback, EarlyStopping, ModelCheckpoint
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -84,7 +84,7 @@ def train(
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=devices,
-        strategy=strategy or ElasticGossipStrategy(start_method="fork", timeout=timedelta(seconds=30)),
+        strategy=strategy or ElasticGossipStrategy(start_method="fork", timeout=TIMEOUT),
         logger=False,
         default_root_dir=folder,
         enable_progress_bar=False,
@@ -161,7 +161,7 @@ def test_all_at_once_on_three_ranks(tmp_path: Path, kwargs: dict[str, Any], leng
 @pytest.mark.parametrize("lengths", [(30, 12), (12, 30)], ids=str)
 def test_downpour_workers_with_unequal_numbers_of_batches(tmp_path: Path, lengths: tuple[int, ...]) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "a", every_n_train_steps=7, save_top_k=-1)
-    strategy = DownpourStrategy(n_push=2, n_pull=3, start_method="fork", timeout=timedelta(seconds=30))
+    strategy = DownpourStrategy(n_push=2, n_pull=3, start_method="fork", timeout=TIMEOUT)
     results = train(
         tmp_path, Uneven([lengths]), strategy, [checkpoint], val_check_interval=5, max_epochs=2, max_steps=55
     )
@@ -191,7 +191,7 @@ def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path) -> None:
 @pytest.mark.parametrize("empty", [0, 1])
 @pytest.mark.parametrize("name", ["elastic", "push, period", "downpour, warm-up"])
 def test_a_rank_without_batches_is_done(tmp_path: Path, empty: int, name: str) -> None:
-    strategy = strategy_of(name, timeout=timedelta(seconds=30))
+    strategy = strategy_of(name, timeout=TIMEOUT)
     lengths = (0, 6) if empty == 0 else (6, 0)
     module = Uneven([lengths], val=(0, 3) if empty == 0 else (3, 0))
     callbacks = [ModelCheckpoint(tmp_path / "a", every_n_train_steps=4, save_top_k=-1)]

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from helpers.load_balancing import SLOW, TIMEOUT, Numbered, Rows, Walk, alike, batches, downpour, samples, train
+from helpers.load_balancing import SLOW, Numbered, Rows, Walk, alike, batches, downpour, samples, train
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch import Tensor
 from torch.utils.data import DataLoader

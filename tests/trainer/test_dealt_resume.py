@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import torch
 from helpers.forked_fit import recorded
 from helpers.load_balancing import SLOW, Walk, alike, batches, downpour, samples, train
 from helpers.schemes import strategy_of
+from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 
 pytestmark = pytest.mark.forks
@@ -166,7 +166,7 @@ class Kill(Callback):
 
 
 def fault_tolerant(name: str, **kwargs: Any) -> Any:
-    options = {"min_replicas": 1, "lost_after": timedelta(seconds=20), "timeout": timedelta(seconds=60), "dealt": True}
+    options = {"min_replicas": 1, "lost_after": LOST_AFTER, "timeout": TIMEOUT, "dealt": True}
     return strategy_of(name, **options | kwargs)
 
 

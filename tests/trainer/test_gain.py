@@ -72,7 +72,7 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
         )
         trainer.fit(Slow(), DataLoader(regression(120), 4), DataLoader(regression(8), 4))
 
-    assert fork(become, 2, 60) == [0, 0]
+    assert fork(become, 2) == [0, 0]
     said = (tmp_path / "said.txt").read_text()
     assert said.count("Machine 0 alone would be faster") == said.count("period='auto'") == 1
     assert said.index("alone would be faster") < said.index("Samples: machine 0 50%, machine 1 50%.")

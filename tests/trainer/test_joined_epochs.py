@@ -179,7 +179,7 @@ class JoinsLate(Callback):
                 arrived = arrivals.read(coordinator._store, arrivals.key_of(coordinator._barriers + 1))
                 return {each.rank for each in arrived if each.reason == LAST_BATCHES}
 
-            until(lambda: waiting() == {0, 1, 3}, seconds=60)
+            until(lambda: waiting() == {0, 1, 3})
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import torch
 from helpers.launched_programs import Ended, Process, Program, wait_for
+from helpers.waiting import LIMIT
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
@@ -212,7 +213,7 @@ def test_ranks_that_wait_for_a_killed_rank_name_it(ended: Ended) -> None:
 
 
 @pytest.mark.long
-@program("--fault", "SIGKILL:1:5", "--timeout", 60, "--probability", 1e-9, "--devices", 2, "--epochs", 500)
+@program("--fault", "SIGKILL:1:5", "--timeout", 2 * LIMIT, "--probability", 1e-9, "--devices", 2, "--epochs", 500)
 def test_a_killed_rank_that_nobody_exchanges_with_is_reported_by_the_launcher(ended: Ended) -> None:
     assert ended.code == 1
     assert "rank 1 is gone: its process" in ended.endings()[0]["text"]
@@ -220,7 +221,7 @@ def test_a_killed_rank_that_nobody_exchanges_with_is_reported_by_the_launcher(en
 
 
 @pytest.mark.long
-@program("--fault", "SIGKILL:0:10", "--devices", 2, linger=20)
+@program("--fault", "SIGKILL:0:10", "--devices", 2)
 def test_all_ranks_end_if_the_launching_process_is_killed(ended: Ended) -> None:
     assert ended.code == -signal.SIGKILL
     found = ended.endings()
@@ -238,14 +239,25 @@ def kill_the_first(process: Process, out: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("start_method", ["spawn", "forkserver"])
 def test_processes_end_if_the_one_that_started_them_is_killed(tmp_path: Path, start_method: str) -> None:
-    arguments = ("--start-method", start_method, "--timeout", 20, "--fault", "paced:0:0", "--devices", 2, "--epochs", 9)
-    ended = Program(arguments, after=kill_the_first, linger=20).run(tmp_path)
+    arguments = (
+        "--start-method",
+        start_method,
+        "--timeout",
+        2 * LIMIT,
+        "--fault",
+        "paced:0:0",
+        "--devices",
+        2,
+        "--epochs",
+        9,
+    )
+    ended = Program(arguments, after=kill_the_first).run(tmp_path)
     assert ended.code == -signal.SIGKILL
     assert not list(tmp_path.rglob("epoch=8*")), "they would have trained without it"
 
 
 @pytest.mark.long
-@program("--fault", "SIGSTOP:2:3", "--timeout", 6, "--devices", 3)
+@program("--fault", "SIGSTOP:2:3", "--timeout", 6, "--devices", 3)  # not a hang guard
 def test_a_stopped_rank_is_not_waited_for_longer_than_twice_the_timeout(ended: Ended) -> None:
     assert ended.code == 1
     found = ended.endings()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 
 from lightning_gossip.trainer import distribution
 from lightning_gossip.trainer.internals import names as lightning_names
@@ -104,7 +105,7 @@ def test_each_distribution_trains_without_importing_the_other(
     program = tmp_path / "program.py"
     program.write_text(PROGRAM.format(package=package, other=other))
     command = [sys.executable, str(program), named]
-    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=150, check=False, cwd=tmp_path)
+    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False, cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]
     ranks = 1 if "spawn" in named else 2
     assert done.stdout.splitlines()[-ranks:] == [f"{package}.strategies.ddp False"] * ranks
@@ -124,7 +125,7 @@ for strategy in (lightning_gossip.ElasticGossipStrategy(), "elastic_gossip"):
 @pytest.mark.processes
 def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() -> None:
     command = [sys.executable, "-c", REFUSED]
-    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=150, check=True)
+    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=True)
     lines = done.stdout.splitlines()
     assert len(lines) == 2
     for text in lines:
@@ -134,7 +135,6 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "part",
     [
@@ -153,6 +153,6 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
 def test_a_part_of_the_suite_passes_with_the_other_distribution(part: str) -> None:
     command = [sys.executable, "-m", "pytest", "-x", "-p", "helpers.other_lightning", str(TESTS / part)]
     environment = LEAN | {"PYTHONPATH": f"{TESTS}:{LEAN['PYTHONPATH']}"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=550, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=4 * LIMIT, check=False)
     assert done.returncode == 0, done.stdout[-5000:]
     assert " passed" in done.stdout

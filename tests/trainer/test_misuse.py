@@ -16,6 +16,7 @@ import lightning.pytorch as pl
 import pytest
 from helpers.environments import LEAN
 from helpers.forked_fit import Linear, fit, regression
+from helpers.waiting import LIMIT
 from lightning.pytorch.strategies import DDPStrategy
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -133,7 +134,7 @@ def test_two_runs_on_one_port(tmp_path: Path) -> None:
         port = str(other.getsockname()[1])
         command, environment = [sys.executable, str(program)], LEAN | {"MASTER_PORT": port, "NODE_RANK": "0"}
         environment["USE_LIBUV"] = "0"  # torch's two servers report a port in use in different words
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, cwd=tmp_path)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=LIMIT, cwd=tmp_path)
     assert done.returncode not in (0, None)
     assert (
         f"port {port} is in use, possibly by another run. Set a different MASTER_PORT for each run on a host"
@@ -147,6 +148,6 @@ def test_a_store_on_a_port_that_is_taken() -> None:
         other.bind(("0.0.0.0", 0))
         port = str(other.getsockname()[1])
         command = [sys.executable, "-m", "lightning_gossip", "store", "--port", port]
-        done = subprocess.run(command, env={**os.environ}, capture_output=True, text=True, timeout=100)
+        done = subprocess.run(command, env={**os.environ}, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 1
     assert f"port {port} is in use, possibly by another run" in done.stderr

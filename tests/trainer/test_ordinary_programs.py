@@ -11,7 +11,7 @@ import torch
 from helpers.forked_fit import recorded
 from helpers.load_balancing import Numbered, Rows, Walk, downpour, train
 from helpers.schemes import strategy_of
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint, Timer
 from torch.utils.data import DataLoader, Sampler, Subset, SubsetRandomSampler, WeightedRandomSampler
 
@@ -33,7 +33,7 @@ class Ahead(Walk):
         if (self.global_rank, batch_idx) == (0, 9):
             self.is_ahead.set()
         if (self.global_rank, batch_idx) == (1, 1):
-            assert self.is_ahead.wait(30), "rank 0 waits for rank 1"
+            assert self.is_ahead.wait(LIMIT), "rank 0 waits for rank 1"
         return super().training_step(batch, batch_idx)
 
 
@@ -122,7 +122,7 @@ class Reduces(Walk):
     ids=["collective", "fixed shares", "replica_size"],
 )
 def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
-    strategy = strategy_of("local sgd, auto", timeout=timedelta(seconds=20), **options)
+    strategy = strategy_of("local sgd, auto", timeout=TIMEOUT, **options)
     module = module(8000, (0.005,) * devices)
     ranks = train(tmp_path, module, strategy, devices=devices, callbacks=[Expires(0)], max_epochs=2)
     ((trained, validations),) = {(len(rank["epochs"][0]), len(rank["validated"])) for rank in ranks}

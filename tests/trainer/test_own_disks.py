@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import time
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import torch
 from helpers.checkpoint_files import KEY, replica_of
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.schemes import strategy_of
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch import nn
@@ -65,7 +65,7 @@ def train(tmp_path, monkeypatch):
         on["disks"] = disks
         saver = ModelCheckpoint(**{"filename": "{epoch}", "save_last": True} | dict(saving))
         saver.dirpath = SAVED  # the constructor would resolve it
-        strategy = scheme(evaluate="replica", timeout=timedelta(seconds=60))
+        strategy = scheme(evaluate="replica", timeout=TIMEOUT)
         options = {"max_epochs": epochs, "ckpt_path": ckpt_path, "enable_checkpointing": True, "devices": len(disks)}
         callbacks = [saver, *callbacks]
         return fit(

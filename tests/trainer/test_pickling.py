@@ -15,6 +15,7 @@ import pytest
 import torch
 from helpers.environments import LEAN
 from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.waiting import LIMIT
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.callbacks import Callback, EMAWeightAveraging, ModelCheckpoint
 from torch.utils.data import DataLoader
@@ -155,4 +156,4 @@ def test_a_strategy_that_has_started_ranks_can_be_copied_and_pickled() -> None:
             assert twin._launcher.report.__self__ is twin
         assert len(launcher.procs) == 1
     finally:
-        launcher.procs[0].wait(10)
+        launcher.procs[0].wait(LIMIT)

@@ -8,6 +8,7 @@ import sys
 import lightning.pytorch as pl
 import pytest
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT
 
 from lightning_gossip.host.import_hook import AfterImport
 from lightning_gossip.trainer.registration import STRATEGIES, register_with_lightning
@@ -37,7 +38,7 @@ NAMES = [
 def test_names_are_registered_in_whichever_order_the_two_are_imported(imports: str) -> None:
     """Lightning's module keeps its own loader, and its source is found."""
     command = [sys.executable, "-c", f"import {imports}\n{REPORT}"]
-    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=120, check=True)
+    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=True)
     names, lightnings, loader, made = done.stdout.splitlines()
     assert sorted(names.split()) == NAMES
     assert lightnings == "True True"

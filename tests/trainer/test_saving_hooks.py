@@ -117,7 +117,6 @@ class HalfPrecision(Linear):
 
 
 @pytest.mark.cases("second")
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("on", [(0,), (1,), (0, 1)], ids=["first", "second", "both"])
 def test_a_hook_that_replaces_entries_on_some_ranks_does_not_block_others(tmp_path: Path, on: tuple[int, ...]) -> None:
     _, saved, replicas = train(tmp_path, HalfPrecision(on))

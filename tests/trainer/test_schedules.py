@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from bisect import bisect
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,8 @@ import pytest
 import torch
 from helpers.faulty_fits import OnceOnly
 from helpers.forked_fit import recorded
-from helpers.load_balancing import TIMEOUT, Numbered, Walk, downpour, train
+from helpers.load_balancing import Numbered, Walk, downpour, train
+from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Subset
@@ -248,7 +248,7 @@ def test_schedules_continue_from_a_checkpoint(tmp_path: Path, devices: int) -> N
 @pytest.mark.parametrize("dealt", [True, None])
 def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path, dealt: Any) -> None:
     """The other ranks train its share of the next epoch, without additional steps of the schedule."""
-    strategy = downpour(dealt=dealt, min_replicas=1, restarts=1, lost_after=timedelta(seconds=20))
+    strategy = downpour(dealt=dealt, min_replicas=1, restarts=1, lost_after=LOST_AFTER)
     fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=5)
     module = Scheduled(one_cycle, 240, (0.02, 0.02, 0.04))
     results = train(tmp_path, module, strategy, devices=3, callbacks=[fault], max_epochs=6)

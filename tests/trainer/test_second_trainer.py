@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from helpers.environments import LEAN
+from helpers.waiting import LIMIT, SOON
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
 
@@ -61,11 +62,11 @@ def test_a_lost_rank_of_a_later_trainer_is_noticed_at_once(tmp_path: Path, train
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=150,
+        timeout=LIMIT,
         cwd=tmp_path,
     )
     assert f"trained {trainers - 1} on 0" in done.stdout
     assert "rank 1 is gone" in done.stdout, done.stdout[-3000:]
     assert "SIGKILL" in done.stdout
     assert done.returncode == 3
-    assert time.monotonic() - float((tmp_path / "killed").read_text()) < 20
+    assert time.monotonic() - float((tmp_path / "killed").read_text()) < SOON

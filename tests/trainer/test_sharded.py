@@ -400,4 +400,5 @@ def test_a_fault_in_one_shard_ends_the_run(tmp_path, fault):
     with pytest.raises(
         (ProcessRaisedException, ProcessExitedException), match="not finite" if fault == "NaN" else None
     ):
+        # not a hang guard
         train(tmp_path, Network(), "diloco", {"timeout": timedelta(seconds=10)}, callbacks=callbacks)

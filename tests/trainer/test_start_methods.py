@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-from datetime import timedelta
 from multiprocessing import forkserver
 from pathlib import Path
 from queue import SimpleQueue
@@ -15,6 +14,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from helpers import forked_fit
+from helpers.waiting import LIMIT, TIMEOUT
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies.launchers import subprocess_script
 
@@ -50,7 +50,7 @@ def test_ranks_continue_from_the_launching_process_and_return_the_weights(
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
     pl.seed_everything(5, verbose=False)
     strategy = ElasticGossipStrategy(
-        start_method=start_method, min_replicas=min_replicas, timeout=timedelta(seconds=60), evaluate="replica"
+        start_method=start_method, min_replicas=min_replicas, timeout=TIMEOUT, evaluate="replica"
     )
     module = Started()
     ranks = forked_fit.fit(tmp_path, module, strategy, max_epochs=1)
@@ -89,5 +89,5 @@ def test_a_script_is_started_again_in_the_folder_of_its_first_start(
         monkeypatch.setenv(variable, "0")
     ReplicaSubprocessLauncher(LightningEnvironment(), 2, 1, lambda rank, how: True, 1)._call_children_scripts()
     monkeypatch.chdir("/")
-    observed.get(timeout=10).start(0)
+    observed.get(timeout=LIMIT).start(0)
     assert folders == [str(tmp_path)] * 2

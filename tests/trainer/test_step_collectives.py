@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.load_balancing import Walk, alike, batches, downpour, train
+from helpers.waiting import SOON
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor, nn
 
@@ -101,7 +102,7 @@ def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Pat
     expected = r"Rank 1 waited 3 s .*`batch_idx` \d+ for rank 0, which has no batches left .*`dealt=False`"
     with pytest.raises(Exception, match=expected):
         train(tmp_path, Contrastive(10, own_group, 120, (0.1, 0.01)), strategy, devices=2, max_epochs=1)
-    assert time.monotonic() - begin < 60
+    assert time.monotonic() - begin < SOON
 
 
 @pytest.mark.cases("downpour")
@@ -111,6 +112,7 @@ def test_ranks_with_collectives_in_callbacks_get_equal_numbers_of_batches(tmp_pa
     assert batches(results, 0) == [3, 3], "5 samples for each rank, as under DDP"
 
 
+# not a hang guard
 @pytest.mark.parametrize("group", [None, pytest.param(timedelta(seconds=5), marks=pytest.mark.long)])
 def test_a_callback_that_waits_for_a_rank_without_batches_raises_an_error(tmp_path: Path, group: Any) -> None:
     """A group's own timeout starts before the reported wait: rank 0 first ends its batches, and both ranks poll."""

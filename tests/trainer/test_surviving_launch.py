@@ -16,6 +16,7 @@ from helpers.environments import LEAN
 from helpers.launched_programs import PROGRAMS, Ended, Process, Program, wait_for
 from helpers.ports import free_port
 from helpers.process_list import members
+from helpers.waiting import LIMIT
 
 from lightning_gossip.coordination.store.server import VARIABLE
 from lightning_gossip.saves.emergency import is_emergency
@@ -23,11 +24,11 @@ from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
-SURVIVING = ("--timeout", 60, "--min-replicas", 1, "--epochs", 3)
+SURVIVING = ("--timeout", 2 * LIMIT, "--min-replicas", 1, "--epochs", 3)
 
 
 def run(folder: Path, *arguments: Any, **options: Any) -> Ended:
-    return Program((*SURVIVING, *arguments), **{"linger": 60, **options}).run(folder)
+    return Program((*SURVIVING, *arguments), **{"linger": LIMIT, **options}).run(folder)
 
 
 def check(ended: Ended, left: tuple[int, ...], emergencies: int = 0) -> None:
@@ -144,7 +145,7 @@ def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: 
     port = free_port()
     store = [sys.executable, "-m", "lightning_gossip", "store", "--port", str(port)]
     environment = {**LEAN, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), VARIABLE: "True"}
-    arguments = ["--timeout", 20, "--min-replicas", 2, *SURVIVING[4:], "--start-seconds", 20]
+    arguments = ["--timeout", 20, "--min-replicas", 2, *SURVIVING[4:], "--start-seconds", 20]  # not a hang guard
     command = [sys.executable, str(PROGRAMS / "train.py"), str(tmp_path), *map(str, arguments)]
     server = popen(store, stdout=subprocess.DEVNULL)
     ranks = [
@@ -157,15 +158,14 @@ def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: 
         )
         for rank in (0, 1, 3)
     ]
-    printed = [rank.communicate(timeout=150)[0] for rank in ranks]
+    printed = [rank.communicate(timeout=LIMIT)[0] for rank in ranks]
     assert [rank.returncode for rank in ranks] == [0, -signal.SIGKILL, 0], printed
-    assert server.wait(10) == 0, "it ends with the last rank"
+    assert server.wait(LIMIT) == 0, "it ends with the last rank"
     check(Ended(tmp_path, 0, "".join(printed)), (0, 3))
     assert "rank 2 lost at step 0 (no process came within 20 s); 3 of 4 go on" in printed[0], printed[0]
 
 
 @pytest.mark.long
-@pytest.mark.timeout(420)  # the store, the ranks and their successors import torch one after another
 def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: Path, popen: Any) -> None:
     """Rank 0 is killed and started by hand.
 
@@ -174,7 +174,7 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
     port = free_port()
     store = [sys.executable, "-m", "lightning_gossip", "store", "--port", str(port)]
     environment = {**LEAN, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), VARIABLE: "True"}
-    arguments = ["--timeout", 60, "--min-replicas", 1, "--epochs", -1, "--fault", "paced:0:0", "--devices", 3]
+    arguments = ["--timeout", 2 * LIMIT, "--min-replicas", 1, "--epochs", -1, "--fault", "paced:0:0", "--devices", 3]
     command = [sys.executable, str(PROGRAMS / "train.py"), str(tmp_path), *map(str, arguments)]
 
     def start(rank: int) -> subprocess.Popen[str]:
@@ -188,13 +188,13 @@ def test_a_rank_restarted_by_a_shell_joins_and_a_duplicate_is_refused(tmp_path: 
     ranks.append(start(0))
     second = start(1)
     wait_for(ranks[1], tmp_path / "training_0", other_than=first)
-    refused = second.communicate(timeout=60)[0]  # timed from here, when both new processes have imported torch
+    refused = second.communicate(timeout=LIMIT)[0]  # timed from here, when both new processes have imported torch
     (tmp_path / "enough").touch()
-    printed = [process.communicate(timeout=150)[0] for process in ranks]
+    printed = [process.communicate(timeout=LIMIT)[0] for process in ranks]
     assert [process.returncode for process in ranks] == [-signal.SIGKILL, 0, 0, 0], printed
     assert second.returncode == 1
     assert "rank 1 is already running, as process" in refused
-    assert server.wait(10) == 0
+    assert server.wait(LIMIT) == 0
     assert "rank 0 joined at step" in printed[1], printed[1]
     check(Ended(tmp_path, 0, "".join(printed)), (1, 2, 0))
 
@@ -243,11 +243,10 @@ for number, strategy in enumerate((
 
 
 @pytest.mark.long
-@pytest.mark.timeout(420)  # ranks, stores and a shard import torch one after another: a minute on an idle, slow CPU
 def test_trainers_with_and_without_min_replicas_run_one_after_another(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(SEVERAL_TRAINERS)
     command = [sys.executable, str(program), str(Path(__file__).parents[1])]
-    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=400, cwd=tmp_path)
+    done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=3 * LIMIT, cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]
     assert {f"trained {number} on {rank}" for number in range(5) for rank in range(2)} <= set(done.stdout.splitlines())

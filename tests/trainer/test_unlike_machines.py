@@ -45,7 +45,7 @@ def under_torchrun(counts, body):
         place = {"run_id": "run", "start_method": "fork", "local_addr": "127.0.0.1", "max_restarts": 0}
         elastic_launch(LaunchConfig(len(counts), len(counts), counts[node], **static, **place), rank)()
 
-    assert fork(agent, len(counts), 120) == [0] * len(counts)
+    assert fork(agent, len(counts)) == [0] * len(counts)
 
 
 def seeded():

@@ -15,11 +15,11 @@ import torch
 from helpers.doc_pages import FENCE, ROOT
 from helpers.environments import LEAN
 from helpers.network_nodes import Machines
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 
 from benchmarks.shared.namespaces import NetworkUnavailable
 
-pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults]
 
 NODES, ROUTERS = (0, 1, 2), {1: 3, 2: 4}
 WHERE = {"# on every node": NODES, "# on node 0": (0,), "# on nodes 1 and 2": (1, 2)}
@@ -41,7 +41,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from helpers.network_nodes import DataLoader, Drift, over_links, pl
-SILENCE = timedelta(minutes=2)
+SILENCE = timedelta(minutes=2)  # not a hang guard
 ElasticGossipStrategy = partial(over_links, "elastic")
 Trainer = partial(pl.Trainer, barebones=True, max_epochs=1)
 trainer = Trainer(devices=1, num_nodes=3, strategy=ElasticGossipStrategy(period=8, min_replicas=2, lost_after=SILENCE))
@@ -99,7 +99,7 @@ def test_the_guide(tmp_path):
     def await_steps():
         for mark in tmp_path.glob("training_*"):
             mark.unlink()
-        until(lambda: len(list(tmp_path.glob("training_*"))) == 3 or any(n.poll() for n in nodes), 300, look=0.2)
+        until(lambda: len(list(tmp_path.glob("training_*"))) == 3 or any(n.poll() for n in nodes), 2 * LIMIT, look=0.2)
         assert [node.poll() for node in nodes] == [None] * 3, printed()
 
     with Machines(5, tmp_path, needs=("wg", "wireguard-go", "nft", "tcpdump")) as machines:
@@ -118,7 +118,7 @@ def test_the_guide(tmp_path):
         await_steps()
 
         before = sent(2)
-        until(lambda: sent(2) > before + 3 * 400_000, 120, look=0.2)  # snapshots pass the tunnel
+        until(lambda: sent(2) > before + 3 * 400_000, look=0.2)  # snapshots pass the tunnel
         assert [machines.listening(k) for k in (1, 2)] == [{"10.8.0.2"}, {"10.8.0.3"}]
         outside = [row.split()[3] for row in machines.run(0, "ss -Hltn not src 10.8.0.1").splitlines()]
         assert [address.rpartition(":")[2] for address in outside] == ["29500"], "only torchrun's own store"
@@ -133,11 +133,11 @@ def test_the_guide(tmp_path):
         machines.run(4, "ip address add 203.0.113.9/24 dev eth0")
         await_steps()
         (tmp_path / "enough").touch()
-        assert [node.wait(120) for node in nodes] == [0, 0, 0], printed()
+        assert [node.wait(LIMIT) for node in nodes] == [0, 0, 0], printed()
         assert "203.0.113.9:" in machines.run(0, "wg show wg0 endpoints", folders[0])
         for process in captures:
             process.terminate()
-            process.communicate(timeout=10)
+            process.communicate(timeout=LIMIT)
 
     print((folders[0] / "printed").read_text())
     assert len(re.findall("no problem found", printed())) == 3

@@ -7,13 +7,12 @@ import socket
 import stat
 import threading
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
 from helpers.threaded_ranks import Rank, run_ranks
-from helpers.waiting import until
+from helpers.waiting import LIMIT, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore, PrefixStore, TCPStore
 
@@ -22,8 +21,6 @@ from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.schedule import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
 from lightning_gossip.transport.link import Link, Links, link_device
-
-LIMIT = timedelta(seconds=20)
 
 
 def connections(port: int) -> int:
@@ -40,8 +37,8 @@ def connections(port: int) -> int:
 @pytest.mark.linux
 def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
     ends = 6
-    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False, use_libuv=uses_libuv())
-    processes = [Links(server.clone(), f"rank{rank}", LIMIT) for rank in range(ends)]
+    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False, use_libuv=uses_libuv())
+    processes = [Links(server.clone(), f"rank{rank}", TIMEOUT) for rank in range(ends)]
     before = connections(server.port)
     assert before >= ends
     arriving = []
@@ -56,7 +53,7 @@ def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
                 return step
 
             arriving.append((peer, link.submit(greet)))
-    assert all(future.result(20) == peer for peer, future in arriving)
+    assert all(future.result(LIMIT) == peer for peer, future in arriving)
     assert connections(server.port) == before
     for links in processes:
         links.close()
@@ -66,19 +63,19 @@ def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
 def test_a_link_is_closed_while_gloo_waits_for_the_other_ends_address() -> None:
     store = HashStore()
     PrefixStore("link/a/b", store).set("b", "here")  # and never again
-    link = Link(store, link_device(), "a", "b", LIMIT)
+    link = Link(store, link_device(), "a", "b", TIMEOUT)
     future = link.submit(lambda: link.receive_header())
     until(lambda: store.check(["link/a/b/0/0"]))
     link.close()
     assert link.has_ended
     with pytest.raises(LinkError, match="the link between a and b is closed"):
-        future.result(5)
+        future.result(LIMIT)
 
 
 def test_links_leave_no_keys_behind() -> None:
-    server = TCPStore("127.0.0.1", 0, None, True, timedelta(seconds=20), wait_for_workers=False, use_libuv=uses_libuv())
+    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False, use_libuv=uses_libuv())
     for generation in range(3):
-        ends = [Links(server.clone(), own, LIMIT) for own in "ab"]
+        ends = [Links(server.clone(), own, TIMEOUT) for own in "ab"]
         for end in ends:
             end.reset(generation)
         there, back = (links.to(peer) for links, peer in zip(ends, "ba", strict=True))
@@ -93,28 +90,28 @@ def test_links_leave_no_keys_behind() -> None:
             link.flush()
 
         answered = back.submit(answer)
-        assert there.submit(request).result(10) == generation + 1
-        answered.result(10)
+        assert there.submit(request).result(LIMIT) == generation + 1
+        answered.result(LIMIT)
         for end in ends:
             end.close()
         assert server.num_keys() == 0
 
 
 def test_a_failed_link_ends_its_thread_without_being_closed() -> None:
-    link = Link(HashStore(), link_device(), "a", "b", LIMIT)
+    link = Link(HashStore(), link_device(), "a", "b", TIMEOUT)
     asked = threading.Event()
 
     def fails() -> None:
-        asked.wait(10)
+        asked.wait(LIMIT)
         raise ValueError("no more")
 
     failing, behind = link.submit(fails), link.submit(lambda: "never done")
     asked.set()
     with pytest.raises(ValueError, match="no more"):
-        failing.result(10)
+        failing.result(LIMIT)
     for future in (behind, link.submit(lambda: "nor this")):
         with pytest.raises(LinkError, match="the link between a and b is closed"):
-            future.result(10)
+            future.result(LIMIT)
     assert link.is_closed
     until(lambda: all(thread.name != "link-a-b" for thread in threading.enumerate()))
 
@@ -156,8 +153,8 @@ def test_an_unexpected_header_leaves_the_buffer_unchanged(sent: Header) -> None:
     def body(rank: Rank) -> Any:
         link = rank.links.to(f"rank{1 - rank.rank}")
         if rank.rank == 0:
-            link.submit(lambda: link.send(sent, torch.ones(sent.nbytes, dtype=torch.uint8))).result(10)
-            seen.wait(10)  # the link stays open
+            link.submit(lambda: link.send(sent, torch.ones(sent.nbytes, dtype=torch.uint8))).result(LIMIT)
+            seen.wait(LIMIT)  # the link stays open
             return None
         incoming = torch.zeros(64, dtype=torch.uint8)
 
@@ -168,9 +165,9 @@ def test_an_unexpected_header_leaves_the_buffer_unchanged(sent: Header) -> None:
             link.receive(incoming)
 
         with pytest.raises(LinkError, match="Header"):
-            link.submit(receive).result(10)
+            link.submit(receive).result(LIMIT)
         with pytest.raises(LinkError, match="is closed"):
-            link.submit(receive).result(10)
+            link.submit(receive).result(LIMIT)
         seen.set()
         return incoming.sum().item()
 
@@ -187,7 +184,7 @@ def test_an_invalid_header_is_rejected() -> None:
 @pytest.mark.linux
 def test_payloads_do_not_wait_for_the_header() -> None:
     store, header, checked = HashStore(), Header(Kind.SNAPSHOT, 1, 4), []
-    early, late = (Link(store, link_device(), *ends, LIMIT) for ends in ("ab", "ba"))
+    early, late = (Link(store, link_device(), *ends, TIMEOUT) for ends in ("ab", "ba"))
     payloads = torch.arange(16, dtype=torch.uint8).view(4, 4)
 
     def trade() -> None:
@@ -200,7 +197,7 @@ def test_payloads_do_not_wait_for_the_header() -> None:
         late.flush()
 
     for job in (early.submit(trade), late.submit(send_header_last)):
-        job.result(20)
+        job.result(LIMIT)
     early.close(), late.close()
     assert checked == [header]
     assert payloads[:, 0].tolist() == [0, 8, 8, 0]

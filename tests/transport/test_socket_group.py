@@ -8,10 +8,9 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
+from helpers.waiting import TIMEOUT
 
 from lightning_gossip.transport.socket_group import SocketGroup
-
-TIMEOUT = timedelta(seconds=20)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import torch
 from helpers.ports import free_port
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from lightning.pytorch.profilers import Profiler
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
@@ -23,7 +23,7 @@ from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.store import server
 
 RANKS = 3
-PATIENCE = 120
+PATIENCE = LIMIT
 
 
 @dataclass(frozen=True)
