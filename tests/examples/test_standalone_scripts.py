@@ -74,3 +74,12 @@ def test_the_readme_links_every_file():
     linked = set(re.findall(r"\]\(([^#)]+)\)", (EXAMPLES / "README.md").read_text()))
     files = {file.name for file in EXAMPLES.iterdir() if file.suffix in (".py", ".ipynb", ".sh", ".yaml")}
     assert linked == files | {"data/README.md"}
+
+
+@pytest.mark.forks
+def test_a_forked_rank_knows_its_rank_before_the_trainer_starts(tmp_path):
+    """Otherwise each rank's logger reserves a version, and the run gets `version_1` whenever rank 1 is faster."""
+    script = tmp_path / "script.py"
+    script.write_text("import lightning_gossip as lg\nlg.logger = lg.RankTensorBoardLogger('logs', name='')")
+    run_program(tmp_path, script, [], 2)
+    assert [folder.name for folder in (tmp_path / "logs").iterdir()] == ["version_0"]

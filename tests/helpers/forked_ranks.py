@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from lightning.fabric.utilities.rank_zero import _get_rank, rank_zero_only
 
 from helpers.ports import free_port
 from helpers.waiting import LIMIT
@@ -54,7 +55,7 @@ def run_program(folder: Path, program: Path, arguments: list[Any], world_size: i
     def become(rank: int) -> None:
         torch.set_num_threads(1)
         os.environ.update(environment, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), WORLD_SIZE=str(world_size))
-        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(world_size))
+        set_launch_variables(RANK=rank, LOCAL_RANK=rank, LOCAL_WORLD_SIZE=world_size)
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the examples would take the GPUs, which a fork may not use
         vars(sys)["argv"] = [str(program), *map(str, arguments)]
         sys.path.insert(0, str(program.parent))
@@ -64,6 +65,15 @@ def run_program(folder: Path, program: Path, arguments: list[Any], world_size: i
 
     assert fork(become, world_size) == [0] * world_size
     return (folder / "printed_0.txt").read_text().splitlines()
+
+
+def set_launch_variables(**variables: Any) -> None:
+    """Set environment variables in a fork, as if a launcher had started it with them.
+
+    Lightning reads the rank when it is imported, so every fork would act as rank 0 until its Trainer starts.
+    """
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    rank_zero_only.rank = _get_rank() or 0
 
 
 def fork(become: Callable[[int], None], world_size: int, timeout: float = LIMIT) -> list[int | None]:

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
+from helpers.forked_ranks import set_launch_variables
 from helpers.schemes import SCHEMES
 from helpers.waiting import LIMIT, until
 from lightning_gossip.host import process_id
@@ -70,7 +71,7 @@ class Machines(Network):
             socket.sethostname(host_name)
             for name in _OF_OTHER_RUNS:
                 os.environ.pop(name, None)
-            os.environ.update(environment)
+            set_launch_variables(**environment)
             torch.set_num_threads(1)
             # it stands for a new process, which may fork ranks although an earlier test has asked for CUDA
             torch.cuda._is_in_bad_fork = lambda: False

@@ -11,7 +11,7 @@ import traceback
 import torch
 import torch.distributed as dist
 
-from helpers.forked_ranks import fork
+from helpers.forked_ranks import fork, set_launch_variables
 
 
 def run_nodes(folder, disks, body):
@@ -32,7 +32,7 @@ def run_nodes(folder, disks, body):
         variables |= {"LOCAL_RANK": disks[:rank].count(disk), "LOCAL_WORLD_SIZE": disks.count(disk)}
         variables |= {"GROUP_RANK": nodes.index(disk), "GROUP_WORLD_SIZE": len(nodes), "GLOO_SOCKET_IFNAME": "lo"}
         variables |= {"TORCHELASTIC_RUN_ID": "test", "TORCHELASTIC_USE_AGENT_STORE": True}
-        os.environ.update({name: str(value) for name, value in variables.items()})
+        set_launch_variables(**variables)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         with (folder / f"log_{rank}.txt").open("w") as file:
