@@ -16,6 +16,7 @@ BIN := $(VENV)/bin
 OLDEST := .venv-oldest
 DEMO := $(VENV)/.installed-demo
 INSTALLED := $(VENV)/.installed
+TORCHFT := $(VENV)/.installed-torchft
 DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
@@ -38,7 +39,7 @@ test: $(INSTALLED) ## run the standard test suite
 test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(INSTALLED) ## run the standard and the long tests (up to two hours on 2 cores)
+test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on 2 cores)
 	$(BIN)/python -m pytest --long $(IN_ORDER)
 
 # The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
@@ -56,7 +57,7 @@ test-wine: ## run tests with Windows' Python and torch under Wine (needs root)
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
 soak: export SEED ?= $(shell date +%j%H)
 soak: QUARTER = $(shell $(BIN)/python -c 'print($(MINUTES) / 4)')
-soak: $(INSTALLED) ## run randomized and chaos tests for MINUTES=60
+soak: $(TORCHFT) ## run randomized and chaos tests for MINUTES=60
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "processes and not storm" $(IN_ORDER)
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "not processes" $(IN_ORDER)
 	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
@@ -84,6 +85,10 @@ docs: $(DOCS) ## build the manual in build/site
 
 $(DOCS): $(INSTALLED)
 	$(BIN)/python -m pip install --editable '.[docs]'
+	touch $@
+
+$(TORCHFT): $(INSTALLED)
+	$(BIN)/python -m pip install --editable '.[torchft]'
 	touch $@
 
 build: $(INSTALLED) ## build and check the wheel and the sdist in dist/

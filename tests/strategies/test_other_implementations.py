@@ -1,17 +1,26 @@
 """With `overlap=False`, real ranks compute what DDP, torch's model averager and torchft compute."""
 
+import importlib.util
+
 import lightning.pytorch as pl
 import pytest
 import torch
+import torch.distributed as dist
 from helpers.forked_fit import fit
 from helpers.forked_ranks import run_processes
-from helpers.waiting import LIMIT
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.utils.data import DataLoader
 
-from lightning_gossip import ElasticGossipStrategy, GossipMonitor, LocalSGDStrategy, RankTensorBoardLogger
+from lightning_gossip import (
+    DiLoCoStrategy,
+    ElasticGossipStrategy,
+    GossipMonitor,
+    LocalSGDStrategy,
+    RankTensorBoardLogger,
+)
 
 pytestmark = pytest.mark.forks
 
@@ -88,6 +97,57 @@ def test_local_sgd_equals_torchs_periodic_model_averager(tmp_path):
         optimizer = module.configure_optimizers()
         return module.train_plainly(rank, optimizer, lambda: averager.average_parameters(module.parameters()))
 
-    expected = run_processes(tmp_path, RANKS, with_torch, timeout=LIMIT)
+    expected = run_processes(tmp_path, RANKS, with_torch)
     found = replicas_after_fit(tmp_path, Network(), LocalSGDStrategy(PERIOD, **REPLICAS))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
+
+
+def with_torchft(rank):
+    """Train with torchft's own manager, lighthouse and process group; called in a forked rank."""
+    import torchft.manager
+    from torchft._torchft import LighthouseServer, ManagerServer
+    from torchft.checkpointing.pg_transport import PGTransport
+    from torchft.local_sgd import DiLoCo
+
+    host = "127.0.0.1"
+    # the manager has no argument for this, and would listen on all interfaces
+    torchft.manager.ManagerServer = lambda **options: ManagerServer(**options | {"bind": f"{host}:0"})
+    lighthouse = LighthouseServer(f"{host}:0", RANKS) if rank == 0 else None
+    dist.broadcast_object_list(port := [lighthouse and lighthouse.address().rpartition(":")[2]])
+    store, group = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False), torchft.ProcessGroupGloo(TIMEOUT)
+    manager = torchft.Manager(
+        group,
+        load_state_dict=None,
+        state_dict=None,
+        min_replica_size=RANKS,
+        use_async_quorum=False,
+        timeout=TIMEOUT,
+        quorum_timeout=TIMEOUT,
+        rank=0,
+        world_size=1,
+        store_addr=host,
+        store_port=store.port,
+        lighthouse_addr=f"http://{host}:{port[0]}",
+        replica_id=f"replica_{rank}",
+        hostname=host,
+        checkpoint_transport=PGTransport(group, TIMEOUT, torch.device("cpu")),
+        init_sync=False,
+    )
+    module = Network()
+    inner, outer = module.configure_optimizers(), torch.optim.SGD(module.parameters(), 0.7, 0.9, nesterov=True)
+    with DiLoCo(manager, [module], inner, outer, sync_every=PERIOD):
+        state = module.train_plainly(rank, inner)
+    assert manager.current_step() == STEPS // PERIOD
+    dist.barrier()
+    manager.shutdown()
+    return state
+
+
+@pytest.mark.long
+def test_diloco_equals_torchft(tmp_path, monkeypatch):
+    assert importlib.util.find_spec("torchft"), "run `make test-long`, or install the extra `torchft`"
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("TORCHFT_USE_OTEL", "false")
+    expected = run_processes(tmp_path, RANKS, with_torchft)
+    found = replicas_after_fit(tmp_path, Network(), DiLoCoStrategy(PERIOD, wire_dtype=None, outer_warmup=0, **REPLICAS))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
