@@ -14,11 +14,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import itemgetter, methodcaller
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_gossip.rules.schedule import Choices
+from lightning_gossip.rules.graphs import Choices, choosers_of, chosen_by
 
 CHUNK = 2**17
 """Number of elements processed at a time; a few copies of them fit into a core's cache."""
@@ -55,7 +54,7 @@ class MixingRule(ABC):
 
     def transfers(self, choices: Choices, rank: int) -> Transfers:
         """Return the transfers of ``rank``, given the choices of all ranks; by default, both ways with each partner."""
-        partners = tuple(sorted({*_chosen(choices, rank), *_choosers(choices, rank)}))
+        partners = tuple(sorted({*chosen_by(choices, rank), *choosers_of(choices, rank)}))
         return Transfers(send_to=partners, receive_from=partners)
 
 
@@ -109,11 +108,11 @@ class PullMixing(UniformMixing):
 
     def transfers(self, choices: Choices, rank: int) -> Transfers:
         """Return transfers from the chosen rank, and to the ranks that chose this one."""
-        return Transfers(send_to=_choosers(choices, rank), receive_from=_chosen(choices, rank))
+        return Transfers(send_to=choosers_of(choices, rank), receive_from=chosen_by(choices, rank))
 
     def weight(self, received: int) -> float:
-        """Return one half, for the mean of two."""
-        return 0.5
+        """Return one half for one chosen rank, and 1 / (c + 1) for c of them."""
+        return 1.0 / (received + 1)
 
 
 class PushMixing(UniformMixing):
@@ -121,7 +120,7 @@ class PushMixing(UniformMixing):
 
     def transfers(self, choices: Choices, rank: int) -> Transfers:
         """Return transfers to the chosen rank, and from the ranks that chose this one."""
-        return Transfers(send_to=_chosen(choices, rank), receive_from=_choosers(choices, rank))
+        return Transfers(send_to=chosen_by(choices, rank), receive_from=choosers_of(choices, rank))
 
     def weight(self, received: int) -> float:
         """Return 1 / (c + 1), for the mean of c + 1."""
@@ -227,11 +226,3 @@ def _cut(tensors: Sequence[Tensor], chunk: int) -> list[tuple[slice, list[Tensor
     if size:
         sections.append((slice(end - size, end), pieces))
     return sections
-
-
-def _chosen(choices: Choices, rank: int) -> tuple[int, ...]:
-    return (int(choices[rank]),) if choices[rank] >= 0 else ()
-
-
-def _choosers(choices: Choices, rank: int) -> tuple[int, ...]:
-    return tuple(np.flatnonzero(choices == rank).tolist())

@@ -68,11 +68,11 @@ def first(schedule: Schedule, step: int, rank: int, members: Sequence[int], worl
         ValueError: if a custom :class:`~lightning_gossip.rules.schedule.Chooser` returns an invalid value.
     """
     if len(members) == world_size or not schedule.serves(len(members)):
-        chosen = int(schedule.choices(step, world_size)[rank])
+        chosen = _chosen(schedule, step, world_size, rank)
         return chosen if chosen in members else -1
     if rank not in members:
         return -1
-    chosen = int(schedule.choices(step, len(members))[members.index(rank)])
+    chosen = _chosen(schedule, step, len(members), members.index(rank))
     return members[chosen] if chosen >= 0 else -1
 
 
@@ -108,6 +108,17 @@ def neighbours(schedule: Schedule, rank: int, world_size: int) -> list[int]:
     if not isinstance(schedule.peers, Peers) or world_size == 1:
         return []
     return np.flatnonzero(_weights(schedule.peers, schedule.seed, rank, world_size)).tolist()
+
+
+def _chosen(schedule: Schedule, step: int, size: int, rank: int) -> int:
+    choices = schedule.choices(step, size)
+    if choices.ndim > 1:
+        raise ValueError(
+            f"`peers` must choose at most one peer per rank with `asynchronous=True`, but"
+            f" {type(schedule.peers).__name__} chose {choices.shape[1]} at step {step}. Choose the neighbors in turn,"
+            " or use synchronous gossip."
+        )
+    return int(choices[rank])
 
 
 def _weights(peers: Peers, seed: int, rank: int, size: int) -> np.ndarray:

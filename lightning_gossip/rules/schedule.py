@@ -18,17 +18,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from lightning_gossip.arguments import check_choice, check_integer, check_number
-
-Choices = NDArray[np.int64]
-"""Entry ``i`` is the rank that rank ``i`` chose, or -1 where it chose none. Shape ``(world_size,)``."""
+from lightning_gossip.rules.graphs import Choices, Neighbors, as_choices, spectral_limit
 
 
 @runtime_checkable
 class Chooser(Protocol):
-    """Interface of a schedule. You can pass your own object with this method as ``peers``."""
+    """Interface of a schedule. You can pass your own object with this method as ``peers``.
 
-    def choices(self, step: int, world_size: int) -> Choices:
-        """Return the rank chosen by each rank at ``step`` (counted from 1), -1 for none; shape ``(world_size,)``.
+    If it supports only some numbers of ranks, also give it the method ``check_world_size`` of :class:`Peers`.
+    """
+
+    def choices(self, step: int, world_size: int) -> Choices | Neighbors:
+        """Return the choice of each rank at ``step`` (counted from 1): a rank, -1 for none, or a list of neighbors.
 
         It must be a pure function of its arguments, because every rank calls it and must get the same result. It may be
         called in advance (:func:`stability_limit`). If a table of choices ends, raise ``LookupError`` beyond the end,
@@ -206,6 +207,8 @@ class Schedule:
     def choices(self, step: int, world_size: int) -> Choices:
         """Return the choice of each of ``world_size`` ranks at ``step`` (counted from 1): a rank, or -1 for none.
 
+        If a custom topology gives a rank several neighbors, each rank has a row that is padded with -1.
+
         Raises:
             ValueError: if a custom topology returns an invalid value, or the world size is not supported.
         """
@@ -219,7 +222,7 @@ class Schedule:
 
     def check_world_size(self, world_size: int) -> None:
         """Raise ``ValueError`` if the selector does not support ``world_size`` ranks."""
-        if isinstance(self.peers, Peers):
+        if hasattr(self.peers, "check_world_size"):
             self.peers.check_world_size(world_size)
 
     def serves(self, world_size: int) -> bool:
@@ -245,18 +248,24 @@ def stability_limit(schedule: Schedule, world_size: int, draws: int = 2**18) -> 
 
     The expectations are means over the schedule's first rounds, with about ``draws`` choices of single ranks. A custom
     object is called for its first 64 rounds, or for as many as it has.
+
+    If a rank chooses several neighbors, the limit is that of the least stable direction in the first 64 rounds. On a
+    fixed graph, this is 2 / λ, with the largest eigenvalue λ of L.
     """
     if world_size == 1:
         return 1.0
+    rounds = list(_first_rounds(schedule, world_size, max(2, min(4096, draws // world_size))))
+    if any(choices.ndim > 1 for choices in rounds):
+        return spectral_limit(rounds[:64])
     trace, trace_of_square = 0, 0
-    for choices in _first_rounds(schedule, world_size, max(2, min(4096, draws // world_size))):
+    for choices in rounds:
         degrees = _degrees(choices)
         trace += int(degrees.sum())
         trace_of_square += int((degrees * (degrees + 1)).sum())
     return 2 * trace / trace_of_square if trace else 1.0
 
 
-def first_choices(schedule: Schedule, world_size: int, rounds: int) -> list[list[int]]:
+def first_choices(schedule: Schedule, world_size: int, rounds: int) -> list[list[Any]]:
     """Return the choices of up to ``rounds`` first rounds, drawn from a copy of the schedule."""
     found = []
     # A topology may be a short table, or not be ready yet. Training raises its error if it reaches that round.
@@ -265,6 +274,11 @@ def first_choices(schedule: Schedule, world_size: int, rounds: int) -> list[list
         for number in range(1, rounds + 1):
             found.append(copy.choices(number * schedule.period, world_size).tolist())
     return found
+
+
+def has_several_neighbors(schedule: Schedule, world_size: int) -> bool:
+    """Whether a rank chooses more than one peer in one of the first rounds."""
+    return schedule.is_custom and any(np.ndim(choices) > 1 for choices in first_choices(schedule, world_size, 16))
 
 
 def _first_rounds(schedule: Schedule, world_size: int, count: int) -> Iterator[Choices]:
@@ -330,13 +344,11 @@ def _pair_up(first: NDArray[np.int64], second: NDArray[np.int64], rng: np.random
 
 
 def _checked(choices: Any, peers: Peers | Chooser, step: int, world_size: int) -> Choices:
-    given = np.asarray(choices)
-    ranks = _ranks(world_size)
-    fits = given.shape == (world_size,) and given.dtype.kind in "iu"
-    if not fits or ((given < -1) | (given >= world_size) | (given == ranks)).any():
+    try:
+        return as_choices(choices, world_size)
+    except ValueError as error:
         method = "draw" if isinstance(peers, Peers) else "choices"
         raise ValueError(
-            f"`peers.{method}` of {type(peers).__name__} must return {world_size} integers, each another rank or -1;"
-            f" at step {step} it returned {choices!r}"
-        )
-    return given.astype(np.int64, copy=False)
+            f"`peers.{method}` of {type(peers).__name__} must return {world_size} integers, each another rank or -1, or"
+            f" {world_size} lists of other ranks; at step {step} {error}"
+        ) from None

@@ -38,7 +38,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         probability: probability that a pair exchanges in a round, in (0, 1]. With the ``"uniform"`` and ``"weighted"``
             topologies, it is the probability that a rank chooses a peer.
         peers: the topology: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or your own
-            object with a method ``choices(step, world_size)``.
+            object with a method ``choices(step, world_size)``, which returns a peer or a list of peers for each rank.
         seed: random seed of the topology. Must be the same on all ranks.
         delay: number of steps for which an exchange overlaps with training before it is applied. Must be less than
             ``period``.

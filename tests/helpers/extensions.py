@@ -15,7 +15,10 @@ def run_example(source):
 
 
 Torus, DecayingAlpha, TopK = (
-    run_example(source)[name] for source, name in zip(SOURCES, ("Torus", "DecayingAlpha", "TopK"), strict=True)
+    run_example(source)[name]
+    for name in ("Torus", "DecayingAlpha", "TopK")
+    for source in SOURCES
+    if f"class {name}" in source
 )
 
 
