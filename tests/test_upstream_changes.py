@@ -90,7 +90,7 @@ def test_a_fingerprint_follows_the_code_and_not_its_comments():
 
 def test_every_patched_method_has_a_fingerprint():
     calls = [node for node in nodes_of_package() if isinstance(node, ast.Call)]
-    names = [call.args[1] for call in calls if ast.unparse(call.func) in ("patch", "patches.patch")]
+    names = [call.args[2] for call in calls if ast.unparse(call.func) in ("patch", "patches.patch")]
     patched = {name.value for name in names if isinstance(name, ast.Constant)}
     assert patched - {name for functions in REPLACED.values() for name in functions} == {"state_dict"}  # torch's
 

@@ -10,7 +10,7 @@ from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.replica.frozen import Held
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
-from lightning_gossip.trainer.internals import patches, ranks, results
+from lightning_gossip.trainer.internals import methods, ranks, results
 from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
@@ -48,5 +48,6 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
     trainer = strategy.module.trainer
     ranks.restore_last_saves(trainer, state["last_saves"])
     # not now: Lightning clears the metrics after it has loaded a checkpoint
-    patches.before(trainer.fit_loop, "run", partial(results.add_callback_metrics, trainer, state["metrics"]))
+    add_metrics = partial(results.add_callback_metrics, trainer, state["metrics"])
+    methods.before_training(trainer, strategy.running.closing, add_metrics)
     return state["checkpoint"]

@@ -45,9 +45,11 @@ class EmergencySaver:
         options, batches = self._strategy.options, self._strategy.batches
         # A single node has all regular checkpoints, from which `ckpt_path="last"` resumes bit for bit.
         self._counts_as_last = trainer.num_nodes > 1 or resumes_emergency
-        interruptions.handle_missed_exceptions(trainer, self.save, options.start_method == "popen" or options.elastic)
+        interruptions.handle_missed_exceptions(
+            trainer, self._strategy.running.closing, self.save, options.start_method == "popen" or options.elastic
+        )
         if resumes_emergency and batches is not None:
-            interruptions.skip_trained_batches(trainer, partial(_is_positioned, trainer, batches))
+            batches.skip_trained_batches(partial(_is_positioned, trainer, batches))
 
     def save(self, error: BaseException) -> None:
         """Save the checkpoint after ``error``, without collectives."""

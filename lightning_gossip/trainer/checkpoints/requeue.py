@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import hooks
 from lightning_gossip.trainer.internals.names import pl
@@ -17,11 +19,11 @@ class Requeue:
         membership: membership of this rank.
     """
 
-    def __init__(self, trainer: pl.Trainer, membership: Membership) -> None:
+    def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:
         self._trainer, self._membership = trainer, membership
         self._has_saved = self._is_requeued = False
         membership.actions.register(REQUEUE, self._save)
-        hooks.handle_requeue_signal(trainer, self._receive_signal)
+        hooks.handle_requeue_signal(trainer, closing, self._receive_signal)
 
     def check(self) -> None:
         """Requeue the job during an evaluation, which has nothing to save."""

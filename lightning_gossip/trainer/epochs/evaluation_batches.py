@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from fractions import Fraction
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from lightning_gossip.batches.sampler import is_plain
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.samplers import distributed_sampler_of, with_batches
-from lightning_gossip.trainer.internals import patches
+from lightning_gossip.trainer.internals import methods
 from lightning_gossip.trainer.internals.names import pl
 
 
@@ -39,13 +39,9 @@ class _FirstSamples:
         return islice(self._all, self._count)
 
 
-def align_evaluation_batches(trainer: pl.Trainer, membership: Membership) -> None:
-    """Give all ranks the same validation and test steps, until the call of the Trainer ends."""
-    for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-        patches.around(loop, "setup_data", partial(_setup_data, trainer, membership, loop))
-
-
-def _setup_data(trainer: pl.Trainer, membership: Membership, loop: Any, setup: Callable[[], None]) -> None:
+@contextmanager
+def aligning_batches(trainer: pl.Trainer, membership: Membership, loop: Any) -> Iterator[None]:
+    """Give all ranks the same validation or test steps, if ``loop`` loads its data in this context."""
     unequal: dict[DataLoader[Any], list[int]] = {}  # the batch sizes of all ranks, by resized loader
 
     def resize(process: Callable[[Any], Any], loader: Any) -> Any:
@@ -57,11 +53,9 @@ def _setup_data(trainer: pl.Trainer, membership: Membership, loop: Any, setup: C
             unequal[loader] = sizes
         return loader
 
-    patches.around(trainer.strategy, "process_dataloader", resize)
-    try:
-        setup()
-    finally:
-        patches.unpatch(trainer.strategy, "process_dataloader")
+    with ExitStack() as loading:
+        methods.wrap_loader_processing(trainer, loading, resize)
+        yield
     limit = trainer.limit_test_batches if trainer.testing else trainer.limit_val_batches
     for loader, sizes in unequal.items():
         batches: Any = loader.batch_sampler

@@ -10,6 +10,7 @@ and all stop there as under DDP. If only one does, all stop after the batch of t
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import astuple
 from functools import partial
 
@@ -17,7 +18,6 @@ from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.lr_schedules import Schedules
 from lightning_gossip.trainer.epochs.steps import TrainingSteps
 from lightning_gossip.trainer.internals import counters as counts
-from lightning_gossip.trainer.internals import hooks
 from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.timers import STOP, Timers
@@ -33,6 +33,7 @@ class Intervals:
 
     Args:
         trainer: the Trainer, in ``fit``.
+        closing: ends the ``fit``.
         membership: of this rank.
         schedules: of the learning rates.
         steps: returns the training's steps while batches go on demand, and else None.
@@ -45,6 +46,7 @@ class Intervals:
     def __init__(
         self,
         trainer: pl.Trainer,
+        closing: ExitStack,
         membership: Membership,
         schedules: Schedules,
         steps: Callable[[], TrainingSteps | None],
@@ -59,9 +61,8 @@ class Intervals:
         self.is_validated = self._stops = False
         self._actions.register(BY_STEPS, self._act_by_steps)
         self._actions.register(BY_CLOCK, self._act_by_clock)
-        hooks.before_validations(self._trainer, lambda: setattr(self, "is_validated", True))
         if self._has_timers:
-            self._timers.install()
+            self._timers.install(closing)
 
     def _run(self, names: list[str]) -> None:
         """Save and validate with all ranks, whose counters are equal."""

@@ -11,16 +11,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
-from lightning_gossip.trainer.internals import loaders, results
+from lightning_gossip.trainer.internals import loaders, methods, results
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around, before
 from lightning_gossip.trainer.logged_numbers import is_number, reduced, reduced_with
 
 SETTLE = "the values that steps have logged with `sync_dist=True`"
@@ -32,6 +31,7 @@ class LoggedValues:
 
     Args:
         trainer: the Trainer, in ``fit``.
+        closing: ends the ``fit``.
         membership: of this rank.
         runs_ahead: whether the scheme lets a fast rank run ahead of the others; if not, every value is exact at once.
 
@@ -40,7 +40,7 @@ class LoggedValues:
         equal_steps: whether all ranks take every step, and so come to the same points by themselves.
     """
 
-    def __init__(self, trainer: pl.Trainer, membership: Membership, runs_ahead: bool) -> None:
+    def __init__(self, trainer: pl.Trainer, closing: ExitStack, membership: Membership, runs_ahead: bool) -> None:
         self._trainer, self._membership, self.runs_ahead = trainer, membership, runs_ahead
         self.monitored: set[str] | None = set()
         self.equal_steps = False
@@ -49,9 +49,7 @@ class LoggedValues:
         self._name = ""  # of the value that is being logged; Lightning does not pass it to the strategy
         if runs_ahead:
             membership.actions.register(SETTLE, self._settle)
-            around(self._results, "log", torch.compiler.disable(self._log))
-        if membership.elastic:
-            before(trainer.fit_loop, "on_advance_end", self._align_with_joined_ranks)
+            methods.wrap_training_log(trainer, closing, self._log)
 
     def _log(self, log: Callable[..., None], hook: str, name: str, *arguments: Any, **options: Any) -> None:
         with changed(self, _name=f"{hook}.{name}"):
@@ -104,7 +102,7 @@ class LoggedValues:
             results.add_callback_metrics(trainer, of_trained[0][1])
         results.complete(trainer, {key: entry for entries, _ in of_trained for key, entry in entries.items()})
 
-    def _align_with_joined_ranks(self) -> None:
-        """With equal steps, only a rank that has joined during the epoch may lack values."""
-        if self.equal_steps:
+    def align_with_joined_ranks(self) -> None:
+        """Align the values of an epoch with equal steps, where only a rank that has joined during it may lack some."""
+        if self.equal_steps and self._membership.elastic:
             self.align(self._membership.collect(self.fingerprint(), "the end of an epoch"))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from lightning_gossip.batches.learning_rates import LearningRateCheck
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.epochs.checkpoint_requests import CheckpointRequests
 from lightning_gossip.trainer.epochs.intervals import Intervals
@@ -11,6 +14,7 @@ from lightning_gossip.trainer.epochs.on_demand import EpochsOnDemand
 from lightning_gossip.trainer.epochs.pace import Pace
 from lightning_gossip.trainer.epochs.progress import Progress
 from lightning_gossip.trainer.epochs.steps import TrainingSteps
+from lightning_gossip.trainer.gain import Gain
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals.names import pl
 
@@ -24,9 +28,12 @@ class Parts:
         logged_values: of this rank.
         ends_first: whether an epoch with fixed shares ends for all ranks when the first one has finished.
         dealing: distributes batches on demand; None if they never go so.
+        gain: measures the speed of the run, if that is of interest.
+        learning_rates: compares those of the ranks, if their batch sizes may differ.
 
     Attributes:
         runs_ahead: whether a fast rank could run ahead of others.
+        rests: whether a blocking sync builds the consensus model.
         has_collectives: whether batches contain a collective. Only batches on demand can be evened out for it, and only
             once the epoch has begun, so ``dealing`` has a flag of its own.
     """
@@ -38,8 +45,12 @@ class Parts:
         logged_values: LoggedValues,
         ends_first: bool,
         dealing: EpochsOnDemand | None,
+        gain: Gain | None,
+        learning_rates: LearningRateCheck | None,
     ) -> None:
         self.trainer, self.run, self.logged_values, self._dealing = trainer, run, logged_values, dealing
+        self.gain, self.learning_rates = gain, learning_rates
+        self.rests = run.scheme.has_rounds_at_rest and run.context is not None
         self.runs_ahead = logged_values.runs_ahead and trainer.world_size > 1
         self.ends_first = ends_first and trainer.world_size > 1
         self.has_collectives = False
@@ -47,10 +58,19 @@ class Parts:
         together, ranks = run.scheme.synchronous, lambda: self.schedules.ranks
         self._steps = None if dealing is None else TrainingSteps(trainer, dealing, together, ranks)
         self.schedules: Schedules = Schedules(trainer, self.progress, self.steps)
-        self.intervals = Intervals(trainer, run.membership, self.schedules, self.steps)
+        self.intervals = Intervals(trainer, run.closing, run.membership, self.schedules, self.steps)
         self.requests = CheckpointRequests(trainer, run.membership)
         self.pace = Pace(run.membership) if self.runs_ahead and not ends_first else None
-        counts.keep_in_loop_state(trainer, "", dict, self._forget_collectives)  # no hook tells of the finder's load
+        counts.keep_in_loop_state(trainer, run.closing, self._loop_state, self._load_loop_state)
+
+    def _loop_state(self) -> dict[str, Any]:
+        return ({} if self._steps is None else self._steps.loop_state()) | self.schedules.loop_state()
+
+    def _load_loop_state(self, state: dict[str, Any]) -> None:
+        if self._steps is not None:
+            self._steps.load_loop_state(state)
+        self.schedules.load_loop_state(state)
+        self._forget_collectives()  # no hook tells of the finder's load
 
     def steps(self) -> TrainingSteps | None:
         """Return the steps of the training while batches go on demand, and else None."""
@@ -62,7 +82,7 @@ class Parts:
         if self._dealing is not None and self._dealing.active and not self._dealing.evens_out:
             self._dealing.even_out(name)
 
-    def _forget_collectives(self, state: object) -> None:
+    def _forget_collectives(self) -> None:
         """Begin anew after the learning-rate finder, which has a collective in every step and then loads a state."""
         self.has_collectives = False
         if self._dealing is not None:

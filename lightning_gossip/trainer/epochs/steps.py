@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
@@ -67,17 +67,21 @@ class TrainingSteps:
         self._reached = 0  # the position of this rank's batches, which an action may keep it from
         self._steps = self._logged = 0  # `global_step` as set last, and the step up to which loggers have values
         self._updates = self._batches = 0  # of this rank; under manual optimization a batch has any number of updates
-        counts.keep_in_loop_state(trainer, _KEY, lambda: asdict(self._position), self._load)
 
-    def install(self, then: Callable[[], None]) -> None:
+    def install(self, closing: ExitStack, then: Callable[[], None]) -> None:
         """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
-        self._dealing.install()
+        self._dealing.install(closing)
         counts.follow_batches(
-            self._trainer, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
+            self._trainer, closing, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
         )
 
-    def _load(self, state: dict[str, Any]) -> None:
-        self._position, self._is_loaded = _Position(**state), True
+    def loop_state(self) -> dict[str, Any]:
+        """Return entries for the checkpoint of Lightning's epoch loop."""
+        return {_KEY: asdict(self._position)}
+
+    def load_loop_state(self, state: dict[str, Any]) -> None:
+        """Continue from the checkpoint of Lightning's epoch loop."""
+        self._position, self._is_loaded = _Position(**state.get(_KEY, {})), True
 
     def _locate(self) -> _Position:
         """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import astuple, replace
 from functools import partial
 from typing import Any
@@ -41,19 +42,19 @@ class _Way:
 
     Args:
         parts: of this rank's ``fit``.
+        closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
         remedy: advice for ranks that run out of batches while others need them in a collective.
     """
 
-    def __init__(self, parts: Parts, together: bool, remedy: str) -> None:
+    def __init__(self, parts: Parts, closing: ExitStack, together: bool, remedy: str) -> None:
         self._parts, self._trainer, self._schedules = parts, parts.trainer, parts.schedules
         self._membership, self._actions = parts.run.membership, parts.run.membership.actions
-        self._together, self._remedy = together, remedy
+        self.together, self._remedy = together, remedy
         self._all_are_last = False  # whether all ranks are at their last batch of the epoch
         found = partial(parts.found_collective, "of torch.distributed")
-        self._collectives = StepCollectives(parts.trainer, self._membership, found, remedy)
-        parts.requests.install(together)
-        counts.decide_checkpoints(parts.trainer, self._decide, parts.requests.saving_on_all_ranks)
+        self.collectives = StepCollectives(parts.trainer, self._membership, found, remedy)
+        counts.decide_checkpoints(parts.trainer, closing, self._decide, parts.requests.saving_on_all_ranks)
 
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
         """Return whether all ranks do ``what`` now; ``own`` returns whether it is due by this rank's counters."""
@@ -67,7 +68,7 @@ class _Way:
 
     def _meet_at_last_batch(self, vote: Callable[[], Any] = tuple) -> list[Any] | None:
         """Wait until all ranks are at their last batch; return their votes, if these are small."""
-        with self._collectives.none_left():
+        with self.collectives.none_left():
             votes = self._wait_for_all(LAST_BATCHES, vote)
         self._all_are_last = True
         return votes
@@ -106,13 +107,14 @@ class UnequalShares(_Way):
 
     Args:
         parts: of this rank's ``fit``.
+        closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
         may_deal: whether the loader would go on demand with ``dealt=True``.
     """
 
-    def __init__(self, parts: Parts, together: bool, may_deal: bool) -> None:
+    def __init__(self, parts: Parts, closing: ExitStack, together: bool, may_deal: bool) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
-        super().__init__(parts, together, remedy)
+        super().__init__(parts, closing, together, remedy)
         self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_deal else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
@@ -131,7 +133,7 @@ class UnequalShares(_Way):
             # a rank whose epoch ended early may have started this action at the same count
             again = done is not None and (done.batches, done.steps) == (here.batches, here.steps)
             return self._ask(what, here if own() and not again else None) is not None
-        if self._together:
+        if self.together:
             return own() and self._ask(what, here) is not None
         is_first = done is None or (here.batches > done.batches if what == VALIDATION else here.steps > done.steps)
         if own() and is_first:
@@ -141,7 +143,7 @@ class UnequalShares(_Way):
     def end_batch(self, end: Callable[[], None]) -> None:
         """Call Lightning's ``end``. With an own pace, start the actions that are due, and join those of others."""
         counts.end_batch(self._trainer, self._decide, end)
-        if not (self._together or self._all_are_last):
+        if not (self.together or self._all_are_last):
             for what in tuple(self._wanted):
                 if what in self._wanted:
                     self._actions.run(what)
@@ -224,23 +226,24 @@ class OnDemand(_Way):
 
     Args:
         parts: of this rank's ``fit``.
+        closing: ends this way.
         steps: of the training.
         together: whether all ranks make their steps together.
     """
 
-    def __init__(self, parts: Parts, steps: TrainingSteps, together: bool) -> None:
-        super().__init__(parts, together, "Set `dealt=False` to give all ranks the same number of batches.")
+    def __init__(self, parts: Parts, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
+        super().__init__(parts, closing, together, "Set `dealt=False` to give all ranks the same number of batches.")
         self._steps = steps
-        steps.install(parts.schedules.catch_up)
+        steps.install(closing, parts.schedules.catch_up)
 
     def end_batch(self, end: Callable[[], None]) -> None:
         """Call Lightning's ``end``; then run the actions that are due at the training's step, or at its end."""
         counts.end_batch(trainer := self._trainer, self._decide, end)
         if counts.is_last_batch(trainer) or self._steps.reaches_max_steps or counts.is_stopping(trainer):
             self._await_last_batches(validates=counts.validates_at_end(trainer))
-        elif self._together or self._parts.has_collectives or not counts.is_accumulating(trainer):
+        elif self.together or self._parts.has_collectives or not counts.is_accumulating(trainer):
             self._parts.intervals.run_due(self._steps)
-        if not (self._together or self._all_are_last):
+        if not (self.together or self._all_are_last):
             self._answer_calls()
         self._schedules.check_plateaus()
 

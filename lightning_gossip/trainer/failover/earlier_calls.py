@@ -15,7 +15,6 @@ from typing import Any
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer.internals import ranks, results
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around
 
 _RESULTS = "the results of an evaluation"
 
@@ -24,17 +23,21 @@ _refusals: list[Callable[[], None]] = []
 
 
 def install(trainer: pl.Trainer, membership: ElasticMembership, closing: ExitStack) -> None:
-    """Let restarted processes pass this call of the Trainer, or learn why they cannot; ``closing`` ends the call."""
+    """Tell restarted processes if they cannot pass this call of the Trainer; ``closing`` ends the call."""
     call = ranks.name_of_call(trainer)
     while call == "fit" and _refusals:
         _refusals.pop()()
-    if call in ("validate", "test") and membership.replica_size == 1:
-        around(getattr(trainer, f"{call}_loop"), "run", partial(_record_or_replay, trainer, membership))
-    else:
+    if not can_be_passed(trainer, membership):
         closing.callback(_close_for_restarts, call, membership)
 
 
-def _record_or_replay(trainer: pl.Trainer, membership: ElasticMembership, run: Callable[[], Any]) -> Any:
+def can_be_passed(trainer: pl.Trainer, membership: ElasticMembership) -> bool:
+    """Whether a restarted process can pass this call of the Trainer with :func:`record_or_replay`."""
+    return ranks.name_of_call(trainer) in ("validate", "test") and membership.replica_size == 1
+
+
+def record_or_replay(trainer: pl.Trainer, membership: ElasticMembership, run: Callable[[], Any]) -> Any:
+    """Run an evaluation and record its results, or return the recorded ones in a restarted process."""
     if membership.joining:
         outputs, metrics = membership.record.agreed[_RESULTS]
         results.add_callback_metrics(trainer, metrics)

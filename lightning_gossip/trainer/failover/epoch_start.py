@@ -7,7 +7,7 @@ rank has just copied from its donor, such as a learning rate. That state has the
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -15,15 +15,14 @@ import torch
 
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.replica.updates import moving
-from lightning_gossip.trainer.internals import ranks
+from lightning_gossip.trainer.internals import methods, ranks
 from lightning_gossip.trainer.internals.counters import callbacks_of
 from lightning_gossip.trainer.internals.names import is_overridden, pl
-from lightning_gossip.trainer.internals.patches import around
 
 _HOOK = "on_train_epoch_start"
 
 
-def install(trainer: pl.Trainer, membership: ElasticMembership) -> None:
+def install(trainer: pl.Trainer, membership: ElasticMembership, closing: ExitStack) -> None:
     """Record what the hooks broadcast in each epoch, and run them with these values if this rank joins."""
 
     def start_epoch(start: Callable[[], None]) -> None:
@@ -35,7 +34,7 @@ def install(trainer: pl.Trainer, membership: ElasticMembership) -> None:
             with membership.starting_epoch():
                 start()
 
-    around(trainer.fit_loop, "on_advance_start", start_epoch)
+    methods.wrap_epoch_start(trainer, closing, start_epoch)
 
 
 @contextmanager

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.trainer.internals import hooks, ranks
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.trainer.internals import methods, ranks
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import after, around, before
 
 log = logging.getLogger(__name__)
 
@@ -25,27 +26,17 @@ class IncompleteResults(RuntimeError):
     ends_run = True
 
 
-def keep_complete(trainer: pl.Trainer, membership: ElasticMembership) -> None:
-    """Repeat the evaluations of this call of the Trainer that lose a rank, or let them raise an error."""
-    if hooks.is_fitting(trainer):
-        _RepeatedValidation(trainer, membership)
-    else:
-        _raise_on_loss(trainer, membership)
+class RepeatedValidation:
+    """Repeats a validation on the remaining ranks, until ``closing`` is closed."""
 
-
-class _RepeatedValidation:
-    """Repeats a validation on the remaining ranks; creating it installs it."""
-
-    def __init__(self, trainer: pl.Trainer, membership: ElasticMembership) -> None:
+    def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:
         self._trainer, self._membership = trainer, membership
         self._sharded_over: set[int] = set()
         self._is_incomplete = False
-        loop = trainer.fit_loop.epoch_loop.val_loop
-        before(loop, "setup_data", self._note_members)
-        after(loop, "_on_evaluation_epoch_end", self._discard_if_incomplete)
-        around(loop, "run", self._run)
+        methods.before_validation_results(trainer, closing, self._discard_if_incomplete)
 
-    def _note_members(self) -> None:
+    def note_members(self) -> None:
+        """Note the ranks among which the validation data is about to be sharded."""
         self._sharded_over = set(self._membership.members)
 
     def _discard_if_incomplete(self) -> None:
@@ -53,7 +44,8 @@ class _RepeatedValidation:
             # loggers, checkpoints and early stopping ignore the results of a sanity check
             self._is_incomplete = self._trainer.sanity_checking = True
 
-    def _run(self, run: Callable[[], Any]) -> Any:
+    def run(self, run: Callable[[], Any]) -> Any:
+        """Call ``run`` until a validation is complete."""
         results = run()
         while self._is_incomplete:
             if self._trainer.is_global_zero:
@@ -63,7 +55,8 @@ class _RepeatedValidation:
         return results
 
 
-def _raise_on_loss(trainer: pl.Trainer, membership: ElasticMembership) -> None:
+def raise_on_loss(trainer: pl.Trainer, membership: ElasticMembership, run: Callable[[], Any]) -> Any:
+    """Run the loop of ``validate``, ``test`` or ``predict``, and raise an error if it loses a rank."""
     call = ranks.name_of_call(trainer)
 
     def check(before: tuple[int, ...]) -> None:
@@ -73,12 +66,9 @@ def _raise_on_loss(trainer: pl.Trainer, membership: ElasticMembership) -> None:
                 f" this call, and call `trainer.{call}` again: the remaining ranks then share all samples."
             )
 
-    def run_checked(run: Callable[[], Any]) -> Any:
-        membership.barrier("the start of an evaluation")  # a rank that is lost before it gets no samples
-        membership.after_barriers.append(check)
-        results = run()
-        membership.barrier("the end of an evaluation")
-        membership.after_barriers.remove(check)
-        return results
-
-    around(getattr(trainer, f"{call}_loop"), "run", run_checked)
+    membership.barrier("the start of an evaluation")  # a rank that is lost before it gets no samples
+    membership.after_barriers.append(check)
+    results = run()
+    membership.barrier("the end of an evaluation")
+    membership.after_barriers.remove(check)
+    return results

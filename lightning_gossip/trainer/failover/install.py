@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer import rejoining
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
 from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, metrics, successor
 from lightning_gossip.trainer.failover.logs import SharedLogs
-from lightning_gossip.trainer.internals import hooks, ranks
+from lightning_gossip.trainer.internals import hooks, methods, ranks
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
 
@@ -17,13 +19,23 @@ def install_failover(strategy: RunStrategy, checkpoints: Checkpoints, membership
     """Prepare this rank for the loss of others, and for joining them if it was restarted."""
     if (trainer := strategy.trainer) is None:
         return
-    SharedLogs(trainer, membership).install()
+    closing = strategy.running.closing
+    SharedLogs(trainer, membership).install(closing)
     successor.stop_run_on_script_errors(trainer, membership)
-    metrics.gather_from_same_ranks(trainer)
-    if strategy.options.evaluate == "consensus":  # else every replica evaluates all samples
-        evaluations.keep_complete(trainer, membership)
-    earlier_calls.install(trainer, membership, strategy.running.closing)
+    metrics.gather_from_same_ranks(trainer, closing)
+    earlier_calls.install(trainer, membership, closing)
     if hooks.is_fitting(trainer):
-        epoch_start.install(trainer, membership)
+        epoch_start.install(trainer, membership, closing)
         if membership.joining:
-            ranks.resume_from(trainer, partial(rejoining.load_state, strategy, checkpoints, membership))
+            ranks.resume_from(trainer, closing, partial(rejoining.load_state, strategy, checkpoints, membership))
+    else:
+        methods.wrap_evaluation(trainer, closing, partial(_evaluate, strategy, membership))
+
+
+def _evaluate(strategy: RunStrategy, membership: ElasticMembership, run: Callable[[], Any]) -> Any:
+    trainer = strategy.module.trainer
+    if strategy.options.evaluate == "consensus":  # else every replica evaluates all samples
+        run = partial(evaluations.raise_on_loss, trainer, membership, run)
+    if earlier_calls.can_be_passed(trainer, membership):
+        return earlier_calls.record_or_replay(trainer, membership, run)
+    return run()

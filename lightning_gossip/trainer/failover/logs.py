@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -17,7 +18,6 @@ from weakref import WeakValueDictionary
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer.internals import loggers
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import after, around
 
 log = logging.getLogger(__name__)
 
@@ -37,27 +37,29 @@ class SharedLogs:
         self._backlogs: list[_Backlog] = []
         self._versions: dict[str, Any] = {}
 
-    def install(self) -> None:
+    def install(self, closing: ExitStack) -> None:
         """Follow the changes of members. Rank 0 may have returned since the last call, and then continues the logs."""
         if self._trainer.is_global_zero:
             self._reopen()
         self._membership.after_barriers.append(self._after_barrier)
-        loggers.before_opening(self._trainer, self._share)
+        loggers.before_opening(self._trainer, closing, partial(self._share, closing))
 
-    def _share(self) -> None:
+    def _share(self, closing: ExitStack) -> None:
         """Give all ranks the versions of rank 0's loggers; a collective."""
         runs = None
         while runs is None:  # rank 0 was lost before it arrived
             own = loggers.open_runs(self._loggers) if self._trainer.is_global_zero else None
             runs = self._membership.gather(own, "the versions of the loggers")[0]
         for name, logger in self._loggers.items():
-            loggers.rewrite_csv_atomically(logger)
             if name in runs:
                 self._versions[name], _opened[id(logger)] = runs[name]["version"], logger
                 if not self._trainer.is_global_zero:
                     loggers.point_to_run(logger, **runs[name])
             if self._trainer.is_global_zero or loggers.writes_on_rank_zero_only(logger):
-                self._backlogs.append(_Backlog(name, logger, self._trainer, self._membership))
+                self._backlogs.append(backlog := _Backlog(name, logger, self._trainer, self._membership))
+                backlog.install(closing)
+            else:
+                loggers.save_atomically(logger, closing)
 
     def _reopen(self) -> None:
         for name, logger in self._loggers.items():
@@ -98,9 +100,11 @@ class _Backlog:
         self._name, self._logger, self._trainer, self._membership = name, logger, trainer, membership
         self._entries: list[_Entry] = []
         self._unsaved: dict[str, int] = {}
-        around(logger, "log_metrics", self._log_metrics)
-        around(logger, "log_hyperparams", self._log_hyperparams)
-        after(logger, "save", self._note_progress)
+
+    def install(self, closing: ExitStack) -> None:
+        """Follow the calls of the logger."""
+        loggers.wrap_logging(self._logger, closing, self._log_metrics, self._log_hyperparams)
+        loggers.save_atomically(self._logger, closing, then=self._note_progress)
 
     def _log_metrics(self, method: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **kwargs: Any) -> None:
         step = args[0] if args else kwargs.get("step")

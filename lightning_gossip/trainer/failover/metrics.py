@@ -7,28 +7,22 @@ example, the predictions of three ranks with the targets of two.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_gossip.trainer.internals import methods
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import Patch, around, before
 
 Gather = Callable[..., list[Tensor]]
 
 
-def gather_from_same_ranks(trainer: pl.Trainer) -> None:
+def gather_from_same_ranks(trainer: pl.Trainer, closing: ExitStack) -> None:
     """Let the module's metrics gather their states again if a rank is lost meanwhile."""
-
-    def patch_metrics() -> None:
-        for metric in trainer.lightning_module.modules():
-            # the number of results tells the number of ranks only with the strategy's own function
-            if isinstance(metric, Metric) and isinstance(metric.dist_sync_fn, Patch):
-                around(metric, "_sync_dist", partial(_synchronize, metric))
-
-    before(trainer, "_run_stage", patch_metrics)  # `setup` hooks may create metrics
+    # not those with a script's own `dist_sync_fn`, whose number of results may not be the number of ranks
+    methods.wrap_metric_sync(trainer, closing, _synchronize)
 
 
 def _synchronize(metric: Metric, synchronize: Callable[..., None], dist_sync_fn: Gather, **options: Any) -> None:

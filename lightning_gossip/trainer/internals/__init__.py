@@ -1,7 +1,7 @@
 """Access to Lightning's internals: its names, hooks, counters, loaders and ranks. Read ``patches`` first.
 
-Only :mod:`.names` imports Lightning. Functions that change a Trainer apply patches (:mod:`.patches`), which are undone
-together when the call of the Trainer ends. Written for, and tested with, lightning 2.6.6.
+Only :mod:`.names` imports Lightning. Functions that change a Trainer apply patches (:mod:`.patches`), which last until
+their argument ``closing`` is closed. Written for, and tested with, lightning 2.6.6.
 
 Behaviour of Lightning 2.6, beside what ``hooks`` and ``trainer.launch.launchers`` explain:
 

@@ -8,23 +8,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around, assign, unpatch
+from lightning_gossip.trainer.internals.patches import around, assign
 
 log = logging.getLogger(__name__)
 
 
 def log_errors(trainer: pl.Trainer) -> None:
     """Log the errors of the cleanup that follows ``Strategy.on_exception``, instead of raising them."""
-    for owner, name in [(trainer, "_teardown"), *((logger, "finalize") for logger in trainer.loggers)]:
-        around(owner, name, partial(_call_and_log_error, owner, name))
+    closing = ExitStack()
+
+    def tear_down(method: Callable[[], None]) -> None:
+        closing.close()  # this is the last stage of the cleanup
+        _call_and_log_error(trainer, "_teardown", method)
+
+    for logger in trainer.loggers:
+        around(closing, logger, "finalize", partial(_call_and_log_error, logger, "finalize"))
+    around(closing, trainer, "_teardown", tear_down)
 
 
 def _call_and_log_error(owner: object, name: str, method: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    unpatch(owner, name)
     try:
         method(*args, **kwargs)
     except Exception:

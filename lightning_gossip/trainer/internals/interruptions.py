@@ -1,24 +1,28 @@
 """Access to Lightning's internals for a ``fit`` that an exception has interrupted, and for resuming it.
 
-Written for, and tested with, lightning 2.6.6. :func:`.patches.undo` removes the patches.
+Written for, and tested with, lightning 2.6.6.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
-from lightning_gossip.trainer.internals import counters, hooks, loaders
+from lightning_gossip.trainer.internals import counters, loaders
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import after, around
+from lightning_gossip.trainer.internals.patches import around
 
 
-def handle_missed_exceptions(trainer: pl.Trainer, handle: Callable[[BaseException], None], has_hooks: bool) -> None:
+def handle_missed_exceptions(
+    trainer: pl.Trainer, closing: ExitStack, handle: Callable[[BaseException], None], has_hooks: bool
+) -> None:
     """Call ``handle`` with an exception of the training loop if ``Strategy.on_exception`` will not get it.
 
     Args:
         trainer: the Trainer, in ``fit``.
+        closing: removes the patches.
         handle: receives the exception.
         has_hooks: whether this process runs ``on_exception`` hooks. If one of them raises, Lightning skips the rest.
     """
@@ -36,12 +40,12 @@ def handle_missed_exceptions(trainer: pl.Trainer, handle: Callable[[BaseExceptio
         except BaseException as error:
             if has_hooks:
                 for callback in counters.callbacks_of(trainer, pl.Callback):
-                    around(callback, "on_exception", guarded)
+                    around(closing, callback, "on_exception", guarded)
             else:
                 handle(error)
             raise
 
-    around(trainer.fit_loop, "run", run)
+    around(closing, trainer.fit_loop, "run", run)
 
 
 def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
@@ -88,17 +92,12 @@ def skip_trained_batches(trainer: pl.Trainer, is_positioned: Callable[[], bool])
     The skipped batches are loaded, so an epoch without a length, which may be endless, is not skipped into.
 
     Args:
-        trainer: the Trainer, about to resume.
+        trainer: the Trainer, before the first batch of an epoch.
         is_positioned: returns whether the loader already yields only the remaining batches.
     """
     loop = trainer.fit_loop
-
-    def skip() -> None:
-        if not loop.restarting or loop._combined_loader is None or trainer.num_training_batches == math.inf:
-            return
-        if not (is_positioned() or any(map(loaders.is_stateful, loop._combined_loader.flattened))):
-            for _ in range(counters.counts_of(trainer).batches):
-                next(loaders.fetcher_of(trainer).iterator, None)  # not `islice`: `iter` would restart the loader
-
-    hooks.before_iterating(trainer, lambda: None)  # sets the epoch of the samplers
-    after(loop.epoch_loop, "on_run_start", skip)
+    if not loop.restarting or loop._combined_loader is None or trainer.num_training_batches == math.inf:
+        return
+    if not (is_positioned() or any(map(loaders.is_stateful, loop._combined_loader.flattened))):
+        for _ in range(counters.counts_of(trainer).batches):
+            next(loaders.fetcher_of(trainer).iterator, None)  # not `islice`: `iter` would restart the loader

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.names import CSVLogger, TensorBoardLogger, fabric, pl, rank_zero_only
-from lightning_gossip.trainer.internals.patches import after, assign, within
+from lightning_gossip.trainer.internals.patches import after, around, assign
 
 
-def before_opening(trainer: pl.Trainer, function: Callable[[], None]) -> None:
+def before_opening(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], None]) -> None:
     """Call ``function`` right before Lightning opens the loggers and calls the ``setup`` hooks."""
-    after(trainer._data_connector, "prepare_data", function)
+    after(closing, trainer._data_connector, "prepare_data", function)
 
 
 def open_runs(loggers: Mapping[str, pl.loggers.Logger]) -> dict[str, dict[str, Any]]:
@@ -66,8 +67,32 @@ def reopen(logger: pl.loggers.Logger) -> None:
         _continue_csv(experiment)
 
 
-def rewrite_csv_atomically(logger: pl.loggers.Logger) -> None:
-    """Let a ``CSVLogger`` add columns in a copy of its file: a rank that is killed meanwhile would lose all rows."""
+def wrap_logging(
+    logger: pl.loggers.Logger,
+    closing: ExitStack,
+    log_metrics: Callable[..., None],
+    log_hyperparams: Callable[..., None],
+) -> None:
+    """Call these functions in place of the logger's methods, with the method as their first argument."""
+    around(closing, logger, "log_metrics", log_metrics)
+    around(closing, logger, "log_hyperparams", log_hyperparams)
+
+
+def save_atomically(logger: pl.loggers.Logger, closing: ExitStack, then: Callable[[], None] | None = None) -> None:
+    """Keep a rank that is killed in the logger's ``save`` from losing earlier rows; call ``then`` after each save."""
+
+    def save(own: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        with _rewriting_a_copy() if isinstance(logger, CSVLogger) else nullcontext():
+            result = own(*args, **kwargs)
+        if then is not None:
+            then()
+        return result
+
+    around(closing, logger, "save", save)
+
+
+def _rewriting_a_copy() -> AbstractContextManager[None]:
+    """Return a context in which a ``CSVLogger`` adds columns in a copy of its file."""
     kind = fabric.loggers.csv_logs._ExperimentWriter
     rewrite = kind._rewrite_with_new_header
 
@@ -78,8 +103,7 @@ def rewrite_csv_atomically(logger: pl.loggers.Logger) -> None:
             rewrite(writer, fieldnames)
         writer._fs.mv(copy, path)
 
-    if isinstance(logger, CSVLogger):
-        within(logger, "save", lambda: changed(kind, _rewrite_with_new_header=rewrite_copy))
+    return changed(kind, _rewrite_with_new_header=rewrite_copy)
 
 
 def _continue_csv(writer: Any) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -38,7 +39,7 @@ class Timers:
     def __bool__(self) -> bool:
         return bool(self._limits or self._saves or self._validates_after is not None)
 
-    def install(self) -> None:
+    def install(self, closing: ExitStack) -> None:
         """Keep Lightning from acting on its own clock after a batch."""
 
         def check_limit(check: Callable[[pl.Trainer], None], trainer: pl.Trainer) -> None:
@@ -50,11 +51,11 @@ class Timers:
                 return check(fetcher)
 
         for timer in self._limits:
-            around(timer, "_check_time_remaining", check_limit)
+            around(closing, timer, "_check_time_remaining", check_limit)
         for callback in self._saves:
-            within(callback, "on_train_batch_end", partial(changed, callback, _train_time_interval=None))
+            within(closing, callback, "on_train_batch_end", partial(changed, callback, _train_time_interval=None))
         if self._validates_after is not None:
-            around(self._trainer.fit_loop.epoch_loop, "_should_check_val_fx", check_validation)
+            around(closing, self._trainer.fit_loop.epoch_loop, "_should_check_val_fx", check_validation)
 
     def due(self) -> list[str]:
         """Return the names of what is due by this rank's clock."""

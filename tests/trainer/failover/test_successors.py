@@ -3,6 +3,7 @@
 import csv
 import os
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -35,7 +36,7 @@ def test_ranks_continue_one_csv_file_in_turns_and_drop_an_incomplete_row(tmp_pat
 
 
 def test_a_rank_that_ends_while_it_adds_a_column_loses_no_row(tmp_path, monkeypatch):
-    loggers.rewrite_csv_atomically(logger := CSVLogger(tmp_path))
+    loggers.save_atomically(logger := CSVLogger(tmp_path), ExitStack())
     file = write(logger, 0, loss=3)
     monkeypatch.setattr(csv.DictWriter, "writerows", lambda *args: sys.exit())
     with pytest.raises(SystemExit):

@@ -26,7 +26,7 @@ from lightning_gossip.trainer.epochs.side_effects.values import (
     Values,
     union,
 )
-from lightning_gossip.trainer.internals.patches import Patch, original
+from lightning_gossip.trainer.internals.patches import is_patch, original
 
 OPTIMIZERS = Unknown("optimizers")
 
@@ -86,7 +86,7 @@ class Attributes:
             return self._heap.existing(getattr(target, name)) if hasattr(target, name) else {Unknown(name)}
         for space in _namespaces(target):
             if name in space:
-                found = original(target, name) if isinstance(space[name], Patch) else space[name]
+                found = original(target, name) if is_patch(space[name]) else space[name]
                 is_placeholder = found is None and name in self._assigned_later(type(target))
                 return {Unknown(name)} if is_placeholder else self._heap.existing(found)
         return self.of_class(owner, name)

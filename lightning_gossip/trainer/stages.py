@@ -1,0 +1,119 @@
+"""What happens around Lightning's validations, checkpoints and data setup, in order.
+
+Many stages are collectives, so their order decides where ranks wait for each other. Each method of Lightning is
+therefore wrapped once, by a function that lists all of its stages:
+
+================================  ======================================================
+method                            wrapper
+================================  ======================================================
+a validation in ``fit``           :meth:`FitStages.validate`
+``trainer.save_checkpoint``       :meth:`FitStages.save`
+the end of training               :meth:`FitStages.end_training`
+validation and test data setup    :func:`setup_evaluation_data`
+training data setup               :class:`.internals.loaders.TrainingDataSetup`
+an epoch, a batch and their ends  :class:`.epochs.decisions.EpochDecisions`
+an optimizer step                 :func:`.internals.hooks.run_steps_between`
+================================  ======================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from lightning_gossip.trainer.epochs.decisions import EpochDecisions
+from lightning_gossip.trainer.epochs.evaluation_batches import aligning_batches
+from lightning_gossip.trainer.evaluation import ConsensusEvaluation
+from lightning_gossip.trainer.failover.evaluations import RepeatedValidation
+from lightning_gossip.trainer.gain import CHECKPOINTS, VALIDATIONS
+from lightning_gossip.trainer.internals import counters, loaders, methods
+from lightning_gossip.trainer.run_strategy import RunStrategy
+
+
+def setup_evaluation_data(
+    strategy: RunStrategy, evaluation: ConsensusEvaluation, loop: Any, setup: Callable[[], None]
+) -> None:
+    """Let ``setup`` load the data of a validation or test ``loop``, so that all ranks take part in it."""
+    trainer, scheme = strategy.module.trainer, strategy.scheme
+    sizes_may_differ = (scheme.by_the_clock or not scheme.synchronous) and not strategy.options.dealt
+    if strategy.batches is not None and strategy.batches.have_members_changed():
+        loaders.discard_data(loop)
+    if evaluation.repeated is not None:
+        evaluation.repeated.note_members()
+    with counters.including_empty_ranks(loop, strategy.gather):
+        with aligning_batches(trainer, strategy.running.membership, loop) if sizes_may_differ else nullcontext():
+            setup()
+
+
+class FitStages:
+    """The validations, the checkpoints and the end of one rank's ``fit``.
+
+    Args:
+        decisions: of this ``fit``.
+        repeated: repeats a validation that loses a rank; None if none needs repeating.
+        saving: returns a context in which the module contains the consensus model for a checkpoint.
+        finish: ends the exchange and builds the final model.
+    """
+
+    def __init__(
+        self,
+        decisions: EpochDecisions,
+        repeated: RepeatedValidation | None,
+        saving: Callable[[], AbstractContextManager[None]],
+        finish: Callable[[], None],
+    ) -> None:
+        self._decisions, self._repeated, self._finish = decisions, repeated, finish
+        self._parts, self._run, trainer = decisions.parts, decisions.parts.run, decisions.parts.trainer
+        self._write: Callable[..., Any] = trainer.save_checkpoint
+        # a script's own replacement may not be called on all ranks
+        self._saving = nullcontext if "save_checkpoint" in vars(trainer) else saving
+
+    def install(self) -> None:
+        """Wrap Lightning's methods until the ``fit`` ends."""
+        self._parts.requests.answer_with(self._save_together)
+        trainer, closing = self._parts.trainer, self._run.closing
+        methods.wrap_fit(trainer, closing, validate=self.validate, save=self.save, end=self.end_training)
+
+    def validate(self, run: Callable[[], Any]) -> Any:
+        """Run a validation. The hooks within ``run`` swap the consensus model in and out."""
+        self._parts.logged_values.settle_together()
+        self._parts.intervals.is_validated = True
+        with self._timing(VALIDATIONS):
+            self._complete_exchanges()
+            try:
+                return run() if self._repeated is None else self._repeated.run(run)
+            except BaseException:
+                if self._run.context is not None:
+                    self._run.context.before_exception_hooks()
+                raise
+
+    def save(self, *args: Any, **kwargs: Any) -> Any:
+        """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
+        if (way := self._decisions.way) is not None and self._parts.requests.is_needed:
+            self._parts.requests.request(way.together, *args, **kwargs)  # all ranks then call `_save_together`
+            return None
+        return self._save_together(*args, **kwargs)
+
+    def _save_together(self, *args: Any, **kwargs: Any) -> Any:
+        with self._timing(CHECKPOINTS), self._saving():
+            return self._write(*args, **kwargs)
+
+    def end_training(self, call_hooks: Callable[[], None]) -> None:
+        """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
+        if self._parts.learning_rates is not None:
+            self._parts.learning_rates.finish()
+        self._finish()
+        call_hooks()
+
+    def _complete_exchanges(self) -> None:
+        run = self._run
+        if not run.scheme.by_the_clock:
+            run.exchange.pause()
+        elif self._parts.rests:
+            run.meet("a validation")
+        else:
+            run.settle("a validation")
+
+    def _timing(self, kind: str) -> AbstractContextManager[None]:
+        return nullcontext() if self._parts.gain is None else self._parts.gain.timing(kind)
