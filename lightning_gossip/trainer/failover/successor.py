@@ -9,12 +9,11 @@ from __future__ import annotations
 import traceback
 from functools import partial
 
-import torch
-
+from lightning_gossip.coordination.faults import is_disconnection, is_local_fault
+from lightning_gossip.coordination.watchdog import NoProgress
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer.internals.names import pl
 
-_OF_THE_NODE = (MemoryError, torch.OutOfMemoryError, torch.distributed.DistError)
 _LIBRARIES = ("lightning", "pytorch_lightning", "lightning_gossip", "torch")
 
 
@@ -30,9 +29,10 @@ def stop_run_on_script_errors(trainer: pl.Trainer, membership: ElasticMembership
 
 def explain(rank: int, lost: int, error: BaseException) -> str | None:
     """Return why ``error`` on the successor of ``lost`` ends the run; None if another rank may well succeed."""
-    if not isinstance(error, Exception) or isinstance(error, _OF_THE_NODE) or (hook := _hook_of(error)) is None:
+    is_of_node = is_local_fault(error) or is_disconnection(error) or isinstance(error, NoProgress)
+    if not isinstance(error, Exception) or is_of_node or (hook := _hook_of(error)) is None:
         return None
-    if hook.endswith("_step") and isinstance(error, RuntimeError):  # torch reports a failing device in this way
+    if hook.endswith("_step") and isinstance(error, RuntimeError):  # third-party kernels word their errors freely
         return None
     return (
         f"`{hook}` raised {type(error).__name__} ({error}) after rank {rank} took over `is_global_zero` from rank"

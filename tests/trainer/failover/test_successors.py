@@ -101,6 +101,7 @@ class Failing(LightningModule):
         ("on_train_epoch_end", FileNotFoundError, True),
         ("on_train_epoch_end", RuntimeError, True),
         ("on_train_epoch_end", torch.OutOfMemoryError, False),
+        ("on_train_epoch_end", torch.AcceleratorError, False),
         ("on_train_epoch_end", SystemExit, False),
         ("training_step", AttributeError, True),
         ("training_step", RuntimeError, False),
