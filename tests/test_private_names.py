@@ -31,16 +31,17 @@ LIGHTNING: dict[str, str] = {
     "fabric.utilities.types": "_PATH _Stateful",
     "pytorch.callbacks.model_checkpoint": """
         _every_n_train_steps _last_checkpoint_saved _last_global_step_saved _last_time_checked _monitor_candidates
-        _train_time_interval
+        _find_last_checkpoints _should_save_on_exception _train_time_interval
     """,
     "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
-    "pytorch.callbacks.weight_averaging": "_average_model",
+    "pytorch.callbacks.weight_averaging": "_average_model _swap_models",
     "pytorch.core.module": "_device_mesh _trainer",
     "pytorch.loggers.comet": "_experiment_key _mode",
     "pytorch.loggers.mlflow": "_run_id",
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
-        _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end
+        _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_model_train
+        _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
@@ -65,7 +66,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.strategies.parallel": "_layer_sync",
     "pytorch.strategies.strategy": "_checkpoint_io _model",
     "pytorch.trainer.call": "_call_callback_hooks _call_lightning_module_hook _call_strategy_hook",
-    "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint",
+    "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint _select_ckpt_path",
     "pytorch.trainer.connectors.data_connector": "_resolve_sampler",
     "pytorch.trainer.connectors.logger_connector.logger_connector": """
         _callback_metrics _first_loop_iter _progress_bar_metrics
@@ -77,6 +78,7 @@ LIGHTNING: dict[str, str] = {
         _accelerator_connector _checkpoint_connector _data_connector _logger_connector _run_stage _signal_connector
         _teardown
     """,
+    "pytorch.utilities.exceptions": "_TunerExitException",
 }
 """The names, by the module of ``lightning`` that defines them."""
 
@@ -98,7 +100,7 @@ OF_OTHERS = """
     _backward_hooks _modules _post_accumulate_grad_hooks
     _defaults _sync_dist _update_count
     _getframe _make _replace
-    _directory _is_shipping _membership _replaced _run
+    _directory _is_shipping _membership _replaced _run _save_emergency_with
     _epoch _fork _loop _notebook _of_ _spawn _step
 """
 """What else the search finds: names of torch, torchmetrics, Python and the package itself, and parts of names."""

@@ -61,6 +61,11 @@ def over(group: dist.ProcessGroup | None) -> Iterator[None]:
         _group.reset(token)
 
 
+def current_group() -> dist.ProcessGroup | None:
+    """Return the group that the collectives of this module use; None if there is none."""
+    return _group.get() or dist.group.WORLD
+
+
 def group_size() -> int:
     """Return the number of ranks in the group; 1 without one."""
     if (group := _group.get()) is not None:

@@ -13,6 +13,9 @@ T = TypeVar("T")
 POLL = 0.2
 """Seconds between two reads of the stop message, and the longest time for which a waiting thread does not check it."""
 
+RECEIVED = "it received"
+"""How the cause begins if a rank stops or leaves because of a signal."""
+
 
 @dataclass(frozen=True)
 class Stop:
@@ -20,7 +23,8 @@ class Stop:
 
     Attributes:
         kind: ``"error"``, ``"SIGTERM"`` or ``"SIGINT"``; ``"lost"`` if only this rank ends, because the others have
-            declared it lost and continue: it may join them again.
+            declared it lost and continue: it may join them again. ``"external"`` raises the same exception as
+            ``"error"``, for a cause outside the training script.
         rank: the rank that wrote it; -1 if none could (the store is gone).
         step: of that rank's exchange.
         cause: in words.
@@ -32,6 +36,11 @@ class Stop:
     step: int
     cause: str
     lost: int = -1
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the cause is a signal or a lost process, and not an exception on the rank that wrote it."""
+        return self.kind != "error" or self.rank < 0 or self.lost >= 0
 
     def __str__(self) -> str:
         return self.cause if self.rank < 0 else f"rank {self.rank} stopped at step {self.step}: {self.cause}"

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import os
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -21,18 +21,34 @@ from transformers.trainer_callback import ExportableState
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.hugging_face.settings import ALONE, changed_process_state
-from lightning_gossip.saves.emergency import EmergencyCheckpoint
+from lightning_gossip.saves.disk import KEY
+from lightning_gossip.saves.emergency import EmergencyCheckpoints
+
+log = logging.getLogger(__name__)
+
+ENTRY_NAME = "replica_emergency.pt"
+"""The file with this package's entry, which includes the state of the outer optimizer."""
+
+PRIVATE = "_"
+"""``push_to_hub`` uploads everything in ``output_dir`` but ``checkpoint-*`` and names with this prefix."""
 
 
-def save_emergency(trainer: Trainer, run_id: str, counts_as_last: bool) -> None:
-    """Save this process's model, optimizer and progress in ``output_dir``, without collectives."""
-    EmergencyCheckpoint(
-        directory=str(trainer.args.output_dir),
-        run_id=run_id,
+def emergency_checkpoints(trainer: Trainer, world_size: int) -> EmergencyCheckpoints:
+    """Return the emergency checkpoints in the Trainer's ``output_dir``."""
+    return EmergencyCheckpoints(
+        directory=lambda: trainer.args.output_dir,
         how_to_resume="trainer.train(resume_from_checkpoint={!r})".format,
-        counts_as_last=counts_as_last,
+        prefix=PRIVATE,
+        prefers_regular=os.environ.get("LOCAL_WORLD_SIZE") == str(world_size),
         step_in=step_in,
-    ).save(trainer.state.global_step, partial(_write, trainer))
+    )
+
+
+def warn_of_uploads(trainer: Trainer) -> None:
+    """Warn of folders from version 0.5, whose names lack the prefix. Scripts may refer to them, so they stay."""
+    for pattern in ("emergency-*", "last-emergency-*", "kept-checkpoint-*"):
+        for path in Path(str(trainer.args.output_dir)).glob(pattern):
+            log.warning("`push_to_hub` would upload %s. To prevent that, rename it to %s.", path, PRIVATE + path.name)
 
 
 def step_in(folder: str) -> int | None:
@@ -50,10 +66,11 @@ def exported_state(trainer: Trainer, control: TrainerControl) -> TrainerState:
     return dataclasses.replace(trainer.state, stateful_callbacks=exported)
 
 
-def _write(trainer: Trainer, path: str) -> None:
+def write_emergency(trainer: Trainer, path: str, entry: dict[str, Any]) -> None:
+    """Write this process's model, optimizer and progress to the folder ``path``, without collectives."""
     parent = os.path.dirname(path)
     os.makedirs(parent, exist_ok=True)
-    with TemporaryDirectory(dir=parent, prefix=".emergency-") as temporary:
+    with TemporaryDirectory(dir=parent, prefix=f"{PRIVATE}incomplete-") as temporary:
         folder = Path(temporary, "new")
         with changed_process_state(trainer, process_index=0, local_process_index=0, **ALONE), ExitStack() as stack:
             model: Any = trainer.model
@@ -69,6 +86,7 @@ def _write(trainer: Trainer, path: str) -> None:
         for name, part in parts.items():
             if part is not None:
                 torch.save(part.state_dict(), folder / name)
+        torch.save({KEY: entry}, folder / ENTRY_NAME)
         exported_state(trainer, TrainerControl()).save_to_json(str(folder / TRAINER_STATE_NAME))
         if os.path.exists(path):  # of an earlier step of this run
             os.rename(path, Path(temporary, "old"))

@@ -3,6 +3,9 @@
 The name contains the run and the host, so an emergency checkpoint never replaces a regular one or that of another run.
 Any rank of a node may be the one that died, so all of them try to save. They take turns, and a rank writes only if it
 has trained further than the checkpoint that is already there.
+
+The prefix ``last-`` marks one that a script may get when it asks for its last checkpoint. The writer decides on the
+prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:func:`last_of`).
 """
 
 from __future__ import annotations
@@ -10,27 +13,27 @@ from __future__ import annotations
 import logging
 import os
 import re
-import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
-from torch import nn
+from fsspec.core import url_to_fs
 
-from lightning_gossip.coordination.stop import DeclaredLost
+from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT
+from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.saves.disk import local_path, names_in, number_in
 
 log = logging.getLogger(__name__)
 
-_NAME = re.compile(r"(last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
+EMERGENCY, OUTER = "emergency", "outer"
+"""Keys in this package's entry: the mark of an emergency checkpoint, and the state of the outer optimizer."""
 
-_LOCK_TIMEOUT = 600.0
-"""Seconds that a rank waits for another rank of its node to finish writing."""
+_ANCESTORS = "ancestors"
+_NAME = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
 
 
 def is_emergency(path: str | os.PathLike[str]) -> bool:
@@ -43,61 +46,128 @@ def global_step_in(path: str) -> int | None:
     return number_in(path, "global_step")
 
 
-@dataclass(frozen=True, kw_only=True)
-class EmergencyCheckpoint:
-    """The emergency checkpoint of one run on this node.
+@dataclass(kw_only=True)
+class EmergencyCheckpoints:
+    """Writes the emergency checkpoint of one run on this node, and deletes those that the run has superseded.
 
     Attributes:
-        directory: where it is written.
-        run_id: eight hexadecimal digits that all ranks of the run share.
+        directory: returns where they are; None if this run saves none.
         how_to_resume: returns the code that resumes from a path, for the log.
-        suffix: of the file name.
-        counts_as_last: whether a script that asks for its last checkpoint gets this one.
+        prefix, suffix: of the file name.
+        prefers_regular: whether restarts use the regular checkpoints, from which they continue bit for bit. That suits
+            a single node, which cannot lose them, unless the script has asked for emergency checkpoints.
         step_in: returns the step of the checkpoint at a path; None if it is unknown.
     """
 
-    directory: str
-    run_id: str
+    directory: Callable[[], str | None]
     how_to_resume: Callable[[str], str]
+    prefix: str = ""
     suffix: str = ""
-    counts_as_last: bool = True
+    prefers_regular: bool = False
     step_in: Callable[[str], int | None] = global_step_in
+    _regular: str = ""  # the path of the last regular checkpoint that was loaded or saved
+    _ancestors: list[str] = field(default_factory=list)  # the emergency checkpoints resumed from since then, by name
+    _resumed_at: int = 0
 
-    def save(self, step: int, write: Callable[[str], None]) -> None:
-        """Call ``write`` with a path, unless the run already has a checkpoint of this ``step`` or a later one there."""
-        with _locked(self.directory) as is_exclusive:
-            if self._saved_step() >= step:
+    def note_resumed(self, path: str, entry: Mapping[str, Any], step: int) -> None:
+        """Note the checkpoint from which this run continues, with this package's entry in it."""
+        self._resumed_at = step
+        if EMERGENCY in entry:
+            self._ancestors, self.prefers_regular = [*entry.get(_ANCESTORS, ()), os.path.basename(path)], False
+        else:
+            self._ancestors, self._regular = [], path
+
+    def note_regular(self, path: str, step: int) -> None:
+        """Note a complete regular checkpoint, and delete the emergency checkpoints that have led to it."""
+        self._regular = path
+        if not self._ancestors or step <= self._resumed_at or (directory := self.directory()) is None:
+            return
+        ancestors, self._ancestors = self._ancestors, []
+        runs = {match["run"] for match in map(_NAME.fullmatch, ancestors) if match}
+        for file, name in _emergencies_in(directory).items():
+            # each node has saved its own file when that run stopped
+            is_counterpart = name["last"] and name["run"] in runs and (self.step_in(file) or step) < step
+            if name[0] in ancestors or is_counterpart:
+                _remove(file)
+
+    def save(self, salvage: Salvage, step: int, write: Callable[[str, dict[str, Any]], None]) -> None:
+        """Save a checkpoint, unless another rank of this run has saved one that is as good.
+
+        Args:
+            salvage: what is known about the replica.
+            step: the step that ``step_in`` will find in it.
+            write: called with the path, and with values to add to this package's entry.
+        """
+        if (directory := self.directory()) is None:
+            return
+        has_better = self.prefers_regular or (salvage.lacks_server_state and os.path.exists(self._regular))
+        is_last = not (salvage.doubt or has_better)
+        with _locked(directory) as is_exclusive:
+            saved = self._saved_step(directory, salvage.run_id, is_last)
+            if saved > step or (saved == step and not salvage.leads_replica):
                 return
             host = re.sub(r"[^\w-]", "-", socket.gethostname())
             writer = host if is_exclusive else f"{host}-{os.getpid()}"
-            prefix = "last-" if self.counts_as_last else ""
-            path = os.path.join(self.directory, f"{prefix}emergency-{self.run_id}-{writer}{self.suffix}")
-            write(path)
+            name = f"{self.prefix}{'last-' if is_last else ''}emergency-{salvage.run_id}-{writer}{self.suffix}"
+            path = os.path.join(directory, name)
+            write(path, {EMERGENCY: True, OUTER: salvage.outer, _ANCESTORS: self._ancestors})
         log.warning(
-            "Saved an emergency checkpoint of this node's replica at step %d. To resume, start a new run that includes"
-            " this node, with `%s`.",
+            "Saved an emergency checkpoint of this node's replica at step %d.%s To resume from it, start a new run that"
+            " includes this node, with `%s`.",
             step,
+            salvage.doubt and f" It may be damaged and is not loaded automatically, because {salvage.doubt}.",
             self.how_to_resume(path),
         )
 
-    def _saved_step(self) -> int:
-        matches = filter(None, map(_NAME.fullmatch, names_in(self.directory)))
-        paths = [os.path.join(self.directory, match[0]) for match in matches if match["run"] == self.run_id]
+    def _saved_step(self, directory: str, run_id: str, only_last: bool) -> int:
+        found = _emergencies_in(directory).items()
+        paths = [path for path, name in found if name["run"] == run_id and (name["last"] or not only_last)]
         return max((self.step_in(path) or 0 for path in paths), default=0)
 
 
-def save_after(error: BaseException, module: nn.Module, save: Callable[[], None]) -> None:
-    """Call ``save`` if ``module`` is worth saving after ``error``. A failure is logged, so that it hides no cause."""
-    if isinstance(error, DeclaredLost):  # the run continues, and this rank may rejoin it
-        return
+def last_of(
+    regular: str | None, paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in
+) -> str | None:
+    """Return the local checkpoint that a script gets if it asks for its last one.
+
+    That is the latest emergency checkpoint among ``paths`` that is marked as last, was written after the ``regular``
+    one, and has more steps. Time alone would prefer a rank that left early and saved slowly, and steps alone an
+    abandoned run in the same directory.
+    """
+    marked = [path for path in paths if (name := _NAME.fullmatch(os.path.basename(path))) and name["last"]]
+    if regular is not None and marked:
+        written, step = os.path.getmtime(regular), step_in(regular) or 0
+        later = [path for path in marked if os.path.getmtime(path) >= written]
+        marked = [path for path in later if (step_in(path) or 0) > step]
+    return max(marked, key=os.path.getmtime) if marked else regular
+
+
+def _emergencies_in(directory: str) -> dict[str, re.Match[str]]:
+    matches = filter(None, map(_NAME.fullmatch, names_in(directory)))
+    return {os.path.join(directory, match[0]): match for match in matches}
+
+
+def _remove(path: str) -> None:
+    filesystem, name = url_to_fs(path)
     try:
-        trained = (parameter.detach() for parameter in module.parameters() if parameter.requires_grad)
-        if all(parameter.isfinite().all() for parameter in trained):
-            save()
-        else:
-            log.warning("No emergency checkpoint was saved: this replica has NaN or infinite parameters.")
-    except Exception as failure:  # noqa: BLE001 - hooks of the user and file systems raise anything
-        log.error("No emergency checkpoint was saved: %s: %s", type(failure).__name__, str(failure))
+        with _locked(os.path.dirname(path)), suppress(FileNotFoundError):  # all ranks of the node try
+            filesystem.rm(name, recursive=True)
+    except OSError as error:
+        log.warning("The emergency checkpoint %s is no longer needed, but cannot be deleted: %s", path, str(error))
+
+
+def warn_of_unused(newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:
+    """Warn if a script finds no last checkpoint, although a node has an emergency checkpoint."""
+    unused = [(*found, rank) for rank, found in newest_by_rank.items() if found and is_emergency(found[1])]
+    if unused:
+        step, path, rank = max(unused)
+        log.warning(
+            "No checkpoint is loaded, but the node of rank %d has an emergency checkpoint: %s at step %d. To resume"
+            " from it, pass its path on all nodes.",
+            rank,
+            path,
+            step,
+        )
 
 
 @contextmanager
@@ -112,7 +182,7 @@ def _locked(directory: str) -> Iterator[bool]:
             local.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(local, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            deadline = time.monotonic() + _LOCK_TIMEOUT
+            deadline = time.monotonic() + SHUTDOWN_TIMEOUT
             with suppress(OSError):  # a file system without locks
                 while not is_locked and time.monotonic() < deadline:
                     try:
@@ -121,35 +191,6 @@ def _locked(directory: str) -> Iterator[bool]:
                     except BlockingIOError:
                         time.sleep(0.02)
         yield is_locked
-
-
-@contextmanager
-def deferring_sigterm(stop: Callable[[], None]) -> Iterator[None]:
-    """Call ``stop`` on SIGTERM, and let the signal end the process only after the context, so that it can save.
-
-    A handler that the training script has installed stays in place.
-    """
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
-        yield
-        return
-    pid, received = os.getpid(), False
-
-    def handle(*_: object) -> None:
-        nonlocal received
-        if os.getpid() != pid:  # a forked worker has inherited the handler
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGTERM)
-        received = True
-        stop()
-
-    signal.signal(signal.SIGTERM, handle)
-    try:
-        yield
-    finally:
-        if signal.getsignal(signal.SIGTERM) is handle:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if received:
-            signal.raise_signal(signal.SIGTERM)
 
 
 class Stored(NamedTuple):

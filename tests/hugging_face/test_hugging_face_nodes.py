@@ -42,21 +42,21 @@ def train(folder, disks, resume=None, fault=None, independent=None, **settings):
 def test_the_surviving_node_finishes_the_run_and_keeps_its_replica_files(tmp_path, fault, independent, disks):
     train(tmp_path, "ab", fault=signal.Signals[fault], independent=independent)
     assert len(list(tmp_path.glob("a/out/*emergency*"))) == (fault != "SIGKILL")
-    assert "resume_from_checkpoint='out/last-emergency-" in logs_of(tmp_path, 1)
+    assert "resume_from_checkpoint='out/_last-emergency-" in logs_of(tmp_path, 1)
     shutil.rmtree(tmp_path / "a")
     [replica_file] = tmp_path.glob("b/out/checkpoint-4/**/rank_1.pt")
     for rank in train(tmp_path, disks, resume=True, independent=independent):
         assert rank["steps"] in ([7, 8, 9], [8, 9])
         assert rank["counts"] == (9, 9)
     assert list(tmp_path.glob(f"b/out/**/{replica_file.parent.name}/rank_1.pt"))
-    assert len(list(tmp_path.glob("b/out/*emergency*"))) == 1
+    assert not list(tmp_path.glob("b/out/*emergency*")), "a regular checkpoint has replaced it"
 
 
 @pytest.mark.long
 def test_a_single_replica_resumes_exactly(tmp_path):
     [unbroken] = train(tmp_path, "x")
     train(tmp_path, "a", fault=signal.SIGTERM)
-    [path] = tmp_path.glob("a/out/emergency-*")
+    [path] = tmp_path.glob("a/out/_emergency-*")
     [resumed] = train(tmp_path, "a", resume=str(path))
     assert resumed["steps"] == [7, 8, 9]
     assert_equal(resumed["state"], unbroken["state"])
@@ -66,7 +66,7 @@ def test_a_single_replica_resumes_exactly(tmp_path):
 def test_a_newer_checkpoint_on_another_node_gets_a_warning(tmp_path):
     train(tmp_path, "ab", fault=signal.SIGKILL)
     assert train(tmp_path, "ab", resume=True)[0]["steps"][0] == 5
-    assert "rank 1 has a newer checkpoint: out/last-emergency-" in logs_of(tmp_path, 0)
+    assert "rank 1 has a newer checkpoint: out/_last-emergency-" in logs_of(tmp_path, 0)
 
 
 @pytest.mark.long

@@ -104,7 +104,8 @@ def test_node_1_leads_the_next_run_after_node_0_is_lost(tmp_path, scheme, option
     path, step = emergency_in(tmp_path / "b/saved")
     assert STEPS <= step <= 2 * STEPS  # some schemes let rank 1 lag or run ahead within the epoch
     assert f"ckpt_path={str(path)!r}" in logs_of(tmp_path, 1)
-    for rank in train(tmp_path, "bc", **settings):
+    assert path.name.startswith("last-") == ("planted" not in logs_of(tmp_path, 1))
+    for rank in train(tmp_path, "bc", ckpt_path="last" if path.name.startswith("last-") else path, **settings):
         assert (rank["first"], rank["counts"]) == (step, (18, 18, 3))
 
 
@@ -119,7 +120,7 @@ def test_save_on_exception_works_with_min_replicas(tmp_path):
 def test_two_nodes_continue_with_the_samples_that_are_left(tmp_path, scheme, step):
     unbroken = train(tmp_path, "xy", scheme=scheme)
     train(tmp_path, "ab", at(step, fail, "on_before_backward", ranks=(1,)), scheme=scheme)
-    resumed = train(tmp_path, "bc", scheme=scheme)
+    resumed = train(tmp_path, "bc", scheme=scheme, ckpt_path=emergency_in(tmp_path / "b")[0])
     assert [rank["samples"] for rank in resumed] == [rank["samples"][step:] for rank in unbroken]
 
 

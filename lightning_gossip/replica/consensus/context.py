@@ -18,7 +18,7 @@ Callbacks may also replace weights around a validation. The replacements are und
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -110,8 +110,10 @@ class ConsensusContext:
 
     def before_exception_hooks(self) -> None:
         """End the context as far as possible after a failed validation, before callbacks restore their weights."""
-        self.mean.leave()
-        self.consensus.leave(final=False)
+        # An error of a failed device must not hide the cause. `after_end_hooks` tries again, and reports it.
+        with suppress(RuntimeError):
+            self.mean.leave()
+            self.consensus.leave(final=False)
 
     @contextmanager
     def replica(self) -> Iterator[None]:

@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
 
+from lightning_gossip.coordination.faults import TERMINATED
+from lightning_gossip.exchange.failure import logging_errors
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.saves.disk import KEY
-from lightning_gossip.saves.emergency import EmergencyCheckpoint, save_after
+from lightning_gossip.saves.emergency import EMERGENCY, EmergencyCheckpoints
 from lightning_gossip.trainer.checkpoints.directory import NodeDirectory, saving_callback
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
 from lightning_gossip.trainer.epochs.samplers import ResumedBatches
 from lightning_gossip.trainer.epochs.shares import BatchDistribution
 from lightning_gossip.trainer.internals import interruptions, loaders
-from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl
+from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, pl
+from lightning_gossip.trainer.internals.swapped_weights import SwappedWeights
 from lightning_gossip.trainer.run_strategy import RunStrategy
-
-log = logging.getLogger(__name__)
-
-EMERGENCY = "emergency"
-"""Key that marks this package's entry in an emergency checkpoint."""
 
 
 class EmergencySaver:
-    """Saves this rank's replica when ``fit`` ends on an exception, if the Trainer has a ``ModelCheckpoint``.
+    """Connects Lightning to :meth:`Run.abort`, which saves if the Trainer has a ``ModelCheckpoint``.
+
+    Callbacks may restore weights in ``on_exception``, so the replica is saved after these hooks. They may also be slow
+    or fail, so the other ranks are notified before them.
 
     Args:
         strategy: the strategy.
@@ -38,44 +39,86 @@ class EmergencySaver:
 
     def __init__(self, strategy: RunStrategy, directory: NodeDirectory, entry: Callable[[], dict[str, Any]]) -> None:
         self._strategy, self._directory, self._entry = strategy, directory, entry
-        self._counts_as_last = False
+        self._files: EmergencyCheckpoints | None = None
+        self._swapped: SwappedWeights | None = None
 
-    def begin_fit(self, trainer: pl.Trainer, resumes_emergency: bool) -> None:
-        """Prepare a ``fit``, which may resume from an emergency checkpoint."""
-        options, batches = self._strategy.options, self._strategy.batches
-        # A single node has all regular checkpoints, from which `ckpt_path="last"` resumes bit for bit.
-        self._counts_as_last = trainer.num_nodes > 1 or resumes_emergency
-        interruptions.handle_missed_exceptions(
-            trainer, self._strategy.running.closing, self.save, options.start_method == "popen" or options.elastic
-        )
-        if resumes_emergency and batches is not None:
-            batches.skip_trained_batches(partial(_is_positioned, trainer, batches))
-
-    def save(self, error: BaseException) -> None:
-        """Save the checkpoint after ``error``, without collectives."""
-        run, trainer = self._strategy.current_run, self._strategy.trainer
-        if run is None or trainer is None or not run.has_begun or (callback := saving_callback(trainer)) is None:
-            return
-        if sharded_layers(self._strategy.module):
-            log.warning("No emergency checkpoint was saved: gathering a sharded model needs all ranks of its replica.")
-            return
-        with changed(run.membership, failed=True):  # the strategy's collectives in hooks then return at once
-            save_after(error, self._strategy.module, partial(self._write, trainer, callback))
-
-    def _write(self, trainer: pl.Trainer, callback: ModelCheckpoint) -> None:
+    def begin_fit(self, trainer: pl.Trainer, path: str, entry: Mapping[str, Any]) -> None:
+        """Prepare a ``fit`` that resumes from the checkpoint at ``path`` with this ``entry``, if they are not empty."""
         strategy = self._strategy
+        strategy.running.closing.callback(self._end_fit)
+        if trainer.checkpoint_callbacks and not sharded_layers(strategy.module):
+            self._swapped = SwappedWeights(trainer, strategy.running.closing)
+        if (callback := saving_callback(trainer)) is not None:
+            self._files = EmergencyCheckpoints(
+                directory=partial(self._directory.path, trainer, callback),
+                how_to_resume="trainer.fit(..., ckpt_path={!r})".format,
+                suffix=callback.FILE_EXTENSION,
+                prefers_regular=trainer.num_nodes == 1,
+            )
+            self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
+        if EMERGENCY in entry and strategy.batches is not None:
+            strategy.batches.skip_trained_batches(partial(_is_positioned, trainer, strategy.batches))
+
+    def _end_fit(self) -> None:
+        self._files = self._swapped = None
+
+    def note_regular(self, path: str, disk: PluginDisk) -> None:
+        """Note a regular checkpoint of the current step, from which training can resume."""
+        strategy = self._strategy
+        strategy.running.failure.note_checkpoint()
+        # only the writer learns when an asynchronous plugin has finished
+        if self._files is not None and (strategy.is_global_zero or not disk.writes_later):
+            disk.after_writing(partial(self._files.note_regular, path, strategy.module.global_step))
+
+    def before_hooks(self, error: BaseException) -> None:
+        """Notify the other ranks, and prepare the module for ``on_exception`` hooks that save it."""
+        self._report(error)
+        run, is_healthy = self._strategy.running, False
+        with logging_errors("The replica could not be restored"):
+            if self._swapped is not None:
+                self._swapped.swap_back()
+            if run.context is not None:
+                run.context.before_exception_hooks()
+            is_healthy = not run.damaged_tensors()
+        if not is_healthy:
+            interruptions.skip_saves_on_exception(self._strategy.module.trainer, run.closing)
+
+    def abort(self, error: BaseException, end_evaluation: Callable[[], None]) -> None:
+        """Run the rest of the failure path, after the ``on_exception`` hooks."""
+        self._report(error)
+        write = None if self._files is None else partial(self._save, self._files)
+        self._strategy.running.abort(error, write, partial(self._restore, end_evaluation))
+
+    def _report(self, error: BaseException) -> None:
+        if isinstance(error, SIGTERMException) and not error.code:  # Lightning's exception has the exit code 0
+            error.code = TERMINATED
+        launcher: Any = self._strategy.launcher
+        launches = isinstance(launcher, _SubprocessScriptLauncher) and bool(launcher.procs)
+        failure = self._strategy.running.failure
+        failure.report(error, spreads_signals=True, launches=launches)
+        if launches and failure.others_continue:
+            launcher.left = True
+
+    def _restore(self, end_evaluation: Callable[[], None]) -> str:
+        if (swapped := self._swapped) is None:
+            end_evaluation()
+            return ""
+        swapped.swap_back()  # again, because a subclass may swap in its own `on_exception`
+        end_evaluation()
+        swapped.leave_eval_mode()
+        return "" if swapped.are_restored() else "a hook has replaced the weights for the interrupted validation"
+
+    def _save(self, files: EmergencyCheckpoints, salvage: Salvage) -> None:
+        strategy, trainer = self._strategy, self._strategy.module.trainer
         checkpoint = interruptions.dump_interrupted(trainer)
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
             position = {} if strategy.batches is None else strategy.batches.local_state()
-        checkpoint[KEY] = self._entry() | position | {EMERGENCY: True}
-        EmergencyCheckpoint(
-            directory=self._directory.path(trainer, callback),
-            run_id=strategy.running.id,
-            how_to_resume="trainer.fit(..., ckpt_path={!r})".format,
-            suffix=callback.FILE_EXTENSION,
-            counts_as_last=self._counts_as_last,
-        ).save(trainer.global_step, partial(PluginDisk(strategy.checkpoint_io).write, checkpoint))
+
+        def write(path: str, entry: dict[str, Any]) -> None:
+            PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)
+
+        files.save(salvage, trainer.global_step, write)
 
 
 def _is_positioned(trainer: pl.Trainer, batches: BatchDistribution) -> bool:

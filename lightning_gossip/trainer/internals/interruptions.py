@@ -6,46 +6,49 @@ Written for, and tested with, lightning 2.6.6.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from lightning_gossip.trainer.internals import counters, loaders
-from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import around
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl
+from lightning_gossip.trainer.internals.patches import after, around, patch
 
 
-def handle_missed_exceptions(
-    trainer: pl.Trainer, closing: ExitStack, handle: Callable[[BaseException], None], has_hooks: bool
-) -> None:
-    """Call ``handle`` with an exception of the training loop if ``Strategy.on_exception`` will not get it.
-
-    Args:
-        trainer: the Trainer, in ``fit``.
-        closing: removes the patches.
-        handle: receives the exception.
-        has_hooks: whether this process runs ``on_exception`` hooks. If one of them raises, Lightning skips the rest.
-    """
+def handle_failing_hooks(trainer: pl.Trainer, closing: ExitStack, handle: Callable[[], None]) -> None:
+    """Call ``handle`` if an ``on_exception`` hook raises: Lightning then skips the strategy's hook and the teardown."""
 
     def guarded(hook: Callable[..., None], *args: Any) -> None:
         try:
             hook(*args)
         except BaseException:
-            handle(args[-1])
+            handle()
             raise
 
-    def run(own: Callable[[], None]) -> None:
-        try:
-            own()
-        except BaseException as error:
-            if has_hooks:
-                for callback in counters.callbacks_of(trainer, pl.Callback):
-                    around(closing, callback, "on_exception", guarded)
-            else:
-                handle(error)
-            raise
+    for owner in (*counters.callbacks_of(trainer, pl.Callback), vars(trainer).get("datamodule")):
+        if owner is not None:
+            around(closing, owner, "on_exception", guarded)
 
-    around(closing, trainer.fit_loop, "run", run)
+
+def skip_saves_on_exception(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Keep Lightning's checkpoint callbacks from saving in ``on_exception``, where they replace earlier files."""
+    for saver in counters.callbacks_of(trainer, ModelCheckpoint):
+        patch(closing, saver, "_should_save_on_exception", lambda trainer: False)
+    for callback in counters.callbacks_of(trainer, pl.callbacks.OnExceptionCheckpoint):
+        patch(closing, callback, "on_exception", lambda *args: None)
+
+
+@contextmanager
+def filtering_last_checkpoints(trainer: pl.Trainer, keep: Callable[[set[str]], set[str]]) -> Iterator[None]:
+    """Filter the candidates for ``ckpt_path="last"``, of which Lightning takes the one that was written last.
+
+    Lightning chooses before it calls any hook of the strategy.
+    """
+    with ExitStack() as choosing:
+        for saver in counters.callbacks_of(trainer, ModelCheckpoint):
+            around(choosing, saver, "_find_last_checkpoints", lambda find, trainer: keep(find(trainer)))
+        after(choosing, trainer._checkpoint_connector, "_select_ckpt_path", choosing.close)
+        yield
 
 
 def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
@@ -84,6 +87,11 @@ def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
 
 def _set_all(tracker: dict[str, int], value: int) -> None:
     tracker.update(dict.fromkeys(tracker, value))
+
+
+def resumed_step(trainer: pl.Trainer) -> int:
+    """Return the ``global_step`` of the loaded checkpoint, before Lightning has restored the loops; 0 without one."""
+    return int(trainer._checkpoint_connector._loaded_checkpoint.get("global_step", 0))
 
 
 def skip_trained_batches(trainer: pl.Trainer, is_positioned: Callable[[], bool]) -> None:

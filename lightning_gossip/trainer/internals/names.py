@@ -61,6 +61,7 @@ RunningStage = pl.trainer.states.RunningStage
 CombinedLoader = pl.utilities.CombinedLoader
 MisconfigurationException = pl.utilities.exceptions.MisconfigurationException
 SIGTERMException = pl.utilities.exceptions.SIGTERMException
+_TunerExitException = pl.utilities.exceptions._TunerExitException
 is_overridden = pl.utilities.model_helpers.is_overridden
 rank_zero_info = pl.utilities.rank_zero.rank_zero_info
 rank_zero_only = pl.utilities.rank_zero.rank_zero_only

@@ -1,0 +1,104 @@
+"""Why a rank stops early, what it tells the other ranks, and whether its replica can still be trusted."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from lightning_gossip.coordination.elastic.members import LEFT
+from lightning_gossip.coordination.faults import TERMINATED, is_external, signal_of
+from lightning_gossip.coordination.stop import RECEIVED, RunStopped
+from lightning_gossip.host.signals import Signals
+from lightning_gossip.membership.fixed import Membership
+
+log = logging.getLogger(__name__)
+
+_UPDATING = (
+    "torch.optim.",
+    *(f"lightning_gossip.{name}." for name in ("compression", "exchange", "parameter_server", "replica", "rules")),
+)
+"""Modules that change weights or optimizer state, one tensor after another."""
+
+_KNOWN = ("torch.optim.", "lightning_gossip.", "lightning.", "pytorch_lightning.")
+
+
+class Failure:
+    """The first stages of :meth:`~lightning_gossip.exchange.run.Run.abort`, which do not use the device.
+
+    Args:
+        membership: of this rank.
+
+    Attributes:
+        signals: handles SIGTERM.
+        others_continue: whether the run continues without this rank.
+    """
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.signals = Signals(lambda: membership.coordinator.stop_locally("SIGTERM", f"{RECEIVED} SIGTERM"))
+        self.others_continue = self._is_reported = False
+        self._own_doubt = ""
+        self._saved_changes = 0  # the length of the members' log at the last regular checkpoint
+
+    def follows_sigterm(self, error: BaseException) -> bool:
+        """Whether ``error`` comes from a DataLoader after SIGTERM, which has then killed its workers too."""
+        return self.signals.received_sigterm and any(name.startswith("torch.utils.data.") for name in _modules(error))
+
+    def report(self, error: BaseException, spreads_signals: bool = False, launches: bool = False) -> None:
+        """Shield this process from signals, and tell the other ranks why it stops. Only the first call counts.
+
+        Args:
+            error: the exception on which this rank ends.
+            spreads_signals: whether ranks that stop because of a signal to this one raise that signal's exception.
+            launches: whether this process has launched other ranks, so that SIGTERM is meant for the whole run.
+        """
+        if self._is_reported:
+            return
+        self.signals.shield()
+        if self.follows_sigterm(error):
+            error = SystemExit(TERMINATED)
+        self._is_reported, self._own_doubt = True, _doubt_after(error)
+        received = signal_of(error) if spreads_signals or self._membership.elastic else None
+        with logging_errors("The other ranks could not be notified"):
+            self.others_continue = self._membership.fail(error, received, launches and received == "SIGTERM")
+
+    def note_checkpoint(self) -> None:
+        """Note a regular checkpoint. Earlier exceptions of other ranks cast the same doubt on it as on this replica."""
+        self._saved_changes = len(self._membership.coordinator.changes)
+
+    def doubt(self) -> str:
+        """Return why the replica may be worse than the last regular checkpoint; empty if nothing suggests that.
+
+        A script often raises because the model has diverged, and that may have spread to the other replicas.
+        """
+        coordinator = self._membership.coordinator
+        if self._own_doubt:
+            return self._own_doubt
+        if (stop := coordinator.stopped) is not None and not stop.is_external:
+            return str(stop)
+        left = (change for change in coordinator.changes[self._saved_changes :] if change.kind == LEFT)
+        return next((str(change) for change in left if not change.cause.startswith(RECEIVED)), "")
+
+
+@contextmanager
+def logging_errors(consequence: str) -> Iterator[None]:
+    """Log an error in a stage of the failure path, so that it neither hides the cause nor skips the next stage."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - devices, file systems and the script's hooks raise anything
+        log.error("%s: %s: %s", consequence, type(error).__name__, str(error))
+
+
+def _doubt_after(error: BaseException) -> str:
+    if not (is_external(error) or isinstance(error, RunStopped)):
+        return f"this rank raised {type(error).__name__}"
+    # Ctrl-C raises at any line. The innermost frame decides, because optimizers call the forward pass as a closure.
+    known = [name for name in _modules(error) if name.startswith(_KNOWN)]
+    is_torn = signal_of(error) and known and known[-1].startswith(_UPDATING)
+    return "the signal interrupted an update of the weights" if is_torn else ""
+
+
+def _modules(error: BaseException) -> list[str]:
+    return [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]

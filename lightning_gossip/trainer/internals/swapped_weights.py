@@ -1,0 +1,61 @@
+"""Weights that callbacks have swapped into the module for a validation, when an exception interrupts it.
+
+Lightning then skips the hooks that would swap them back. Calling those hooks here would log and act on partial results.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.replica.tensors import elements
+from lightning_gossip.trainer.internals.counters import callbacks_of
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.internals.patches import after, before, original
+
+
+class SwappedWeights:
+    """Undoes the swap of Lightning's ``WeightAveraging``, and detects those of other code; creating it installs it."""
+
+    def __init__(self, trainer: pl.Trainer, closing: ExitStack) -> None:
+        self._module, self._loop = trainer.lightning_module, trainer.fit_loop.epoch_loop.val_loop
+        self._swapped: list[pl.callbacks.WeightAveraging] = []
+        self._sums: list[Tensor] | None = None  # of the weights before the current validation
+        for callback in callbacks_of(trainer, pl.callbacks.WeightAveraging):
+            after(closing, callback, "_swap_models", partial(self._note_swap, callback))
+        before(closing, self._loop, "_on_evaluation_start", self._begin_validation)
+        after(closing, self._loop, "_on_evaluation_model_train", self._end_validation)
+
+    def swap_back(self) -> None:
+        """Give each ``WeightAveraging`` callback its average back."""
+        for callback in self._swapped[::-1]:
+            callback._swap_models(self._module)
+
+    def leave_eval_mode(self) -> None:
+        """Restore the modes of the layers, because LoRA layers may have merged their weights in ``eval()``."""
+        if self._sums is not None:
+            original(self._loop, "_on_evaluation_model_train")()
+
+    def are_restored(self) -> bool:
+        """Whether the module has the weights that it had before the interrupted validation, if there is one."""
+        return self._sums is None or all(map(torch.equal, self._sums, self._sum_weights()))
+
+    def _note_swap(self, callback: pl.callbacks.WeightAveraging) -> None:
+        if callback in self._swapped:
+            self._swapped.remove(callback)
+        else:
+            self._swapped.append(callback)
+
+    def _begin_validation(self) -> None:
+        self._sums = None if self._module.trainer.sanity_checking else self._sum_weights()
+
+    def _end_validation(self) -> None:
+        self._sums = None
+
+    def _sum_weights(self) -> list[Tensor]:
+        """Return a checksum of each trained tensor. They stay on the device, so that nothing waits for them."""
+        trained = (elements(parameter) for parameter in self._module.parameters() if parameter.requires_grad)
+        return [data.sum() for data in trained if data is not None and data.dtype.itemsize > 1]

@@ -1,0 +1,73 @@
+"""Calls of the Trainer in a rank's process: what happens between an exception and ``Strategy.on_exception``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from lightning_gossip.coordination.stop import DeclaredLost, RunStopped
+from lightning_gossip.exchange.failure import logging_errors
+from lightning_gossip.host.shutdown import announcing_save
+from lightning_gossip.trainer.checkpoints.directory import without_worse_emergencies
+from lightning_gossip.trainer.internals import interruptions
+from lightning_gossip.trainer.internals.hooks import is_fitting
+from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException
+
+
+def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> Any:
+    """Call a function of the Trainer, and make sure that an exception reaches the run's failure path.
+
+    Args:
+        function: the call.
+        trainer: the Trainer; None if a script uses the launcher by itself.
+        has_hooks: whether Lightning calls ``on_exception`` and ``teardown`` in this process. It does not in the
+            processes of spawn and fork.
+    """
+    if trainer is None:
+        return function()
+    strategy = trainer.strategy
+    try:
+        with interruptions.filtering_last_checkpoints(trainer, without_worse_emergencies):
+            return _rerun_after_loss(function, trainer)
+    except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded
+        raise
+    except BaseException as error:
+        if (run := strategy.current_run) is not None:
+            strategy.checkpoints.emergency.before_hooks(error)
+            run.closing.enter_context(announcing_save())
+            if has_hooks:
+                interruptions.handle_failing_hooks(trainer, run.closing, partial(_end, strategy, error))
+        if not has_hooks:
+            _end(strategy, error)
+        raise
+
+
+def _end(strategy: Any, error: BaseException) -> None:
+    strategy.on_exception(error)
+    if strategy.current_run is not None:
+        with logging_errors("The run could not be closed"):
+            strategy.current_run.closing.close()
+
+
+def _rerun_after_loss(function: Callable[[], Any], trainer: Any) -> Any:
+    """Repeat the call if the other ranks declare this process lost during a ``fit``."""
+    while True:
+        try:
+            return _raising_cause(function, trainer)
+        except DeclaredLost as lost:
+            if not is_fitting(trainer):
+                raise
+            trainer.strategy.release_for_rejoin(lost, trainer)
+
+
+def _raising_cause(function: Callable[[], Any], trainer: Any) -> Any:
+    """Replace an exception that only follows from SIGTERM, or from the loss of a rank of this replica."""
+    try:
+        return function()
+    except Exception as error:
+        if (run := trainer.strategy.current_run) is not None and run.failure.follows_sigterm(error):
+            raise SIGTERMException from error
+        if is_fitting(trainer) and not isinstance(error, RunStopped):
+            trainer.strategy.check_replica(error)
+        raise
