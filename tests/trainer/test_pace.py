@@ -1,7 +1,6 @@
 """Which ranks with fixed shares pause for others."""
 
 import math
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -24,41 +23,36 @@ def test_no_rank_pauses_for_one_that_does_not_hold_up_the_epoch(other):
 class SimulatedRank:
     """The membership, the coordinator and the clock of one of two ranks."""
 
-    replica_size, waiting = 1, nullcontext
-
     def __init__(self, rank, values):
         self.place, self.values = SimpleNamespace(rank=rank), values
-        self.coordinator = self.latest_values = self.front_end = self
+        self.coordinator = self.latest_values = self
         self.read_at, self.batches, self.pace = 0.0, 0, pace.Pace(self)
 
     def swap(self, name, value):
         self.values[self.place.rank, name] = value
         return [value for (rank, key), value in self.values.items() if key == name and rank != self.place.rank]
 
-    def wait(self, event, until):
-        self.read_at = until
 
-
-def seconds_of_ranks(monkeypatch, duration):
+def seconds_of_ranks(duration):
     """Return when each rank ends 600 batches that last ``duration(rank, batch)``."""
     values = {}
     ranks = [SimulatedRank(rank, values) for rank in range(2)]
-    monkeypatch.setattr(pace, "time", SimpleNamespace(monotonic=lambda: rank.read_at))
     while training := [each for each in ranks if each.batches < 600]:
         rank = min(training, key=lambda each: each.read_at)
-        rank.pace.before_batch(rank.batches, 600)
+        rank.read_at += rank.pace.pause_for(rank.batches, 600, rank.read_at)
+        rank.pace.begin_batch(rank.read_at)
         rank.read_at += duration(rank.place.rank, rank.batches)
         rank.batches += 1
     return [each.read_at for each in ranks]
 
 
-def test_equal_ranks_do_not_pause_for_each_others_slow_spells(monkeypatch):
-    seconds = seconds_of_ranks(monkeypatch, lambda rank, batch: 0.3 if batch % 60 // 10 == 2 + 3 * rank else 0.1)
+def test_equal_ranks_do_not_pause_for_each_others_slow_spells():
+    seconds = seconds_of_ranks(lambda rank, batch: 0.3 if batch % 60 // 10 == 2 + 3 * rank else 0.1)
     assert seconds == pytest.approx([80, 80])
 
 
 @pytest.mark.parametrize("since", [0, 300])
-def test_a_fast_rank_ends_with_one_that_stays_slow(monkeypatch, since):
-    fast, slow = seconds_of_ranks(monkeypatch, lambda rank, batch: 0.3 if rank and batch >= since else 0.1)
+def test_a_fast_rank_ends_with_one_that_stays_slow(since):
+    fast, slow = seconds_of_ranks(lambda rank, batch: 0.3 if rank and batch >= since else 0.1)
     assert slow == pytest.approx(180 - 0.2 * since)
     assert fast == pytest.approx(slow, abs=1)

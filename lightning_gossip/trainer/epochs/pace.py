@@ -52,17 +52,26 @@ class Pace:
         if self._membership.place.rank % self._membership.replica_size:
             self._latest.swap("waits for the first rank of its replica", 1)  # values are read once all ranks have one
             return
-        if self._began is not None:
-            self._durations.append(time.monotonic() - self._began)
-            seconds = statistics.median(self._durations) * length
-            done, paces = self._latest.swap("share done", batches / length), self._latest.swap("share takes", seconds)
-            age = min(time.monotonic() - self._latest.read_at, 2 * POLL) + POLL / 2 + max([0, *paces]) / length / 2
-            if ahead := lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))):
-                pause = min(ahead, 2 * max(paces) / length)
-                with self._membership.front_end.waiting():
-                    self._membership.coordinator.wait(threading.Event(), time.monotonic() + pause)
-                self._paused += pause
-        self._began = time.monotonic()
+        if pause := self.pause_for(batches, length, time.monotonic()):
+            with self._membership.front_end.waiting():
+                self._membership.coordinator.wait(threading.Event(), time.monotonic() + pause)
+            self._paused += pause
+        self.begin_batch(time.monotonic())
+
+    def begin_batch(self, now: float) -> None:
+        """Note that a batch begins, after any pause."""
+        self._began = now
+
+    def pause_for(self, batches: int, length: float, now: float) -> float:
+        """Publish this rank's progress, and return the seconds to pause before its next batch."""
+        if self._began is None:
+            return 0.0
+        self._durations.append(now - self._began)
+        seconds = statistics.median(self._durations) * length
+        done, paces = self._latest.swap("share done", batches / length), self._latest.swap("share takes", seconds)
+        slowest_batch = max([0, *paces]) / length
+        age = min(now - self._latest.read_at, 2 * POLL) + POLL / 2 + slowest_batch / 2
+        return min(lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))), 2 * slowest_batch)
 
     def end_share(self) -> float:
         """Hold no rank back until the next batch; return the seconds of pauses since the last call."""
