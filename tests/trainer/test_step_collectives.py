@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-import time
+import multiprocessing
 from datetime import timedelta
+from itertools import chain, repeat
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
 from helpers.load_balancing import Walk, alike, batches, downpour, train
-from helpers.waiting import SOON
+from helpers.waiting import LIMIT, TIMEOUT
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor, nn
 
 from lightning_gossip import ElasticGossipStrategy
+from lightning_gossip.trainer.epochs import step_collectives
 
 pytestmark = pytest.mark.forks
+
+SECONDS = int(TIMEOUT.total_seconds())
 
 
 class Contrastive(Walk):
@@ -72,6 +77,27 @@ class Probe(Callback):
         self.layer = None
 
 
+class FallsBehind(Callback):
+    """Holds rank 0 at the end of the batch ``after``, until rank 1 begins the batch ``until``."""
+
+    def __init__(self, after: int, until: int) -> None:
+        self.after, self.until, self.is_behind = after, until, multiprocessing.Event()
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
+        if (trainer.global_rank, batch_idx) == (1, self.until):
+            self.is_behind.set()
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
+        if (trainer.global_rank, batch_idx) == (0, self.after):
+            assert self.is_behind.wait(LIMIT)
+
+
+def let_the_wait_last(monkeypatch: pytest.MonkeyPatch, seconds: int) -> None:
+    """Replace the clock that times a stalled collective. It stops halfway, so a rank that gives up early says so."""
+    readings = chain([0, seconds / 2, seconds / 2], repeat(seconds + 0.25))
+    monkeypatch.setattr(step_collectives, "time", SimpleNamespace(monotonic=lambda: 1000 + next(readings)))
+
+
 def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(asynchronous=True, dealt=True, start_method="fork", **kwargs)
 
@@ -96,13 +122,12 @@ def test_ranks_with_collectives_in_their_steps_get_equal_numbers_of_batches(
 
 @pytest.mark.long
 @pytest.mark.parametrize("own_group", [False, True])
-def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path: Path, own_group: bool) -> None:
-    begin = time.monotonic()
-    strategy = downpour(timeout=timedelta(seconds=3))
-    expected = r"Rank 1 waited 3 s .*`batch_idx` \d+ for rank 0, which has no batches left .*`dealt=False`"
+def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path, monkeypatch, own_group):
+    let_the_wait_last(monkeypatch, SECONDS)
+    strategy, module = downpour(timeout=timedelta(seconds=SECONDS)), Contrastive(10, own_group, 120)
+    expected = rf"Rank 1 waited {SECONDS} s .*`batch_idx` 30 for rank 0, which has no batches left .*`dealt=False`"
     with pytest.raises(Exception, match=expected):
-        train(tmp_path, Contrastive(10, own_group, 120, (0.1, 0.01)), strategy, devices=2, max_epochs=1)
-    assert time.monotonic() - begin < SOON
+        train(tmp_path, module, strategy, devices=2, max_epochs=1, callbacks=[FallsBehind(20, 30)])
 
 
 @pytest.mark.cases("downpour")
@@ -114,10 +139,10 @@ def test_ranks_with_collectives_in_callbacks_get_equal_numbers_of_batches(tmp_pa
 
 # not a hang guard
 @pytest.mark.parametrize("group", [None, pytest.param(timedelta(seconds=5), marks=pytest.mark.long)])
-def test_a_callback_that_waits_for_a_rank_without_batches_raises_an_error(tmp_path: Path, group: Any) -> None:
-    """A group's own timeout starts before the reported wait: rank 0 first ends its batches, and both ranks poll."""
-    timeout, waited = (2, "2") if group is None else (30, "[1-5]")
-    probe, strategy = Probe(5, group), asynchronous(timeout=timedelta(seconds=timeout))
-    expected = rf"Rank 1 waited {waited} s .*`batch_idx` \d+ for rank 0, which has no batches left"
+def test_a_callback_that_waits_for_a_rank_without_batches_raises_an_error(tmp_path, monkeypatch, group):
+    """The wait ends after the strategy's timeout, or earlier after that of the callback's own group."""
+    let_the_wait_last(monkeypatch, waited := SECONDS if group is None else group.seconds)
+    strategy = asynchronous(timeout=timedelta(seconds=SECONDS))
+    expected = rf"Rank 1 waited {waited} s .*`batch_idx` 15 for rank 0, which has no batches left"
     with pytest.raises(Exception, match=expected):
-        train(tmp_path, Walk(60, (0.1, 0.01)), strategy, devices=2, max_epochs=1, callbacks=[probe])
+        train(tmp_path, Walk(60), strategy, devices=2, max_epochs=1, callbacks=[Probe(5, group), FallsBehind(10, 15)])
