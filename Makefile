@@ -7,7 +7,7 @@ SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))
 PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/null && echo $$python && break; done)
 # nproc would print OMP_NUM_THREADS. macOS has only getconf, which also counts cores that a container may not use.
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
-IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist load --maxschedchunk 1
+IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 MINUTES ?= 60
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine

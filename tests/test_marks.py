@@ -39,6 +39,13 @@ def test_programs_run_before_forks_and_forks_before_threads_and_none_of_them_twi
     assert collect(source, "-m", "not processes") == ["test_slow"]
 
 
+def test_the_tests_that_may_start_interpreters_share_one_worker(collect):
+    marks = ["device", "forks", "launches", "processes", "slow"]
+    source = "\n".join(f"@pytest.mark.{mark}\ndef test_{mark}(): pass" for mark in marks)
+    source += "\n@pytest.mark.forks\n@pytest.mark.launches\ndef test_both(): pass"
+    assert collect(source, "-m", "xdist_group") == ["test_launches", "test_both", "test_processes"]
+
+
 @pytest.mark.parametrize("on_linux", [True, False])
 def test_what_needs_linux_is_skipped_elsewhere(collect, monkeypatch, on_linux):
     monkeypatch.setattr(suites, "ON_LINUX", on_linux)

@@ -51,6 +51,7 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, pe
 
 
 @pytest.mark.soak
+@pytest.mark.launches
 def test_a_model_of_hugging_face_learns_as_a_user_starts_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RES_OPTIONS")  # the download needs the name lookups that conftest.py turns off
     options = "--devices 2 --text-bytes 8000 --context 32 --batch-size 4"

@@ -201,6 +201,7 @@ def test_an_automatic_period_takes_batches_on_demand_unless_shares_are_given(
         ("elastic-gossip", True),
     ],
 )
+@pytest.mark.launches
 def test_a_run_from_the_command_line(
     tmp_path: Path, strategy: str, as_a_user: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from helpers.ports import free_port
 from helpers.waiting import LIMIT
 
 # As a user starts them, the two runs of the Fabric loop take 80 s on two idle cores, which four tests share.
-pytestmark = [pytest.mark.forks]
+pytestmark = [pytest.mark.forks, pytest.mark.launches]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RUN = pytest.mark.parametrize("as_a_user", [False, pytest.param(True, marks=pytest.mark.soak)])

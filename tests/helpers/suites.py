@@ -36,6 +36,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if has(item, "forks") or has(item, "launches"):
             item.add_marker(pytest.mark.processes)
             item.add_marker(pytest.mark.linux)
+        if starts_interpreters(item):
+            item.add_marker(pytest.mark.xdist_group("interpreters"))
         if has(item, "linux") and not ON_LINUX:
             item.add_marker(pytest.mark.skip(reason="needs Linux"))
         tests[item.nodeid.partition("[")[0]].append(item)
@@ -65,6 +67,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def has(item: pytest.Item, mark: str) -> bool:
     return item.get_closest_marker(mark) is not None
+
+
+def starts_interpreters(item: pytest.Item) -> bool:
+    """Whether a test may start Python. One worker runs all such tests, because their imports starve each other."""
+    return has(item, "launches") or (has(item, "processes") and not has(item, "forks"))
 
 
 def suite_of(item: pytest.Item) -> str:

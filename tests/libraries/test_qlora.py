@@ -21,7 +21,13 @@ trl = pytest.importorskip("trl")
 peft = pytest.importorskip("peft")
 pytest.importorskip("bitsandbytes")
 
-pytestmark = [pytest.mark.forks, pytest.mark.faults, pytest.mark.soak, pytest.mark.timeout(9 * LIMIT)]
+pytestmark = [
+    pytest.mark.forks,
+    pytest.mark.launches,
+    pytest.mark.faults,
+    pytest.mark.soak,
+    pytest.mark.timeout(9 * LIMIT),
+]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAGE = Path(__file__).parents[2] / "docs" / "howto" / "other_trainers.md"

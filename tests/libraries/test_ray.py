@@ -20,6 +20,7 @@ from benchmarks.faults import ray_nodes
 pytestmark = [
     pytest.mark.soak,
     pytest.mark.forks,
+    pytest.mark.launches,
     pytest.mark.faults,
     pytest.mark.skipif(not find_spec("ray"), reason="needs the extra `ray`"),
 ]

@@ -23,7 +23,7 @@ from one_port import FIT, JOIN, LOOP, SECRET, Command
 
 from lightning_gossip.tools.run.tunnels import ports_at
 
-pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults]
+pytestmark = [pytest.mark.forks, pytest.mark.launches, pytest.mark.long, pytest.mark.faults]
 
 PLACE = "203.0.113.1:40022"
 

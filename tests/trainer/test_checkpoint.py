@@ -197,6 +197,7 @@ for path in sys.argv[1:]:
 
 
 @pytest.mark.long
+@pytest.mark.launches
 def test_the_checkpoint_loads_without_this_package_and_gives_the_validated_metric(tmp_path: Path) -> None:
     """This also holds if a callback keeps its own average."""
     validated = []

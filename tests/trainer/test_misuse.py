@@ -121,6 +121,7 @@ def test_a_single_rank_exchanges_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.launches
 def test_two_runs_on_one_port(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(
@@ -143,6 +144,7 @@ def test_two_runs_on_one_port(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.launches
 def test_a_store_on_a_port_that_is_taken() -> None:
     with socket.socket() as other:
         other.bind(("0.0.0.0", 0))

@@ -66,6 +66,7 @@ class Own(Recorder):
     ("name", "start_method"),
     [("elastic", "fork"), ("elastic", "forkserver"), ("elastic", "spawn"), ("downpour", "forkserver")],
 )
+@pytest.mark.launches
 def test_ranks_train_parameters_of_their_own(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, start_method: Any, shared: bool
 ) -> None:

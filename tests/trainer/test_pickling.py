@@ -92,6 +92,7 @@ class Writes(Callback):
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(3))
 @pytest.mark.filterwarnings("ignore:Attribute .* is already saved")
+@pytest.mark.launches
 def test_modules_metrics_and_callbacks_can_be_pickled_during_training(tmp_path: Path, number: int) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", "last", monitor=None)
     by_steps = ModelCheckpoint(tmp_path / "by_steps", every_n_train_steps=5)
@@ -107,6 +108,7 @@ def test_modules_metrics_and_callbacks_can_be_pickled_during_training(tmp_path: 
 
 
 @pytest.mark.soak
+@pytest.mark.launches
 def test_a_spawned_loader_worker_can_use_a_method_of_the_module(tmp_path: Path) -> None:
     class Loads(Callback):
         def on_train_start(self, trainer: Any, pl_module: Any) -> None:

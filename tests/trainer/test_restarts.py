@@ -39,6 +39,7 @@ def test_a_restarted_training_equals_an_unbroken_one(tmp_path: Path) -> None:
         ("Downpour", (*RAISED, "--min-replicas", 1)),
     ],
 )
+@pytest.mark.launches
 def test_every_strategy_finishes_after_a_restart(tmp_path: Path, strategy: str, options: tuple[Any, ...]) -> None:
     ranks = run_attempts(tmp_path, "restarted.py", "--strategy", strategy, *options, as_a_user=True)
     assert_both_finished(ranks)

@@ -19,7 +19,7 @@ from helpers.waiting import LIMIT, until
 
 from benchmarks.shared.namespaces import NetworkUnavailable
 
-pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults]
+pytestmark = [pytest.mark.forks, pytest.mark.launches, pytest.mark.long, pytest.mark.faults]
 
 NODES, ROUTERS = (0, 1, 2), {1: 3, 2: 4}
 WHERE = {"# on every node": NODES, "# on node 0": (0,), "# on nodes 1 and 2": (1, 2)}
