@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from helpers.slow_ranks import StepGate
 from helpers.threaded_ranks import Rank, run_ranks
 from helpers.waiting import LIMIT
 from torch.distributed import HashStore
@@ -245,9 +246,9 @@ class SlowStore(HashStore):
         return super().add(key, amount)
 
 
-def test_threads_of_unequal_speed_share_several_epochs() -> None:
-    store = SlowStore()
-    pauses = [0.012, 0.004, 0.004, 0.004]
+def test_threads_of_unequal_speed_share_several_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("lightning_gossip.batches.queue_client._MOST_IN_FLIGHT", 0)  # it depends on measured times
+    store, gate = SlowStore(), StepGate(3, 1, 1, 1)
     ended: set[int] = set()  # the epochs in which some rank has found no further batch
 
     def body(rank: Rank) -> list[Any]:
@@ -260,7 +261,7 @@ def test_threads_of_unequal_speed_share_several_epochs() -> None:
             while (number := queue_client.next()) is not None:
                 numbers.append(number)
                 after_the_end += epoch in ended
-                time.sleep(pauses[rank.rank])
+                gate.begin_step(rank.rank, lambda epoch=epoch: epoch in ended)
             ended.add(epoch)
             epochs.append((numbers, after_the_end, queue.mark))
             rank.coordinator.barrier(f"the end of epoch {epoch}")

@@ -124,7 +124,7 @@ def test_an_asynchronous_rank_sends_requests_to_a_rejoined_peer(
         mine: Any = exchange._partners
         try:
             if rank == 1:
-                mine._decide = lambda peer, number: time.sleep(3)  # it receives requests but does not reply
+                mine._decide = lambda peer, number: over.wait(LIMIT)  # it receives requests but does not reply
                 coordinator.begin(LIMIT)
                 over.wait(LIMIT)
                 return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,12 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from helpers.forked_fit import Linear, Recorder, recorded, regression
+from helpers.slow_ranks import steps_lasting
 from helpers.waiting import TIMEOUT
 from lightning_gossip import DownpourStrategy
 
-SLOW = (0.06, 0.02, 0.02, 0.02)
-"""Seconds per step of four ranks, one of which is slow."""
+SLOW = (3, 1, 1, 1)
+"""The ``ticks`` of four ranks, one of which is slow."""
 
 
 class Plain:
@@ -121,8 +123,10 @@ def train(
     devices: int = 4,
     callbacks: Any = (),
     ckpt_path: Any = None,
+    ticks: tuple[int, ...] = (),
     **kwargs: Any,
 ) -> list[dict[str, Any]]:
+    """Fit, and return what each rank has recorded. ``ticks`` are the relative durations of the ranks' steps."""
     trainer = pl.Trainer(
         accelerator="cpu",
         devices=devices,
@@ -136,7 +140,8 @@ def train(
         callbacks=[*callbacks, Watcher(folder)],
         **kwargs,
     )
-    trainer.fit(module, ckpt_path=ckpt_path)
+    with steps_lasting(*ticks[:devices]) if ticks else nullcontext():
+        trainer.fit(module, ckpt_path=ckpt_path)
     return [torch.load(folder / f"rank_{rank}.pt", weights_only=False) for rank in range(devices)]
 
 

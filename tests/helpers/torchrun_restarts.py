@@ -24,7 +24,6 @@ from helpers.waiting import LIMIT, until
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 RANKS = 2
-LONG = 170.0  # seconds
 
 
 def run_attempts(
@@ -83,7 +82,7 @@ def fork_agents(folder: Path, command: list[str], nodes: int, static: bool, envi
         )
         elastic_launch(config, become)()
 
-    codes = fork(agent, nodes, LONG)
+    codes = fork(agent, nodes, LIMIT)
     sessions = [int(path.read_text()) for path in folder.glob("agent_*")]
     try:
         assert codes == [0] * nodes
@@ -112,7 +111,7 @@ def run_commands(folder: Path, command: list[str], nodes: int, static: bool, env
                         [*torchrun, *own, *command], env=LEAN | environment, stdout=printed, stderr=subprocess.STDOUT
                     )
                 )
-        codes = [agent.wait(LONG) for agent in agents]
+        codes = [agent.wait(LIMIT) for agent in agents]
         assert codes == [0] * nodes, (folder / "printed.txt").read_text()[-3000:]
         until(lambda: not started_in(folder), look=0.1)
     finally:

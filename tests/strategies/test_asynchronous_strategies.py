@@ -13,6 +13,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
+from helpers.slow_ranks import steps_lasting
 from helpers.threaded_ranks import Rank, run_ranks
 from helpers.waiting import SOON, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -38,7 +39,6 @@ class Uneven(Linear):
         self.seconds = seconds
         self.updates = {name: torch.zeros_like(p) for name, p in self.named_parameters()}
         self.readable: list[tuple[str, bool]] = []
-        self.waited = 0.0
 
     def record_access(self, where: str) -> None:
         exchange = self.trainer.strategy.exchange
@@ -66,15 +66,13 @@ class Uneven(Linear):
 
     def on_train_batch_end(self, *args: Any) -> None:
         self.record_access("between")
-        stats = self.trainer.strategy.exchange.stats
-        self.waited = max(self.waited, stats.wait_seconds)
 
     def on_train_epoch_end(self) -> None:
         recorded(self).setdefault("epochs", []).append(time.monotonic())
 
     def on_train_end(self) -> None:
         seen = recorded(self)
-        seen |= {"updates": self.updates, "readable": self.readable, "waited": self.waited}
+        seen |= {"updates": self.updates, "readable": self.readable}
         seen["stats"] = self.trainer.strategy.exchange.stats
 
 
@@ -107,14 +105,14 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_fast_ranks_do_not_wait_and_only_optimizers_change_the_mean(tmp_path: Path, devices: int) -> None:
     rows = 160 * devices
     data = DataLoader(regression(rows), 4)
-    ranks = fit(tmp_path, Uneven(0.01), asynchronous(), devices=devices, max_epochs=1, train=data)
+    with steps_lasting(8, *[1] * (devices - 1)):  # a rank that waited for a step of rank 0 would hang
+        ranks = fit(tmp_path, Uneven(0.01), asynchronous(), devices=devices, max_epochs=1, train=data)
     check_mean(ranks)
     check_access(ranks)
     for rank in ranks:
         stats = rank["stats"]
         assert stats.exchanges == len(rank["records"]) > 0
         assert rank["step"] == 40
-        assert rank["waited"] < 0.05
     lags = [record.lag for rank in ranks[1:] for record in rank["records"] if record.others[0][0] == 0]
     assert lags
     assert max(lags) > 3, "rank 0 falls behind"
@@ -272,17 +270,18 @@ class Logged(Recorder):
 @pytest.mark.long
 @pytest.mark.usefixtures("_no_pauses")
 def test_the_monitor_logs_lags_and_the_share_of_busy_rounds(tmp_path: Path) -> None:
-    ranks = fit(
-        tmp_path,
-        Uneven(0.05),  # more than a busy machine delays a step
-        asynchronous(),
-        devices=3,
-        max_epochs=1,
-        train=DataLoader(regression(360), 4),
-        callbacks=[GossipMonitor(every_n_steps=1)],
-        recorder=Logged(tmp_path),
-        logger=Metrics(),
-    )
+    with steps_lasting(3, 1, 1):
+        ranks = fit(
+            tmp_path,
+            Uneven(0.01),
+            asynchronous(),
+            devices=3,
+            max_epochs=1,
+            train=DataLoader(regression(360), 4),
+            callbacks=[GossipMonitor(every_n_steps=1)],
+            recorder=Logged(tmp_path),
+            logger=Metrics(),
+        )
     rows = ranks[0]["rows"]
     for tag in ("gossip/busy", "gossip/partner_step_lag", "gossip/wait_seconds", "gossip/exchanges"):
         assert any(tag in row for row in rows), tag

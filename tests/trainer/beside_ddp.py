@@ -10,13 +10,6 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import Logger
 from torch.utils.data import DataLoader, IterableDataset
 
-UNEVEN = (0.1, 0.002)
-"""Pauses for tests that expect the slow rank to train fewer batches.
-
-A rank claims what it trains in two round trips to the store, which take tens of milliseconds on a busy machine. With
-steps shorter than that, both ranks claim half of a short epoch at its start.
-"""
-
 
 class Steps(Logger):
     """Keeps the step of every logged value."""
@@ -43,7 +36,7 @@ class Program(Linear):
 
     rows, loader, trainer_options, strategy_options = 80, {}, {"max_epochs": 3}, {}
 
-    def __init__(self, pauses):
+    def __init__(self, pauses=(0, 0)):
         super().__init__()
         self.pauses, self.lr = pauses, 0.02
 

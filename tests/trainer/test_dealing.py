@@ -27,8 +27,7 @@ pytestmark = pytest.mark.forks
 
 @pytest.mark.long
 def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -> None:
-    # a busy machine adds about as much to each step as the pauses of SLOW
-    results = train(tmp_path, Walk(400, (0.25, *SLOW[1:])), max_epochs=3)
+    results = train(tmp_path, Walk(400), ticks=(12, 1, 1, 1), max_epochs=3)
     orders = set()
     for epoch in range(3):
         assert samples(results, epoch) == list(range(400))
@@ -57,7 +56,7 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
     ids=str,
 )
 def test_loader_options(tmp_path: Path, loader: dict[str, Any]) -> None:
-    results = train(tmp_path, Walk(102, (0.02, 0.005, 0.005), **loader), devices=3, max_epochs=3)
+    results = train(tmp_path, Walk(102, **loader), ticks=SLOW, devices=3, max_epochs=3)
     expected = 90 if loader.get("drop_last") else 102
     for epoch in range(3):
         seen = samples(results, epoch)
@@ -175,7 +174,7 @@ def test_estimated_steps_assume_equal_shares(tmp_path: Path) -> None:
         def on_train_end(self) -> None:
             recorded(self)["lr"] = self.trainer.optimizers[0].param_groups[0]["lr"]
 
-    results = train(tmp_path, Scheduled(96, SLOW), max_epochs=3, accumulate_grad_batches=2)
+    results = train(tmp_path, Scheduled(96), ticks=SLOW, max_epochs=3, accumulate_grad_batches=2)
     assert all(result["estimated"] == 18 for result in results)
     assert all(result["lr"] == pytest.approx(0.0125) for result in results), "once an epoch"
     for epoch in range(3):

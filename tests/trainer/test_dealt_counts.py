@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from helpers.load_balancing import SLOW, Numbered, Rows, Walk, alike, batches, downpour, samples, train
+from helpers.load_balancing import SLOW, Numbered, Rows, Walk, alike, batches, downpour, late_batches, samples, train
 from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch import Tensor
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.forks
 @pytest.mark.long
 @pytest.mark.parametrize("interval", [0.25, 0.34, 1.0])
 def test_validation_intervals_as_fractions_of_an_epoch(tmp_path: Path, interval: float) -> None:
-    results = train(tmp_path, Walk(400, SLOW), val_check_interval=interval, max_epochs=2)
+    results = train(tmp_path, Walk(400), ticks=SLOW, val_check_interval=interval, max_epochs=2)
     alike(results)
     for epoch in range(2):
         assert samples(results, epoch) == list(range(400))
@@ -36,7 +36,7 @@ def test_the_first_rank_at_a_step_triggers_validations_and_checkpoints(tmp_path:
         ModelCheckpoint(tmp_path / "a", filename="{step}", every_n_train_steps=20, save_top_k=-1),
         ModelCheckpoint(tmp_path / "b", filename="{step}", every_n_train_steps=30, save_top_k=-1),
     ]
-    results = train(tmp_path, Walk(400, SLOW), callbacks=callbacks, val_check_interval=20, max_epochs=1)
+    results = train(tmp_path, Walk(400), ticks=SLOW, callbacks=callbacks, val_check_interval=20, max_epochs=1)
     alike(results)
     assert samples(results, 0) == list(range(400))
     assert results[0]["validated"] == [(0, 20), (0, 40)]
@@ -47,7 +47,7 @@ def test_the_first_rank_at_a_step_triggers_validations_and_checkpoints(tmp_path:
 
 @pytest.mark.long
 def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
-    results = train(tmp_path, Walk(160, SLOW), val_check_interval=15, check_val_every_n_epoch=None, max_epochs=2)
+    results = train(tmp_path, Walk(160), ticks=SLOW, val_check_interval=15, check_val_every_n_epoch=None, max_epochs=2)
     alike(results)
     assert len(results[0]["validated"]) >= 2
     assert all(step % 15 == 0 for _, step in results[0]["validated"])
@@ -57,7 +57,7 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
 @pytest.mark.parametrize("ends", ["all", "first"])
 def test_max_steps_does_not_wait_for_the_steps_of_a_slow_rank(tmp_path: Path, ends: str) -> None:
     strategy = downpour(dealt=ends == "all", epoch_ends=ends)
-    results = train(tmp_path, Walk(800, (0.5, 0.02, 0.02)), strategy, devices=3, max_steps=40, val_check_interval=20)
+    results = train(tmp_path, Walk(800), strategy, ticks=(25, 1, 1), devices=3, max_steps=40, val_check_interval=20)
     alike(results)
     assert (results[0]["global_step"], results[0]["validated"]) == (40, [(0, 20), (0, 40)])
     counts = batches(results, 0)
@@ -69,7 +69,7 @@ def test_max_steps_does_not_wait_for_the_steps_of_a_slow_rank(tmp_path: Path, en
 def test_accumulation_windows(tmp_path: Path) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "a", filename="{step}", every_n_train_steps=5, save_top_k=-1)
     results = train(
-        tmp_path, Walk(200, SLOW), callbacks=[checkpoint], accumulate_grad_batches=3, val_check_interval=10,
+        tmp_path, Walk(200), ticks=SLOW, callbacks=[checkpoint], accumulate_grad_batches=3, val_check_interval=10,
         max_epochs=2,
     )  # fmt: skip
     alike(results)
@@ -113,14 +113,13 @@ def test_a_collective_in_every_step_gives_all_ranks_equally_many_batches(tmp_pat
 
 @pytest.mark.long
 def test_an_epoch_can_end_with_the_first_finished_rank(tmp_path: Path) -> None:
-    results = train(tmp_path, Walk(320, SLOW), downpour(dealt=False, epoch_ends="first"), max_epochs=2)
+    results = train(tmp_path, Walk(320), downpour(dealt=False, epoch_ends="first"), ticks=SLOW, max_epochs=2)
     alike(results)
     for epoch in range(2):
         counts = batches(results, epoch)
         assert max(counts) == 40
         assert counts[0] < 30
-        ends = [result["ends"][epoch][-1] for result in results]
-        assert max(ends) - min(ends) < 0.5
+        assert late_batches(results, epoch) <= 3, "the batch in progress, the one at the gate, and the last one"
         assert all(result["lasts"][epoch] for result in results)
     assert [epoch for epoch, _ in results[0]["validated"]] == [0, 1]
 
@@ -149,7 +148,7 @@ def test_an_epoch_of_iterable_data_can_end_with_the_first_finished_rank(tmp_path
         def train_dataloader(self) -> Any:
             return DataLoader(Rows(100), 2)
 
-    results = train(tmp_path, Long(pauses=SLOW), downpour(dealt=None, epoch_ends="first"), max_epochs=2)
+    results = train(tmp_path, Long(), downpour(dealt=None, epoch_ends="first"), ticks=SLOW, max_epochs=2)
     for epoch in range(2):
         counts = batches(results, epoch)
         assert max(counts) == 50
@@ -175,7 +174,7 @@ def test_the_log_names_the_waiting_ranks_and_the_slow_rank(tmp_path: Path) -> No
     handler = Lines(tmp_path)
     logging.getLogger("lightning_gossip").addHandler(handler)
     try:
-        train(tmp_path, Longer(160, SLOW), downpour(dealt=False), max_epochs=2, use_distributed_sampler=False)
+        train(tmp_path, Longer(160, (0.1, 0, 0, 0)), downpour(dealt=False), max_epochs=2, use_distributed_sampler=False)
     finally:
         logging.getLogger("lightning_gossip").removeHandler(handler)
     lines = [line for line in (tmp_path / "lines").read_text().splitlines() if "waited" in line]

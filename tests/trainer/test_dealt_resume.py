@@ -46,12 +46,12 @@ def saver(folder: Path, every: int) -> ModelCheckpoint:
 )
 def test_a_resume_trains_the_remaining_samples(tmp_path: Path, before: int, after: int, workers: int) -> None:
     callbacks = [saver(tmp_path, 15), AtSaves()]
-    module = Walk(240, SLOW, num_workers=workers)
-    first = train(tmp_path, module, devices=before, callbacks=callbacks, max_epochs=2)
+    module = Walk(240, num_workers=workers)
+    first = train(tmp_path, module, ticks=SLOW, devices=before, callbacks=callbacks, max_epochs=2)
     trained = trained_by(first, 15)
     assert 20 < len(trained) < 240
     path = tmp_path / "saved/step=15.ckpt"
-    second = train(tmp_path, Walk(240, SLOW, num_workers=workers), devices=after, ckpt_path=path, max_epochs=3)
+    second = train(tmp_path, Walk(240, num_workers=workers), ticks=SLOW, devices=after, ckpt_path=path, max_epochs=3)
     rest = samples(second, 0)
     assert sorted([*trained, *rest]) == list(range(240)), "every sample once, before or after"
     for epoch in (1, 2):
@@ -65,12 +65,15 @@ def test_a_resume_at_a_validation_within_an_epoch(tmp_path: Path) -> None:
     checkpoint = ModelCheckpoint(
         tmp_path / "saved", filename="{step}", monitor="val_loss", save_top_k=-1, save_on_train_epoch_end=False
     )
-    first = train(tmp_path, Walk(240, SLOW), callbacks=[checkpoint, AtSaves()], val_check_interval=0.5, max_epochs=1)
+    first = train(
+        tmp_path, Walk(240), ticks=SLOW, callbacks=[checkpoint, AtSaves()], val_check_interval=0.5, max_epochs=1
+    )
     middle, end = [step for _, step in first[0]["validated"]]
     trained = trained_by(first, middle)
     second = train(
         tmp_path,
-        Walk(240, SLOW),
+        Walk(240),
+        ticks=SLOW,
         ckpt_path=tmp_path / f"saved/step={middle}.ckpt",
         val_check_interval=0.5,
         max_epochs=2,
@@ -87,7 +90,7 @@ def test_a_resume_at_a_validation_within_an_epoch(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_a_resume_at_the_end_of_an_epoch(tmp_path: Path) -> None:
     callbacks = [ModelCheckpoint(tmp_path / "saved", filename="last", enable_version_counter=False)]
-    train(tmp_path, Walk(120, SLOW), callbacks=callbacks, max_epochs=2)
+    train(tmp_path, Walk(120), ticks=SLOW, callbacks=callbacks, max_epochs=2)
     results = train(tmp_path, Walk(120), ckpt_path=tmp_path / "saved/last.ckpt", max_epochs=3)
     assert [samples(results, epoch) for epoch in range(3)] == [[], [], list(range(120))]
     results = train(tmp_path, Walk(120), ckpt_path=tmp_path / "saved/last.ckpt", max_epochs=-1, max_steps=200)
@@ -97,7 +100,7 @@ def test_a_resume_at_the_end_of_an_epoch(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_a_resume_can_switch_between_batches_on_demand_and_fixed_shards(tmp_path: Path) -> None:
     callbacks = [saver(tmp_path, 10), AtSaves()]
-    train(tmp_path, Walk(120, SLOW), callbacks=callbacks, max_epochs=1)
+    train(tmp_path, Walk(120), ticks=SLOW, callbacks=callbacks, max_epochs=1)
     path = tmp_path / "saved/step=10.ckpt"
     results = train(tmp_path, Walk(120), downpour(dealt=False), ckpt_path=path, max_epochs=2)
     assert samples(results, 1) == list(range(120))
@@ -202,7 +205,8 @@ def test_a_lost_rank_loses_only_its_claimed_batches(tmp_path: Path, name: str, v
 def test_synchronous_strategies_can_request_batches_on_demand(tmp_path: Path, name: str) -> None:
     callbacks = [saver(tmp_path, 10)]
     strategy = fault_tolerant(name, min_replicas=None)
-    results = train(tmp_path, Walk(240, SLOW), strategy, callbacks=callbacks, val_check_interval=0.5, max_epochs=2)
+    module = Walk(240, (0.06, 0.02, 0.02, 0.02))
+    results = train(tmp_path, module, strategy, callbacks=callbacks, val_check_interval=0.5, max_epochs=2)
     alike(results)
     for epoch in range(2):
         assert samples(results, epoch) == list(range(240))

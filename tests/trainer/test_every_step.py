@@ -10,10 +10,11 @@ from functools import partial
 
 import pytest
 import torch
-from beside_ddp import UNEVEN, Program, Stream, run
+from beside_ddp import Program, Stream, run
 from helpers.forked_fit import Linear, recorded
 from helpers.load_balancing import Numbered
 from helpers.schemes import strategy_of
+from helpers.slow_ranks import steps_lasting
 from lightning.pytorch import callbacks as known
 from lightning.pytorch.callbacks import Callback, LambdaCallback, LearningRateFinder, ModelCheckpoint
 from torch.utils.data import DataLoader, Sampler, WeightedRandomSampler
@@ -260,7 +261,9 @@ def test_each_rank_does_what_it_does_under_ddp(tmp_path, under_ddp, name, scheme
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp, scheme):
-    own, ddp = outcome(tmp_path / "own", PlateauByEpoch(UNEVEN), strategy_of(scheme)), under_ddp(PlateauByEpoch)
+    with steps_lasting(3, 1):
+        own = outcome(tmp_path / "own", PlateauByEpoch(), strategy_of(scheme))
+    ddp = under_ddp(PlateauByEpoch)
     assert len(own["rows of rank 0"]) < len(own["rows of rank 1"])
     for rank in range(2):
         assert own[f"noted of rank {rank}"] == ddp["noted of rank 0"] == [100, 99, 98]
@@ -271,7 +274,8 @@ def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_dd
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("name", ["a", "a, generator", "b"])
 def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
-    own = outcome(tmp_path / "own", PROGRAMS[name](UNEVEN), strategy_of(scheme, dealt=True))
+    with steps_lasting(3, 1):
+        own = outcome(tmp_path / "own", PROGRAMS[name](), strategy_of(scheme, dealt=True))
     ddp = under_ddp(PROGRAMS[name])
 
     def batches(seen):

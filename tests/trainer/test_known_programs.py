@@ -2,12 +2,14 @@
 
 import functools
 import re
+from contextlib import nullcontext
 
 import lightning.pytorch as pl
 import pytest
 import torch
-from beside_ddp import UNEVEN, Program, run
+from beside_ddp import Program, run
 from helpers.schemes import strategy_of
+from helpers.slow_ranks import steps_lasting
 from lightning.pytorch import callbacks as known
 from torch import nn
 
@@ -157,6 +159,6 @@ class PlateauAfterTheEstimate(Program):
 @pytest.mark.cases("HookOnOneRank")
 @pytest.mark.parametrize("program", [Program, HookOnOneRank, PlateauAfterTheEstimate])
 def test_all_ranks_decide_alike(tmp_path, program):
-    pauses = UNEVEN if program is Program else (0.012, 0.002)
-    slow, fast = run(tmp_path / "run", program(pauses), strategy_of("local sgd, auto"))
+    with steps_lasting(3, 1) if program is Program else nullcontext():
+        slow, fast = run(tmp_path / "run", program((0.012, 0.002)), strategy_of("local sgd, auto"))
     assert len(slow["rows"]) < len(fast["rows"]) if program is Program else len(slow["rows"]) == len(fast["rows"])

@@ -87,7 +87,10 @@ def check_ends(results: list[dict[str, Any]], steps: int) -> None:
     ids=["downpour", "asynchronous", "fixed"],
 )
 def test_schedules_follow_the_batches_of_all_ranks(tmp_path: Path, make: Any, options: dict[str, Any]) -> None:
-    results = train(tmp_path, Scheduled(one_cycle), make(**options), devices=2, max_epochs=2)
+    # with fixed shards, the fast rank pauses for the time that it measures
+    pauses, ticks = ((), (3, 1)) if options.get("dealt", True) else (UNEVEN, ())
+    module = Scheduled(one_cycle, pauses=pauses)
+    results = train(tmp_path, module, make(**options), ticks=ticks, devices=2, max_epochs=2)
     check_ends(results, 80)
     check_follow(results, within=0.15)
 
