@@ -24,7 +24,7 @@ from torch.distributed import Store
 from lightning_gossip.coordination.store.server import value_of
 
 _LONGEST_VALUE = 2048
-"""Characters of a value that travels with an arrival. Waiting ranks read the whole list again and again."""
+"""Characters of a value that travels with an arrival. The store sends it to every rank."""
 
 _DEEPEST = 32
 _CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, dict, set, bytes)}
@@ -59,10 +59,10 @@ def key_of(barrier: int, name: str = "arrivals") -> str:
     return f"meet/{barrier}/{name}"
 
 
-def append(store: Store, key: str, arrival: Arrival) -> None:
+def append(store: Store, key: str, *entries: Arrival) -> None:
     """Append to a list, without waiting for the store."""
     untyped: Any = store  # torch's types lack `append`
-    untyped.append(key, json.dumps(arrival) + "\n")
+    untyped.append(key, "".join(json.dumps(entry) + "\n" for entry in entries))
 
 
 def read(store: Store, key: str) -> list[Arrival]:
@@ -81,6 +81,12 @@ def outcome(own: Arrival, arrivals: Sequence[Arrival], awaited: Callable[[int], 
         return complete([arrival for arrival in arrivals if not arrival.yields], awaited)
     alike = list(takewhile(lambda arrival: arrival.yields and arrival.reason == own.reason, arrivals))
     return complete(alike, awaited) or list(arrivals[len(alike) :][:1]) or None
+
+
+def result(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]]) -> list[Arrival] | None:
+    """Return the arrivals with which the members pass the barrier, whether they yield or not; None until then."""
+    yielding = list(takewhile(lambda arrival: arrival.yields and arrival.reason == arrivals[0].reason, arrivals))
+    return complete(yielding, awaited) or complete([arrival for arrival in arrivals if not arrival.yields], awaited)
 
 
 def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]]) -> list[Arrival] | None:
@@ -103,13 +109,13 @@ def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]
     return None
 
 
-def as_text(value: Any) -> str | None:
+def as_text(value: Any, longest: int = _LONGEST_VALUE) -> str | None:
     """Return a small value of Python's plain types as text for :func:`from_text`; None for any other value."""
     try:
-        text = json.dumps(_tagged(value, count(1), _DEEPEST))
+        text = json.dumps(_tagged(value, count(longest, -1), _DEEPEST))
     except TypeError:
         return None
-    return text if len(text) <= _LONGEST_VALUE else None
+    return text if len(text) <= longest else None
 
 
 def from_text(text: str) -> Any:
@@ -121,9 +127,9 @@ def from_text(text: str) -> Any:
 def _tagged(value: Any, parts: Iterator[int], levels: int) -> Any:
     """Return a value in JSON's types, in which an object names the type of a container.
 
-    ``parts`` counts the values so far, each of which takes a character at least; ``levels`` may follow below this one.
+    ``parts`` counts down the characters left, of which each value takes at least one; ``levels`` may follow below.
     """
-    if next(parts) > _LONGEST_VALUE or not (levels if type(value) in _CONTAINERS.values() else _is_literal(value)):
+    if next(parts) <= 0 or not (levels if type(value) in _CONTAINERS.values() else _is_literal(value)):
         raise TypeError("the value is not small and plain")
     if type(value) not in _CONTAINERS.values():
         return value

@@ -1,4 +1,8 @@
-"""Collectives of the current process group: torch's default one, or another within :func:`over`."""
+"""Collectives of the current process group: torch's default one, or another within :func:`over`.
+
+gloo gathers and reduces in a ring, with a round trip for each rank, and the source of its broadcast sends log2(n)
+copies. Large groups use its all-to-all instead, which sends to all ranks at once.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +10,32 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_gossip.coordination.arrivals import as_text, from_text
+from lightning_gossip.coordination.scaling import is_large
+
 T = TypeVar("T")
 
 GatherBytes = Callable[[bytes], list[bytes]]
 """Does what :func:`gathered_bytes` does."""
 
+_LONGEST_TEXT = 2**22
+"""The most characters of a value that is gathered as text."""
+
+_SMALLEST_PART = 1024
+"""The bytes per rank from which a broadcast is scattered. Smaller parts would consist mostly of headers."""
+
 
 def gathered(value: T) -> list[T]:
     """Return the values of all ranks, which must be picklable; a collective."""
+    if avoids_rings() and None not in (texts := gathered_json(as_text(value, _LONGEST_TEXT))):
+        return list(map(from_text, texts))
     values = [value] * group_size()
     if len(values) > 1:
         dist.all_gather_object(values, value, group=_group.get())
@@ -46,6 +62,19 @@ def gathered_rows(small: Tensor) -> Tensor:
     # gloo gathers in a ring, with a round trip for each further rank; sending to all at once takes one
     is_ring = small.is_cpu and group_size() > 2
     return all_to_all(small.repeat(group_size())) if is_ring else start_all_gather(small)()
+
+
+def gathered_tensors(tensor: Tensor) -> list[Tensor]:
+    """Return the tensors of all ranks, of any shapes and dtypes, on the device of this rank's; a collective."""
+    layouts = gathered_json([str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.nbytes])
+    padded = torch.zeros(max(1, *(nbytes for _, _, nbytes in layouts)), dtype=torch.uint8, device=collective_device())
+    padded[: tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
+    tensors = [
+        row[:nbytes].clone().view(getattr(torch, dtype)).view(shape)
+        for row, (dtype, shape, nbytes) in zip(gathered_rows(padded).to(tensor.device), layouts, strict=True)
+    ]
+    tensors[group_rank()] = tensor  # with its autograd graph
+    return tensors
 
 
 _group: ContextVar[dist.ProcessGroup | None] = ContextVar("group", default=None)
@@ -87,20 +116,51 @@ def collective_device() -> torch.device:
     return torch.device("cpu") if torch.device("cpu") in devices or not devices else devices[0]
 
 
+def avoids_rings() -> bool:
+    """Return whether the group is a large one of gloo."""
+    return is_large(group_size()) and collective_device().type == "cpu"
+
+
 def broadcast_(tensor: Tensor, source: int = 0) -> None:
-    """Replace ``tensor`` by that of the group's rank ``source``."""
-    dist.broadcast(tensor, group=_group.get(), group_src=source)
+    """Replace ``tensor`` (contiguous) by that of the group's rank ``source``."""
+    if tensor.is_cpu and avoids_rings() and tensor.nbytes >= _SMALLEST_PART * group_size():
+        _scatter_and_gather_(tensor.view(-1), source)
+    else:
+        dist.broadcast(tensor, group=_group.get(), group_src=source)
+
+
+def _scatter_and_gather_(flat: Tensor, source: int) -> None:
+    """Broadcast so that every rank sends one copy: each gets a part from ``source``, and passes it to the others."""
+    ranks, swap = range(group_size()), partial(dist.all_to_all_single, group=_group.get())
+    parts = [len(part) for part in flat.tensor_split(len(ranks) - 1)]
+    parts.insert(source, 0)
+    own, empty, nothing = flat.new_empty(parts[group_rank()]), flat.new_empty(0), [0] * len(ranks)
+    if group_rank() == source:
+        swap(own, flat, nothing, parts)
+        swap(empty, own, nothing, nothing)
+    else:
+        swap(own, empty, [len(own) if rank == source else 0 for rank in ranks], nothing)
+        swap(flat, own.repeat(len(ranks) - 1), parts, [0 if rank == source else len(own) for rank in ranks])
 
 
 def all_reduce_(tensor: Tensor) -> None:
     """Replace ``tensor`` by its sum over ranks."""
-    dist.all_reduce(tensor, group=_group.get())
+    if not (tensor.is_cpu and avoids_rings()):
+        dist.all_reduce(tensor, group=_group.get())
+        return
+    total, *parts = all_to_all(torch.cat([tensor.reshape(-1), tensor.new_zeros(-tensor.numel() % group_size())]))
+    for part in parts:  # in the order of ranks, which `sum` does not promise
+        total += part
+    tensor.copy_(start_all_gather(total)().view(-1)[: tensor.numel()].view_as(tensor))
 
 
 def start_all_gather(tensor: Tensor) -> Callable[[], Tensor]:
     """Start to gather ``tensor`` (1-D); return a function that waits, and returns one row for each rank."""
     rows = tensor.new_empty(group_size(), tensor.numel())
-    work: Any = dist.all_gather(list(rows), tensor, group=_group.get(), async_op=True)
+    if tensor.is_cpu and avoids_rings():
+        work: Any = dist.all_to_all_single(rows, tensor.repeat(group_size(), 1), group=_group.get(), async_op=True)
+    else:
+        work = dist.all_gather(list(rows), tensor, group=_group.get(), async_op=True)
 
     def wait() -> Tensor:
         work.wait()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NoReturn, TypeVar
 
@@ -69,6 +69,15 @@ def raise_stop(stop: Stop) -> NoReturn:
     raise RunStopped(stop)
 
 
+def growing_pauses(longest: float) -> Iterator[float]:
+    """Yield the seconds between the looks of one wait, up to ``longest``."""
+    # where long pauses are allowed, requests are expensive and an immediate answer is unlikely
+    pause = 0.0001 if longest <= POLL / 4 else POLL / 5
+    while True:
+        yield pause
+        pause = min(1.5 * pause, longest)
+
+
 class Stoppable:
     """Base class for waits of a rank that end early when the run stops.
 
@@ -123,13 +132,15 @@ class Stoppable:
         Raises:
             RunStopped: as :meth:`check`.
         """
-        pause = 0.0001
+        return self.poll_with(growing_pauses(longest), condition, deadline)
+
+    def poll_with(self, pauses: Iterator[float], condition: Callable[[], T | None], deadline: float) -> T | None:
+        """Do what :meth:`poll` does, with the given ``pauses``, which a later call can continue."""
         while (found := condition()) is None:
             self.check()
             if time.monotonic() >= deadline:
                 return None
-            self._closing.wait(pause)
-            pause = min(1.5 * pause, longest)
+            self._closing.wait(next(pauses))
         return found
 
     def await_stop(self, seconds: float) -> Stop | None:

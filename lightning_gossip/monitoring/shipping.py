@@ -29,7 +29,7 @@ from lightning_gossip.host.helper_thread import HelperThread
 log = logging.getLogger(__name__)
 
 INTERVAL = 1.0
-"""Seconds between two transfers."""
+"""Seconds between two transfers. From 16 to 80 ranks it grows with their number, to spare the store."""
 
 QUEUE_LENGTH = 20_000
 """Maximum number of scalars that wait on one rank."""
@@ -212,9 +212,11 @@ class Shipping:
         endpoint: the side of this rank.
         connect: returns a new connection to the run's store.
         prefix: of the keys; the same on all ranks, and different for each logger.
+        world_size: number of ranks.
     """
 
-    def __init__(self, endpoint: Endpoint, connect: Callable[[], Store], prefix: str) -> None:
+    def __init__(self, endpoint: Endpoint, connect: Callable[[], Store], prefix: str, world_size: int = 2) -> None:
+        self._interval = INTERVAL * min(max(1, world_size / 16), 5)
         self._endpoint, self._connect, self._prefix = endpoint, connect, prefix
         self._ending = threading.Event()
         self._thread = HelperThread(self._run, "metrics", self._ending.set)
@@ -231,7 +233,7 @@ class Shipping:
     def _run(self) -> None:
         try:
             store = PrefixStore(self._prefix, self._connect())
-            while not self._ending.wait(INTERVAL):
+            while not self._ending.wait(self._interval):
                 self._endpoint.transfer(store)
             self._endpoint.finish(store)
         except DistError as error:  # the training reports that the store is gone

@@ -5,6 +5,7 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.header` and :mod:`.link`: connections between two processes, and the header before each payload
 * :mod:`.socket_group`: their connection on macOS and Windows, where gloo cannot be interrupted
 * :mod:`.gloo_store`: the store through which they connect; :mod:`.listener`: links that are opened without a schedule
+* :mod:`.inbox`: how the many links of a large run connect at once
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
 * :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it

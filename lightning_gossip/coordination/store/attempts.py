@@ -16,10 +16,12 @@ import itertools
 import os
 import time
 import uuid
+from collections.abc import Iterable
 from datetime import timedelta
 
 from torch.distributed import PrefixStore, Store, is_torchelastic_launched
 
+from lightning_gossip.coordination.scaling import FEW
 from lightning_gossip.coordination.store.watch import StoreWatch, client
 from lightning_gossip.host import forwarding
 
@@ -130,8 +132,7 @@ def agree(store: Store, rank: int, world_size: int, timeout: timedelta, run: str
     """
     everybody = range(world_size)
     last = store.get(_LAST).decode() if store.check([_LAST]) else "first"
-    alive = [] if run is None else [key for k in everybody if store.check([key := f"{last}/{run}/alive/{k}"])]
-    beats = store.multi_get(alive)
+    in_turn, beats = itertools.cycle(everybody), dict[int, int]()
     deadline = time.monotonic() + timeout.total_seconds()
     store.set(f"token/{rank}", uuid.uuid4().hex)
     while True:
@@ -142,14 +143,15 @@ def agree(store: Store, rank: int, world_size: int, timeout: timedelta, run: str
                 store.set(_LAST, name)
                 return name
         is_late = time.monotonic() > deadline
-        if run is not None and (is_late or _continues(store, f"{last}/{run}", alive, beats)):
+        some = itertools.islice(in_turn, min(FEW, world_size))
+        if run is not None and (is_late or _continues(store, f"{last}/{run}", some, beats)):
             return last
         if is_late:
             raise RuntimeError(
                 f"rank {rank}: not all {world_size} ranks have started within {timeout.total_seconds():g} s."
                 " Look at the output of the other nodes"
             )
-        time.sleep(_PAUSE)
+        time.sleep(_PAUSE * max(1, world_size / FEW))  # each look has a key of every rank
 
 
 def _values(store: Store, keys: list[str]) -> list[bytes]:
@@ -157,6 +159,8 @@ def _values(store: Store, keys: list[str]) -> list[bytes]:
     return store.multi_get(keys) if store.check(keys) else []
 
 
-def _continues(store: Store, run: str, alive: list[str], beats: list[bytes]) -> bool:
-    """Whether ranks of ``run`` have given a sign of life since ``beats``, and have not been told to stop."""
-    return store.multi_get(alive) != beats and not store.check([f"{run}/stop"])
+def _continues(store: Store, run: str, ranks: Iterable[int], beats: dict[int, int]) -> bool:
+    """Whether one of ``ranks`` is alive in ``run``, and has not been told to stop; ``beats`` keeps the first looks."""
+    now = {rank: store.add(key, 0) for rank in ranks if store.check([key := f"{run}/alive/{rank}"])}
+    changed = [rank for rank, beat in now.items() if beats.setdefault(rank, beat) != beat]
+    return bool(changed) and not store.check([f"{run}/stop"])
