@@ -18,17 +18,18 @@ NONFINITE: tuple[NonFinite, ...] = get_args(NonFinite)
 
 
 class NotFinite(RuntimeError):
-    """A replica has NaN or infinite parameters. With ``nonfinite="heal"`` it copies a partner's parameters instead.
+    """A replica has NaN or infinite values. They have reached neither other replicas nor the consensus model.
 
-    In both cases its parameters are not mixed into other replicas.
+    With ``nonfinite="heal"``, it is raised only if no healthy replica is left, or if healing does not last.
 
     Attributes:
         rank: rank of the replica.
-        step: step of the exchange in which it was found.
+        step: step at which it was found.
     """
 
-    def __init__(self, rank: int, step: int, found_by: int) -> None:
-        super().__init__(f"the replica of rank {rank} is not finite at step {step} (found by rank {found_by})")
+    def __init__(self, rank: int, step: int, found_by: int, detail: str = "") -> None:
+        ending = f": {detail}" if detail else f" (found by rank {found_by})"
+        super().__init__(f"the replica of rank {rank} is not finite at step {step}{ending}")
         self.rank = rank
         self.step = step
 
@@ -46,7 +47,7 @@ class ExchangeStats:
             exchange with all.
         partner_distance: ‖s_i − s_k‖ / ‖s_i‖ of the exchange applied in the last step, mean over its partners; None
             without an exchange, or if ``Exchange.measure`` is False.
-        healed: how often this replica was not finite and copied a partner's snapshot.
+        healed: how often this replica was not finite and took healthy parameters.
     """
 
     exchanges: int = 0

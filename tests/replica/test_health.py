@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_gossip.replica.checks.health import damaged_tensors, nonfinite_among
+from lightning_gossip.replica.checks.health import HealthCheck, nonfinite_among
 
 
 def network():
@@ -23,9 +23,19 @@ def network():
 @pytest.mark.parametrize("name", ["0.bias", "1.running_var", "teacher", "mask"])
 def test_infinities_are_damage_only_in_trained_and_averaged_tensors(name, value):
     module = network()
-    assert damaged_tensors(module) == []
+    check = HealthCheck(module)
+    assert not check.damage()
     module.state_dict()[name][0] = value
-    assert damaged_tensors(module) == ([] if name in ("teacher", "mask") and value is not nan else [name])
+    is_intended = name in ("teacher", "mask") and value is not nan
+    assert list(check.damage().values()) == ([] if is_intended else [[name]])
+
+
+def test_values_from_the_start_are_intended_unless_they_are_nan_in_what_is_trained():
+    module = network()
+    for name in ("mask", "teacher", "0.weight", "1.running_mean"):
+        module.state_dict()[name][0] = nan
+    module[0].bias.data[0] = -inf
+    assert HealthCheck(module).damage() == {"parameters": ["0.weight"], "statistics": ["1.running_mean"]}
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64, torch.complex64, torch.float8_e5m2])

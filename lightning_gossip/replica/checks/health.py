@@ -8,24 +8,77 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from typing import Literal
 
 import torch
 from torch import Tensor, nn
 
-from lightning_gossip.replica.comparison import averaged_buffers, shared_buffers, shared_parameters
+from lightning_gossip.replica.comparison import STATISTICS, averaged_buffers, shared_buffers, shared_parameters
 from lightning_gossip.replica.tensors import elements, has_mean
 from lightning_gossip.rules.mixing import CHUNK
 
+Kind = Literal["parameters", "statistics", "buffers"]
+"""Statistics are the buffers that the consensus model averages."""
 
-def damaged_tensors(module: nn.Module) -> list[str]:
-    """Return the names of the parameters and buffers that show that ``module`` has diverged.
+Damage = dict[Kind, list[str]]
+"""The names of the damaged tensors, for each kind that has some."""
 
-    Trainable parameters and averaged buffers must be finite. Other tensors only must not contain NaN, because masks
-    and running extremes hold infinities on purpose.
+
+class HealthCheck:
+    """Finds the tensors that show that a module has diverged.
+
+    Trainable parameters and statistics must be finite. Other tensors only must not contain NaN, because masks and
+    running extremes hold infinities on purpose. Values that a tensor has from the start are intended too, except for
+    NaN in trainable parameters and BatchNorm's statistics, which may come from a damaged checkpoint.
     """
-    tensors: dict[str, Tensor] = {**shared_parameters(module), **shared_buffers(module)}
-    untrained = {name for name, tensor in tensors.items() if not tensor.requires_grad}
-    return nonfinite_among(tensors, may_be_infinite=untrained - averaged_buffers(module))
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        tensors: dict[str, Tensor] = {**shared_parameters(module), **shared_buffers(module)}
+        nonfinite = {name: tensors[name] for name in nonfinite_among(tensors)}
+        with_nan = nonfinite_among(nonfinite, may_be_infinite=nonfinite)
+        self._infinite = nonfinite.keys() - with_nan
+        self._exempt = {name for name in with_nan if not (tensors[name].requires_grad or name.endswith(STATISTICS))}
+
+    def damage(self) -> Damage:
+        """Return the tensors of the module that are damaged now."""
+        kinds = tensors_by_kind(self._module)
+        names = self.among(kinds["parameters"] | kinds["statistics"] | kinds["buffers"])
+        return {kind: found for kind, tensors in kinds.items() if (found := [n for n in names if n in tensors])}
+
+    def among(self, values: Mapping[str, Tensor]) -> list[str]:
+        """Return the names of the ``values`` that would be damage in the module's tensors of the same names."""
+        if not values:
+            return []
+        trainable = {name for name, p in self._module.named_parameters() if p.requires_grad}
+        finite = (trainable | averaged_buffers(self._module)) - self._infinite
+        checked = {name: value for name, value in values.items() if name not in self._exempt}
+        return nonfinite_among(checked, may_be_infinite=checked.keys() - finite)
+
+    def exempt(self, names: Collection[str]) -> None:
+        """Stop checking the tensors of these names."""
+        self._exempt.update(names)
+
+
+def tensors_by_kind(module: nn.Module) -> dict[Kind, dict[str, Tensor]]:
+    """Return the tensors that all ranks share, by kind and name."""
+    buffers, averaged = shared_buffers(module), averaged_buffers(module)
+    return {
+        "parameters": dict(shared_parameters(module)),
+        "statistics": {name: buffer for name, buffer in buffers.items() if name in averaged},
+        "buffers": {name: buffer for name, buffer in buffers.items() if name not in averaged},
+    }
+
+
+@torch.no_grad()
+def restart_average(average: nn.Module, module: nn.Module) -> None:
+    """Copy the parameters or the buffers of ``module`` to ``average``, a copy of it, if they are damaged only there."""
+    for named in (nn.Module.named_parameters, nn.Module.named_buffers):
+        current: dict[str, Tensor] = dict(named(module))
+        averaged = {name: t for name, t in named(average) if name in current and current[name].shape == t.shape}
+        if set(nonfinite_among(averaged)).difference(nonfinite_among(current)):
+            for name, tensor in averaged.items():
+                tensor.copy_(current[name])
 
 
 def nonfinite_among(tensors: Mapping[str, Tensor], may_be_infinite: Collection[str] = ()) -> list[str]:
