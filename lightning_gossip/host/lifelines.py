@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from lightning_gossip.host.addresses import family_of
+from lightning_gossip.host.keepalive import keep_alive
 
 _CONNECTING = (errno.EINPROGRESS, errno.EALREADY, errno.EWOULDBLOCK, 10022)  # the last two on Windows: WSAEINVAL
 _CLOSED = (errno.ECONNRESET, errno.ECONNABORTED, errno.EPIPE)
@@ -43,8 +44,7 @@ class Lifelines:
             while True:
                 self._watchers.append(self._listener.accept()[0])
                 self._watchers[-1].setblocking(False)
-                # a machine that is turned off closes nothing; by default, the system notices after two hours
-                self._watchers[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                keep_alive(self._watchers[-1])  # a machine that is turned off closes nothing
 
     def release(self, is_obsolete: Callable[[str], bool]) -> None:
         """Close the connections to the processes whose names satisfy ``is_obsolete``."""

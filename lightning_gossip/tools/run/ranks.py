@@ -26,14 +26,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from lightning_gossip.host.forwarding import Stage
+from lightning_gossip.host.restarts import restart_time
 from lightning_gossip.tools.run.environment import environment_of
 from lightning_gossip.tools.run.messages import RankStatus, State, ranks_of, tell
 
 GRACE = 30
 """Seconds to exit after a signal, as under torchrun, for ranks that cannot have a checkpoint to write yet."""
-
-_FIRST_DELAY, _LONGEST_DELAY = 0.5, 60.0
-"""Seconds before a restart. The delay doubles each time."""
 
 _BOOTSTRAP = "from lightning_gossip.tools.run.bootstrap import main; main()"
 
@@ -143,8 +141,7 @@ class LocalRanks:
         """Return the ranks that have failed since the last call, and schedule their restarts."""
         failed = [rank for rank in self.running if rank.process.poll()]
         for rank in failed:
-            if rank.restarts < rank.max_restarts:
-                rank.restart_at = time.monotonic() + min(_FIRST_DELAY * 2 ** min(rank.restarts, 16), _LONGEST_DELAY)
+            rank.restart_at = restart_time(time.monotonic(), rank.restarts, rank.max_restarts)
         return failed
 
     def restart_due(self, state: State, is_ending: bool) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-import math
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -14,6 +13,7 @@ from ssl import SSLContext
 from typing import Any
 from weakref import WeakSet
 
+from lightning_gossip.host.keepalive import keep_alive
 from lightning_gossip.tools.run.messages import tell
 
 Handler = Callable[["Stream"], Coroutine[Any, Any, Any]]
@@ -23,8 +23,6 @@ _PROBE = 5
 
 HANDSHAKE, HANDSHAKES = 10, 128
 """Seconds that a handshake may take, and how many run at once. OpenSSL limits the size of their messages."""
-
-_MOST_PROBES, _LONGEST_INTERVAL = 127, 32767  # the limits of Linux
 
 _NEXT_ADDRESS = 0.25
 """Seconds after which a host's next address is tried in parallel (RFC 8305)."""
@@ -128,19 +126,6 @@ async def splice(one: Stream, other: Stream) -> None:
     await asyncio.gather(one.copy_to(other), other.copy_to(one))
 
 
-def _keep_alive(connection: socket.socket, seconds: float) -> None:
-    """Let the system close an idle connection whose other end has not answered for about ``seconds``.
-
-    ``TCP_USER_TIMEOUT`` would also close a healthy connection whose receiver does not read for so long. A node that
-    fails during a transfer is detected by the silence of its control connection.
-    """
-    interval = min(max(2, math.ceil(seconds / _MOST_PROBES)), _LONGEST_INTERVAL)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, interval)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, min(math.ceil(seconds / interval), _MOST_PROBES))
-
-
 async def dial(host: str, port: int, timeout: float | None = None, tls: SSLContext | None = None) -> Stream:
     """Return a connection to that port; with ``timeout``, one that ends if it is idle and unanswered for so long."""
     loop, stream = asyncio.get_running_loop(), Stream()
@@ -154,7 +139,8 @@ async def dial(host: str, port: int, timeout: float | None = None, tls: SSLConte
             happy_eyeballs_delay=_NEXT_ADDRESS if tls else None,
         )
     if timeout:
-        _keep_alive(stream.socket, timeout)
+        # a node that fails during a transfer is detected by the silence of its control connection
+        keep_alive(stream.socket, timeout, _PROBE)
     return stream
 
 
@@ -190,7 +176,7 @@ async def admit(listener: socket.socket, handle: Handler, timeout: float, tls: S
 
     async def shake_hands(connection: socket.socket) -> None:
         with suppress(OSError):
-            _keep_alive(connection, timeout)  # the other end sends no reset when it gives up
+            keep_alive(connection, timeout, _PROBE)  # the other end sends no reset when it gives up
             await secure(lambda: Stream(handle).protocol, connection, ssl_handshake_timeout=HANDSHAKE)
 
     listener.setblocking(False)
