@@ -1,4 +1,7 @@
-"""Helper threads that leave native code before the interpreter ends.
+"""Helper threads, which end with their run, and leave native code before the interpreter ends.
+
+A rank's threads have one :class:`ThreadOwner`. When a part of the run closes, it only asks its threads to end. The
+owner closes last, and waits for all of them with one deadline.
 
 If a daemon thread returns from native code while the interpreter ends, CPython ends the thread inside C++ frames that
 do not allow it. The process then aborts ("terminate called without an active exception", exit status 134), although its
@@ -10,16 +13,19 @@ a few seconds for it.
 from __future__ import annotations
 
 import atexit
+import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import TypeVar
 
 from typing_extensions import override
 
 T = TypeVar("T")
+
+log = logging.getLogger(__name__)
 
 GRACE = 3.0
 """Seconds that all threads together have to end. gloo can take longer while it connects to a process that is gone."""
@@ -33,14 +39,19 @@ class HelperThread(threading.Thread):
     Args:
         work: the function to run.
         name: of the thread.
-        ask_to_end: makes ``work`` end soon, at any point; called at most once, and must not wait.
+        ask_to_end: makes ``work`` end soon, at any point; it may be called repeatedly, and must not wait.
+        owner: waits for the thread when it closes. Without one, only the interpreter's exit does.
     """
 
-    def __init__(self, work: Callable[[], None], name: str, ask_to_end: Callable[[], object]) -> None:
+    def __init__(
+        self, work: Callable[[], None], name: str, ask_to_end: Callable[[], object], owner: ThreadOwner | None = None
+    ) -> None:
         super().__init__(target=work, name=name, daemon=True)
         self._ask_to_end: Callable[[], object] | None = ask_to_end
         _helpers.add(self)
         self.start()
+        if owner is not None:
+            owner.add(self)
 
     @override
     def run(self) -> None:
@@ -55,7 +66,52 @@ class HelperThread(threading.Thread):
             ask()
 
 
-def in_thread(job: Callable[[], T], name: str) -> Future[T]:
+class ThreadOwner:
+    """Owns the helper threads of a rank or a shard, whose ``name`` appears in warnings."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.is_closed = False
+        self._threads: list[HelperThread] = []
+        self._lock = threading.Lock()
+
+    @property
+    def running(self) -> list[HelperThread]:
+        """The threads that have not ended."""
+        return [thread for thread in self._threads if thread.is_alive()]
+
+    def add(self, thread: HelperThread) -> None:
+        """Own a thread that has started. After :meth:`close`, it is asked to end at once."""
+        with self._lock:
+            self._threads = [*self.running, thread]
+        if self.is_closed:
+            thread.ask_to_end()
+
+    def close(self, seconds: float = GRACE) -> None:
+        """End all threads, and log a warning with the names of those that still run after ``seconds``."""
+        self.is_closed = True
+        if survivors := end_threads(self.running, seconds):
+            log.warning(
+                "%s: these threads did not end within %g s, and remain until their network calls time out: %s",
+                self.name,
+                seconds,
+                ", ".join(thread.name for thread in survivors),
+            )
+
+
+def end_threads(threads: Iterable[HelperThread], seconds: float = GRACE) -> list[HelperThread]:
+    """Ask all ``threads`` to end, wait up to ``seconds`` in total, and return those that still run."""
+    running = [thread for thread in threads if thread.is_alive()]
+    for thread in running:
+        thread.ask_to_end()
+    others = [thread for thread in running if thread is not threading.current_thread()]
+    deadline = time.monotonic() + seconds
+    for thread in others:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return [thread for thread in others if thread.is_alive()]
+
+
+def in_thread(job: Callable[[], T], name: str, owner: ThreadOwner | None = None) -> Future[T]:
     """Run a job that cannot be interrupted in a helper thread, so that the caller can stop waiting for it."""
     future: Future[T] = Future()
 
@@ -65,15 +121,10 @@ def in_thread(job: Callable[[], T], name: str) -> Future[T]:
         except Exception as error:  # noqa: BLE001 - the future raises it
             future.set_exception(error)
 
-    HelperThread(run, name, ask_to_end=lambda: None)
+    HelperThread(run, name, ask_to_end=lambda: None, owner=owner)
     return future
 
 
 @atexit.register
 def _end_helpers() -> None:
-    running = [helper for helper in _helpers if helper.is_alive()]
-    for helper in running:
-        helper.ask_to_end()
-    deadline = time.monotonic() + GRACE
-    for helper in running:
-        helper.join(max(0.0, deadline - time.monotonic()))
+    end_threads(_helpers)

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.distributed import DistError, Store
 
+from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner
 from lightning_gossip.parameter_server.protocol import ARRIVALS, SHARD, arrival_key
 from lightning_gossip.parameter_server.server.session import Session
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
@@ -49,13 +50,13 @@ class ShardServer:
         self._timeout = timeout
         self._closing = threading.Event()
         self._links: dict[Link, Future[None]] = {}
-        self._thread = threading.Thread(target=self._accept, name=f"accept-{name}", daemon=True)
-        self._thread.start()
+        self._threads = ThreadOwner(name)
+        HelperThread(self._accept, f"accept-{name}", self._closing.set, self._threads)
 
     def close(self) -> None:
         """Stop serving, even if workers are connected."""
         self._closing.set()
-        self._thread.join()
+        self._threads.close()
 
     # -- in the accepting thread ----------------------------------------------------------------------------------
 
@@ -66,8 +67,7 @@ class ShardServer:
         except DistError as error:
             log.error("%s: cannot reach its store; shutting down: %s", self.name, error)
         finally:
-            for link in self._links:
-                link.close()
+            self._threads.close()
             self._links.clear()
             self.finished.set()
 
@@ -88,7 +88,7 @@ class ShardServer:
         if not _NAME.fullmatch(peer) or peer == SHARD:
             log.warning("%s: rejected a connection with the invalid name %r", self.name, peer[:100])
             return
-        link = Link(self._connect(), self._device, SHARD, peer, self._timeout)
+        link = Link(self._connect(), self._device, SHARD, peer, self._timeout, self._threads)
         session = Session(link, self.registry, self._timeout)
         future = link.submit(session.serve)
         future.add_done_callback(partial(self._report, session, peer))

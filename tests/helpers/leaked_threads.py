@@ -1,0 +1,39 @@
+"""Detect threads of the package that outlive their run."""
+
+import threading
+import time
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from helpers.waiting import SOON
+from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner
+
+
+def package_threads():
+    return {each for each in threading.enumerate() if isinstance(each, HelperThread) or each.name.startswith("staging")}
+
+
+def still_running(threads, seconds=SOON):
+    """Return the names of the threads that do not end by themselves."""
+    deadline = time.monotonic() + seconds
+    while (names := sorted(each.name for each in threads if each.is_alive())) and time.monotonic() < deadline:
+        time.sleep(0.002)
+    return names
+
+
+@contextmanager
+def no_leaked_threads(seconds=SOON):
+    """Fail if a closed run has left a thread. Once all runs are closed, threads without an owner count too."""
+    before, owners, construct = package_threads(), [], ThreadOwner.__init__
+
+    def recording(owner, name):
+        construct(owner, name)
+        owners.append(owner)
+
+    with patch.object(ThreadOwner, "__init__", recording):
+        yield
+    threads = {thread for owner in owners if owner.is_closed for thread in owner.running}
+    if owners and all(owner.is_closed for owner in owners):
+        threads |= package_threads() - before
+    names = still_running(threads, seconds)
+    assert not names, f"a run has left threads behind: {names}"
