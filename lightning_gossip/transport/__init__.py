@@ -19,6 +19,7 @@ Behaviour of gloo in torch 2.14, on Linux:
 * ``Work.is_completed()`` is False until ``wait()`` returns, and signal handlers do not run in it: helper threads wait.
 * A ``wait()`` that times out closes all connections of its group: each pair of ranks has a group of its own.
 * A send completes only after the receive is posted, which cannot be withdrawn: receives are posted first.
+* A broken connection does not end the wait for a partly transferred payload: links wait for a message that follows it.
 * A payload larger than the buffer aborts the process, and a smaller one is accepted: a header with the size goes first.
 
 In NCCL (read, not run), ``wait()`` does not raise by default, and one call per partner can deadlock: there is one

@@ -187,9 +187,9 @@ def test_a_late_answer_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
         sent: list[int] = []
         send, decide = mine._send_message, mine._decide
 
-        def recording(link: Any, message: Message) -> None:
+        def recording(link: Any, message: Message, *number: int) -> None:
             sent.append(int(message))
-            send(link, message)
+            send(link, message, *number)
 
         vars(mine)["_send_message"] = recording
         if rank.rank == 1:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.exchange.asynchronous.snapshots import Snapshot
-from lightning_gossip.transport.header import Header, LinkError, SendFailed
+from lightning_gossip.transport.header import Header, LinkError
 from lightning_gossip.transport.link import Link
 
 log = logging.getLogger(__name__)
@@ -58,24 +58,22 @@ class Payloads:
             own: snapshot to send.
             incoming: buffer for the received payload.
             step: step of this rank.
-            on_complete: called once the incoming payload has arrived completely.
+            on_complete: called once the incoming payload has arrived completely; without one, once the peer has ours.
 
         Raises:
             LinkError, RuntimeError: if the link is broken, or the peer sends an unexpected message.
         """
         if own is not None and own.staged is not None:
             own.staged.ready()
-        try:
-            link.swap(None if own is None else own.payload, incoming)
-        except SendFailed as error:
-            if error.received is not None:
-                on_complete()
-            raise
-        on_complete()
+        link.send_and_receive(None if own is None else own.payload, incoming)
+        if incoming is not None:
+            on_complete()
         link.send(Header(Message.RECEIVED, step, 0))
         if (answer := link.receive_header()).kind != Message.RECEIVED:
             raise LinkError(f"{link.peer} sent a message of kind {answer.kind} instead of an acknowledgement")
         link.flush()  # not earlier: the peer receives this message only after it has sent its own acknowledgement
+        if incoming is None:
+            on_complete()
         if own is not None:
             with self._counting:
                 self.bytes_sent += own.payload.nbytes
