@@ -22,6 +22,8 @@ PACKAGE = Path(__file__).parents[1] / "lightning_gossip"
 INSTALLED = Path(find_spec("lightning").origin).parent
 
 REPLACED = {
+    "callbacks/model_checkpoint.py": {"_should_save_on_exception": "0d204adb"},
+    "callbacks/on_exception_checkpoint.py": {"on_exception": "d2c1ee79"},
     "loops/training_epoch_loop.py": {
         "_broadcast_sigterm_tensor": "0a51cdea",
         "_num_ready_batches_reached": "3c70a3af",

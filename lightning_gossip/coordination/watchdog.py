@@ -20,7 +20,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from lightning_gossip.coordination.coordinator import Coordinator
-from lightning_gossip.host.helper_thread import HelperThread
+from lightning_gossip.host.helper_thread import HelperThread, end_threads
 from lightning_gossip.host.hung_thread import (
     current_frame,
     exit_now,
@@ -82,8 +82,9 @@ class Watchdog:
         """Start the thread that calls :meth:`advance`."""
         if self._limit < math.inf:
             self._interrupt = self._cleanup.enter_context(interruptible())
+        # not owned by the coordinator, because the watch goes on when a joining rank replaces that
         thread = HelperThread(self._run, f"watchdog-{self._rank}", self._closing.set)
-        self._cleanup.callback(thread.join, 2.0)
+        self._cleanup.callback(end_threads, [thread])  # before the signal handler is removed
 
     def close(self) -> None:
         """Stop watching."""
@@ -105,9 +106,8 @@ class Watchdog:
         if self._stalled >= self._limit:
             self._log_stack(frame)
             return f"it {self._describe(frame)}, and `progress_timeout` is {self._limit:g} s"
-        if (
-            self._stalled >= self._timeout / 2
-        ):  # so that it is ready to answer when the others have waited for `timeout`
+        # half of it, so that the rank is ready to answer when the others have waited for `timeout`
+        if self._stalled >= self._timeout / 2:
             stalls.stall = self._describe(frame)
             # If all ranks are in a long step, none of them waits, and nothing is logged.
             if (stalls.is_awaited or coordinator.stopped is not None) and not self._has_logged:

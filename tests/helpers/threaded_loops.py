@@ -198,6 +198,7 @@ class Loops:
         """Leave what the kernel leaves after SIGKILL: closed connections, no heartbeat, and no message."""
         gossip, run = stay.gossip, stay.gossip._membership
         stay.died_at = gossip.steps
+        run._stop_watching()
         run.coordinator._end_threads()
         gossip._run.exchange.close()
         run.transfer.close()

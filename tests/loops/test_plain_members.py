@@ -334,7 +334,8 @@ def test_other_ranks_continue_after_a_rank_stops_with_an_error(
     assert failed.error is error
     assert [stay.members for stay in loops.stays if stay.ends_with is not None] == [(0, 2)] * 2
     changes = [str(change) for change in loops.stays[0].gossip._membership.coordinator.changes]
-    assert changes == [f"rank 1 left at step 15 ({type(error).__name__}: {error})"]
+    cause = "it received SIGTERM" if isinstance(error, SystemExit) else "ValueError: boom"
+    assert changes == [f"rank 1 left at step 15 ({cause})"]
 
 
 def test_ctrl_c_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -120,6 +120,8 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
             with torch.no_grad():
                 weight += me.rank + 1
             exchange.end_step()
+        me.coordinator.barrier("the end")
+        exchange.close()
         return weight.detach().clone()
 
     one, other = run_ranks(2, body)

@@ -2,11 +2,11 @@
 
 import ast
 from contextlib import ExitStack
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
 from helpers.forked_fit import Linear, Recorder, fit, regression
+from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader
@@ -135,12 +135,12 @@ def test_a_fit_and_its_resume_wrap_each_method_once_and_restore_it(tmp_path, mon
     for epochs, path in [(2, None), (3, tmp_path / "steps" / "saved.ckpt")]:
         callbacks = [
             ModelCheckpoint(tmp_path / "steps", "saved", every_n_train_steps=4, enable_version_counter=False),
-            ModelCheckpoint(tmp_path / "time", train_time_interval=timedelta(days=1)),
+            ModelCheckpoint(tmp_path / "time", train_time_interval=TIMEOUT),
         ]
         ranks = fit(
             tmp_path, Measured(), STRATEGIES[case](), val=DataLoader(regression(), 8), recorder=recorder,
             callbacks=callbacks, enable_checkpointing=True, logger=CSVLogger(tmp_path), log_every_n_steps=1,
-            max_epochs=epochs, max_time=timedelta(days=1), reload_dataloaders_every_n_epochs=1, ckpt_path=path,
+            max_epochs=epochs, max_time=TIMEOUT, reload_dataloaders_every_n_epochs=1, ckpt_path=path,
         )  # fmt: skip
         for rank in ranks:
             assert {("_EvaluationLoop.run", 1), ("Trainer.save_checkpoint", 1)} <= rank["depths"]
