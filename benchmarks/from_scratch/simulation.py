@@ -127,6 +127,7 @@ class Node:
         self.weights = torch.cat(padded)
         self.origin = self.weights.clone()
         self._origins: dict[Tensor, Tensor] = {}
+        self._damping: dict[tuple[Tensor, int], Tensor] = {}
         sizes = [len(values) for values in padded]
         for p, own, origin in zip(model.parameters(), self.weights.split(sizes), self.origin.split(sizes), strict=True):
             p.data = own[: p.numel()].view_as(p)
@@ -159,9 +160,11 @@ class Node:
         """Apply the rule to the updates since the last call."""
         chosen = self.model.parameters() if self.case.matrices == "all" else hidden_matrices(self.model)
         for p in filter(orthogonal.is_matrix, chosen):
-            for block in orthogonal.blocks(p.shape):
+            for index, block in enumerate(orthogonal.blocks(p.shape)):
                 update = p[block] - self._origins[p][block]
-                p[block].add_(orthogonal.correction(update, self.case.gain, step, self.case.warmup))
+                state = self._damping.setdefault((p, index), orthogonal.initial_damping(update))
+                change = orthogonal.correction(update, self.case.gain, step, self.case.warmup)
+                p[block].add_(orthogonal.damp(change, update, state))
         self.origin.copy_(self.weights)
 
     def move(self, change: Tensor) -> None:

@@ -14,12 +14,14 @@ values are compared there instead.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_number
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
@@ -28,10 +30,11 @@ from lightning_gossip.exchange.outer_state import for_saving
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.schemes import PairwiseGossip, PeriodicAveraging
 from lightning_gossip.exchange.stats import NotFinite
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import local, whole
-from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import Pieces, batches, host_copy, piece_size
+from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
+from lightning_gossip.replica.snapshots.pieces import Pieces, batches, copy_all, host_copy, piece_size
 from lightning_gossip.replica.tensors import digests, wide
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.rules import orthogonal
@@ -65,18 +68,28 @@ class Orthogonalizer:
         exchange: the exchange of that scheme on this rank.
         replica: the replica on this rank. Each shard of a sharded matrix is orthogonalized separately.
         membership: of this rank.
+        optimizers: returns the optimizers that have updated the replica.
     """
 
     def __init__(
-        self, gain: bool | float, scheme: Scheme, exchange: Exchange, replica: Replica, membership: Membership
+        self,
+        gain: bool | float,
+        scheme: Scheme,
+        exchange: Exchange,
+        replica: Replica,
+        membership: Membership,
+        optimizers: Callable[[], Iterable[Optimizer]],
     ) -> None:
         self._gain, self._replica, self._membership = gain, replica, membership
         self._exchange = cast(PairwiseExchange | Rounds, exchange)
+        self._optimizers = optimizers
         arguments = scheme.as_json()
         self._period = orthogonal.INTERVAL if scheme.by_the_clock else arguments["period"]
         self._outer_momentum = arguments.get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
+        self._damping: dict[str, Tensor] = {}  # by block, in host memory
+        self._is_correcting = False
         # What the last step left. Both are empty during a step, and a hash takes precedence over a version.
         self._versions: dict[str, tuple[int, int]] = {}
         self._hashes: dict[str, str] = {}
@@ -91,7 +104,7 @@ class Orthogonalizer:
     def begin_step(self) -> None:
         """Begin a step of the exchange."""
         self._restart_overwritten()
-        self._call(self._exchange.begin_step)
+        self.call(self._exchange.begin_step)
         if not self._origins:
             self._track_trained()
 
@@ -99,7 +112,7 @@ class Orthogonalizer:
         """End a step of the exchange. If the rule is due, apply it right before the snapshot that sends its result."""
         if not self._exchange.overlap:
             self._apply_if_due(self._exchange.step)
-        self._call(self._exchange.end_step)
+        self.call(self._exchange.end_step)
         if self._exchange.overlap:
             self._apply_if_due(self._exchange.step + 1)
         self._note_versions()
@@ -111,12 +124,15 @@ class Orthogonalizer:
 
     def finish(self) -> None:
         """Apply the exchanges in flight."""
-        self._call(self._exchange.finish)
+        self.call(self._exchange.finish)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
         """Keep the changes of the weights in this context out of U. Within it, the origins' memory holds U."""
-        is_between_steps = bool(self._versions or self._hashes)
+        if self._is_correcting:  # all origins are set afterwards
+            yield
+            return
+        is_between_steps, has_values = bool(self._versions or self._hashes), bool(self._hashes)
         self._restart_overwritten()
         self._subtract_from_weights()
         try:
@@ -125,6 +141,8 @@ class Orthogonalizer:
             self._subtract_from_weights()
             if is_between_steps:
                 self._note_versions()
+        if has_values:
+            self.note_values()
 
     def note_values(self) -> None:
         """Prepare for weights that are replaced and then restored before the next step."""
@@ -137,19 +155,24 @@ class Orthogonalizer:
         self._parameters, self._origins, self._versions, self._hashes = {}, {}, {}, {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the origins, and hashes of the weights to which they belong."""
+        """Return the origins, hashes of the weights to which they belong, and the state of the damping."""
         self.note_values()
-        return {"origins": for_saving(self._origins), "hashes": dict(self._hashes)}
+        return {
+            "origins": for_saving(self._origins),
+            "hashes": dict(self._hashes),
+            "damping": for_saving(self._damping),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Continue from a result of :meth:`state_dict`. Without one, as on a rank that rejoins, U starts at 0."""
         self.reset()
+        self._damping = {key: host_copy(value) for key, value in (state or {}).get("damping", {}).items()}
         if state is not None:
             self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in state["origins"]}
             self._origins = {name: host_copy(state["origins"][name]) for name in self._parameters}
             self._hashes = dict(state["hashes"])
 
-    def _call(self, method: Callable[[], None]) -> None:
+    def call(self, method: Callable[[], None]) -> None:
         """Call a method of the exchange that may find a replica with NaN or infinite weights."""
         healed = self._exchange.stats.healed
         try:
@@ -182,48 +205,70 @@ class Orthogonalizer:
 
     def _restart_overwritten(self) -> None:
         if self._hashes:
-            changed = [name for name, value in _hashes(self._parameters).items() if value != self._hashes[name]]
+            overwritten = [name for name, value in _hashes(self._parameters).items() if value != self._hashes[name]]
         else:
-            changed = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
+            overwritten = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
         self._versions, self._hashes = {}, {}
-        for name in changed:
+        for name in overwritten:
             self._restart(name)
-        if changed:
+        if overwritten:
             self._warn_once(
                 "Parameter '%s' was changed between two steps, so `orthogonalize` skips its updates before that change."
                 " This is harmless unless it happens after most steps.",
-                changed[0],
+                overwritten[0],
             )
 
     @torch.no_grad()
     @overlapped()
     def _subtract_from_weights(self) -> None:
-        """Replace each stored x by θ − x, which turns an origin into U and back. A zero in U stays exactly zero."""
+        """Replace each stored x by θ − x, which turns an origin into U and back. A zero in U stays exactly zero.
+
+        The host subtracts, so that only θ is transferred, and not x in both directions.
+        """
         weights, device = {name: local(p) for name, p in self._parameters.items()}, self._replica.device
         for batch in batches(weights, piece_size(device)):
-            with Pieces(device) as pieces:
-                stored = pieces.changed_all(self._origins, batch)
-                for values, weight in zip(stored, pieces.read_all(weights, batch), strict=True):
-                    torch.sub(weight, values, out=values)
+            for (name, where), weight in zip(batch, Pieces(device).read_all(weights, batch), strict=True):
+                stored = self._origins[name].view(-1)[where]
+                to_host(weight, partial(torch.sub, other=stored, out=stored))
 
     @torch.no_grad()
     def _orthogonalize(self, step: int) -> None:
-        device, gain = self._replica.device, self.gain
+        device, momenta = self._replica.device, _momenta(self._optimizers())
         total = torch.zeros((), device=device)
-        # `moving` also updates the optimizers' own copies of the weights, and enters `ignoring`
-        with moving(), torch.autocast(device.type, enabled=False):
-            updates = self._origins
-            with overlapped():
-                for name, p in self._parameters.items():
-                    for block in orthogonal.blocks(updates[name].shape):
-                        weight = local(p)[block]
-                        update = Pieces(weight.device).read(updates[name][block], slice(0, weight.numel()))
-                        weight.add_(orthogonal.correction(update.view(weight.shape), gain, step))
-                        total += update.sum().to(device)
-            for update in updates.values():
-                update.zero_()
+        # `moving` also updates the optimizers' own copies of the weights
+        with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
+            for name, p in self._parameters.items():
+                # an optimizer that updates a float32 copy does not list the parameter itself
+                momentum = momenta.get(id(p), max(momenta.values(), default=0.0))
+                total += self._correct(name, step, self._factor_for(momentum)).to(device)
+        with overlapped():
+            copy_all(self._origins, {name: local(p) for name, p in self._parameters.items()})
         if not total.isfinite():
             self._warn_of_divergence()
+
+    def _correct(self, name: str, step: int, factor: float) -> Tensor:
+        """Apply the rule to one matrix, and return the sum of its update."""
+        weights, origin = local(self._parameters[name]), self._origins[name]
+        total = torch.zeros((), device=weights.device)
+        for index, block in enumerate(orthogonal.blocks(origin.shape)):
+            if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:
+                self._damping[key] = orthogonal.initial_damping(origin[block])
+            weight, state = weights[block], self._damping[key]
+            with Pieces(weight.device) as pieces:
+                update = weight - pieces.read(origin[block], slice(0, weight.numel())).view(weight.shape)
+                change = orthogonal.correction(update, self.gain, step)
+                weight.add_(orthogonal.damp(change, update, pieces.changed(state, slice(0, len(state)))), alpha=factor)
+            total += update.sum()
+        return total
+
+    def _factor_for(self, momentum: float) -> float:
+        if (factor := orthogonal.momentum_factor(momentum)) < 1:
+            self._warn_once(
+                "`orthogonalize` would overshoot with the optimizer's momentum of %g, so it runs at %.2g%% of its"
+                " strength. Use a momentum of at most %g to benefit from it.",
+                *(momentum, 100 * factor, orthogonal.HEAVY_MOMENTUM),
+            )
+        return factor
 
     def _advice(self) -> str:
         return f"`orthogonalize` is a likely cause: set it to a gain below {self.gain:.3g}, or lower the learning rate"
@@ -235,6 +280,17 @@ class Orthogonalizer:
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, *values)
+
+
+def _momenta(optimizers: Iterable[Optimizer]) -> dict[int, float]:
+    """Return the momentum or β₁ of each optimized tensor, by its id."""
+    momenta = {}
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        momentum = group["betas"][0] if group.get("betas") else group.get("momentum")
+        momenta |= dict.fromkeys(
+            map(id, group["params"]), float(momentum) if isinstance(momentum, float | Tensor) else 0.0
+        )
+    return momenta
 
 
 def _version(parameter: Tensor) -> tuple[int, int]:

@@ -7,6 +7,9 @@ With U what the optimizer has added to a matrix since the last time, and η a ga
 A few directions dominate U, and a larger learning rate would overshoot in them. The rule shortens these directions and
 lengthens all others. Averaging over replicas removes noise, so more replicas can use a larger gain.
 
+The rule itself overshoots if the optimizer already converges between two applications. The optimizer then undoes the
+last correction, which :func:`damp` detects. Heavy momentum reacts too slowly for that (:func:`momentum_factor`).
+
 The Newton-Schulz iteration is that of ``torch.optim.Muon``. IsoLoCo (arXiv:2607.03011) orthogonalizes the averaged
 update instead. Applied by each replica, the rule needs neither a global mean nor equal rounding on all nodes.
 """
@@ -29,6 +32,14 @@ WARMUP = 100
 BLOCK = (256, 4096)
 """Limits of a block's sides. The shorter one bounds the arithmetic per weight, and both bound the memory."""
 
+HEAVY_MOMENTUM = 0.95
+"""The momentum above which an optimizer remembers gradients for much longer than ``INTERVAL`` steps."""
+
+_UNDONE = -0.25
+"""The cosine between an update and the previous correction below which the optimizer is undoing that correction."""
+
+_RECOVERY = 0.05
+_SAMPLE = 4096
 _COEFFICIENTS = (3.4445, -4.775, 2.0315)
 _ITERATIONS = 5
 
@@ -79,6 +90,34 @@ def correction(update: Tensor, gain: float, step: int, warmup: int = WARMUP) -> 
     """
     blend = step / warmup if step < warmup else 1.0
     return orthogonalize(update.flatten(1)).reshape_as(update).mul_(gain).sub_(update).mul_(blend)
+
+
+def momentum_factor(momentum: float) -> float:
+    """Return the factor of the corrections for an optimizer with this momentum or β₁; 1 up to ``HEAVY_MOMENTUM``."""
+    return 1.0 if momentum <= HEAVY_MOMENTUM else (max(0.0, 1 - momentum) / (1 - HEAVY_MOMENTUM)) ** 2
+
+
+def initial_damping(block: Tensor) -> Tensor:
+    """Return the first state of :func:`damp` for a block: its strength, followed by a sample of its last correction."""
+    state = block.new_zeros(1 + len(range(0, block.numel(), _stride(block))))
+    state[0] = 1
+    return state
+
+
+def damp(change: Tensor, update: Tensor, state: Tensor) -> Tensor:
+    """Scale a block's :func:`correction` by its strength, in place, and update ``state``.
+
+    The strength is halved if ``update`` points against the previous correction. Otherwise it recovers toward 1.
+    """
+    strength, previous, stride = state[0], state[1:], _stride(update)
+    cosine = torch.cosine_similarity(update.flatten()[::stride], previous, dim=0, eps=1e-20)
+    strength.copy_(torch.where(cosine < _UNDONE, strength / 2, (strength + _RECOVERY).clamp(max=1)))
+    previous.copy_(change.flatten()[::stride])
+    return change.mul_(strength)
+
+
+def _stride(block: Tensor) -> int:
+    return block.numel() // _SAMPLE | 1  # odd, so that the sample is not confined to a few columns
 
 
 def orthogonalize(update: Tensor) -> Tensor:

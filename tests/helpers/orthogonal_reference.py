@@ -19,6 +19,20 @@ def correction(update, gain, step):
     return min(1, step / 100) * (gain * orthogonalized(matrix) - matrix).reshape(update.shape)
 
 
+class Damping:
+    """Halves the strength of a block's corrections whenever the next update undoes one."""
+
+    def __init__(self):
+        self.strength, self.previous = 1.0, None
+
+    def __call__(self, update, gain, step):
+        if self.previous is not None:
+            undone = np.vdot(update, self.previous) < -np.linalg.norm(update) * np.linalg.norm(self.previous) / 4
+            self.strength = self.strength / 2 if undone else min(1, self.strength + 0.05)
+        self.previous = correction(update, gain, step)
+        return self.strength * self.previous
+
+
 def initial():
     return np.random.default_rng(0).normal(size=SHAPE)
 
@@ -31,6 +45,7 @@ def replay(steps, period, delay=0, gain=3, replicas=2, shards=1):
     """Return the replicas after SGD on ½ ‖θ − target‖². Between two replicas, gossip and LocalSGD both average."""
     weights = np.stack([initial()] * replicas)
     updates, moves = np.zeros_like(weights), {}
+    dampings = [[Damping() for _ in range(shards)] for _ in range(replicas)]
     for step in range(1, steps + 1):
         if step % period == 0:
             moves[step + delay] = weights.mean(axis=0) - weights
@@ -38,7 +53,8 @@ def replay(steps, period, delay=0, gain=3, replicas=2, shards=1):
         updates += change
         weights += change + moves.pop(step, 0)
         if step % 16 == 15:
-            for weight, update in zip(weights, updates, strict=True):
-                weight += np.concatenate([correction(part, gain, step + 1) for part in np.array_split(update, shards)])
+            for weight, update, own in zip(weights, updates, dampings, strict=True):
+                parts = zip(own, np.array_split(update, shards), strict=True)
+                weight += np.concatenate([damped(part, gain, step + 1) for damped, part in parts])
             updates[:] = 0
     return weights

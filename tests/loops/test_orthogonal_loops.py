@@ -231,3 +231,38 @@ def test_a_device_corrects_each_block_with_memory_that_does_not_grow():
 
     small, large = on_device(lambda: (peak(2), peak(12)), timeout=2 * LIMIT)
     assert 0 < large <= 1.05 * small
+
+
+def test_a_damped_run_equals_the_replay_also_across_a_resume():
+    with Loop() as before:
+        before.train(100)
+        state = before.replicas.state_dict()
+    assert all(damping[0] < 0.6 for damping in state["orthogonalizer"]["damping"].values())
+    with Loop(model=before.model) as loop:
+        loop.replicas.load_state_dict(state)
+        np.testing.assert_allclose(loop.train(100), replay(200, 1000, replicas=1)[0], atol=1e-10)
+
+
+def final_loss(orthogonalize, **settings):
+    """Train the README's model with two outputs, and noise that limits the loss to 0.01."""
+    torch.manual_seed(0)
+    model, x = nn.Linear(8, 2), torch.randn(600, 16, 8)
+    y = x @ torch.randn(8, 2) + 0.1 * torch.randn(600, 16, 2)
+    optimizer = torch.optim.SGD(model.parameters(), **settings)
+    with Loop(model=model, period=8, orthogonalize=orthogonalize) as loop:
+        for inputs, targets in zip(x, y, strict=True):
+            with loop.replicas.step():
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(inputs), targets).backward()
+                optimizer.step()
+    return nn.functional.mse_loss(model(x), y).item()
+
+
+def test_the_rule_backs_off_if_the_optimizer_converges_by_itself():
+    assert final_loss(4, lr=0.1) < 0.012
+
+
+def test_heavy_momentum_weakens_the_rule_with_a_warning(caplog):
+    settings = {"lr": 0.01, "momentum": 0.99, "nesterov": True}
+    assert final_loss(4, **settings) < 1.5 * final_loss(False, **settings)
+    assert caplog.text.count("would overshoot with the optimizer's momentum of 0.99") == 1
