@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from abc import ABC, abstractmethod
 
@@ -9,6 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.arguments import check_choice, check_integer
+from lightning_gossip.compression.generators import encoding, next_generator
 
 _CHUNK = 2**19
 """Number of values that are decoded at a time to find non-finite ones."""
@@ -31,12 +33,16 @@ class Codec(ABC):
             all-gathered, and each replica keeps the residual in its weights. If False, payloads are reduce-scattered,
             their mean is encoded again, and the rounding error is discarded.
         needs_anchor: whether gossip encodes the difference to the last consensus model instead of the weights.
+        needs_generator: set this for a random codec. :meth:`encode` then also gets the keyword argument ``generator``,
+            a ``torch.Generator`` on the device of the values. Its seed depends on torch's seed, the rank, the round
+            and the position of the values, so that runs repeat and resume exactly.
     """
 
     block_size: int = 128
     blocks_per_frame: int = 1
     error_feedback: bool = False
     needs_anchor: bool = True
+    needs_generator: bool = False
 
     @abstractmethod
     def nbytes(self) -> int:
@@ -89,7 +95,7 @@ class Codec(ABC):
         values = torch.nn.functional.pad(flat, (0, -len(flat) % self.frame_size)).view(-1, self.frame_size)
         decoded = torch.empty_like(values)
         if len(values):
-            self.decode_into(self.encode(values), decoded)
+            self.decode_into(_encoded(self, values), decoded)
         return decoded.view(-1)[: len(flat)].view(tensor.shape)
 
     # -- defaults that a codec may override for speed -----------------------------------------------------------------
@@ -100,7 +106,7 @@ class Codec(ABC):
         Raises:
             ValueError: if the result does not have the declared size.
         """
-        encoded = self.encode(values)
+        encoded = _encoded(self, values)
         if not isinstance(encoded, Tensor) or encoded.dtype != torch.uint8 or encoded.shape != payload.shape:
             raise ValueError(
                 f"`{type(self).__name__}.encode` must return torch.uint8 of shape {tuple(payload.shape)}, one row of"
@@ -133,6 +139,12 @@ class Codec(ABC):
         return all(bool(self.decode(chunk.clone()).isfinite().all()) for chunk in chunks)
 
 
+def _encoded(codec: Codec, values: Tensor) -> Tensor:
+    extra = {"generator": next_generator(values.device)} if codec.needs_generator else {}
+    return codec.encode(values, **extra)
+
+
+@encoding(())
 def check_codec(codec: Codec) -> None:
     """Try a codec on a few frames on the CPU, so that a mistake raises before any rank is started.
 
@@ -144,6 +156,8 @@ def check_codec(codec: Codec) -> None:
     check_integer(f"{name}.blocks_per_frame", codec.blocks_per_frame, low=1)
     check_integer(f"{name}.nbytes()", codec.nbytes(), low=1)
     check_choice(f"{name}.error_feedback", codec.error_feedback, (True, False))
+    if codec.needs_generator and "generator" not in inspect.signature(codec.encode).parameters:
+        raise ValueError(f"`{name}.needs_generator` is True, so `encode` must take `(values, generator)`")
     generator = torch.Generator().manual_seed(0)
     for frames in (3, 1):
         values = torch.randn(frames, codec.frame_size, generator=generator, dtype=torch.float32, device="cpu")

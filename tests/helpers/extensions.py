@@ -14,9 +14,9 @@ def run_example(source):
     return names
 
 
-Torus, DecayingAlpha, TopK = (
+Torus, DecayingAlpha, TopK, RandomK = (
     run_example(source)[name]
-    for name in ("Torus", "DecayingAlpha", "TopK")
+    for name in ("Torus", "DecayingAlpha", "TopK", "RandomK")
     for source in SOURCES
     if f"class {name}" in source
 )

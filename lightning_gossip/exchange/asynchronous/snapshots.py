@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_gossip.compression.generators import Key, encoding
 from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.replica.snapshots.anchor import Anchor
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
@@ -46,6 +47,7 @@ class CurrentParameters:
         tensors: parameters by name.
         anchor: see :mod:`~lightning_gossip.replica.snapshots.anchor`.
         stream: on which the parameters change; None on the CPU.
+        key: seeds a random codec.
     """
 
     step: int
@@ -54,6 +56,7 @@ class CurrentParameters:
     tensors: Mapping[str, Tensor]
     anchor: Anchor
     stream: Any = None
+    key: Key = ()
 
     @property
     def device(self) -> torch.device:
@@ -62,7 +65,8 @@ class CurrentParameters:
 
     def pack(self, buffer: FlatBuffer) -> None:
         """Write the snapshot to ``buffer``."""
-        buffer.pack(self.tensors, self.anchor.tensors)
+        with encoding(self.key):
+            buffer.pack(self.tensors, self.anchor.tensors)
 
 
 @dataclass(frozen=True)

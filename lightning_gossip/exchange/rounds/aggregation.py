@@ -14,6 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
+from lightning_gossip.compression.generators import Key, encoding
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.replica.snapshots.flat import FlatLayout, is_finite
@@ -78,7 +79,7 @@ class ReducedMean(Aggregation):
 
     @override
     def collective(self, round_: Round) -> tuple[Tensor, MeanOver]:
-        return round_.buffers.received, MeanOver(round_.buffers.layout, round_.buffers.device)
+        return round_.buffers.received, MeanOver(round_.buffers.layout, round_.buffers.device, round_.key)
 
     @override
     def bytes_sent(self, round_: Round, rank: int) -> int:
@@ -188,7 +189,7 @@ class BackgroundStep(Staged):
         """Encode the payload, if that was left to this thread."""
         buffers = self._round.buffers
         if self._round.weight is not None:
-            with beside_training(buffers.device):
+            with beside_training(buffers.device), encoding(self._round.key):
                 self._aggregation.encode(self._round, self._state.global_parameters, buffers.pseudo_gradient.views)
 
     @override
@@ -205,16 +206,18 @@ class MeanOver:
     Args:
         layout: layout of the buffers, which are in host memory.
         device: device that decodes and encodes.
+        key: seeds a random codec.
     """
 
-    def __init__(self, layout: FlatLayout, device: torch.device = HOST) -> None:
-        self._layout, self._device = layout, device
+    def __init__(self, layout: FlatLayout, device: torch.device = HOST, key: Key = ()) -> None:
+        self._layout, self._device, self._key = layout, device, key
 
     def __call__(self, sections: Sequence[Tensor], begin: int, out: Tensor) -> None:
         """Write the mean of ``sections`` (1-D, uint8), which start at byte ``begin`` of their buffers, to ``out``."""
         for segment, first, last in _overlaps(self._layout, begin, begin + out.numel()):
             mean, *terms = (each[first - begin : last - begin].view(segment.payload_dtype) for each in (out, *sections))
-            segment.mean(terms, mean, self._device)
+            with encoding((*self._key, first)):
+                segment.mean(terms, mean, self._device)
 
 
 def _is_finite_mean(layout: FlatLayout, mean: Tensor, ranks: int) -> bool:
