@@ -166,6 +166,11 @@ class UnequalShares(_Way):
         is_last = self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
         votes = self._membership.gather((own is not None, astuple(here), is_last), what)
         agreed = next(((counts.Counts(*there), last) for wants, there, last in votes if wants), None)
+        if agreed is not None and self._all_are_last and what == VALIDATION:
+            # each rank has logged its last batch at its own step, and all log the validation at the latest one
+            logged = max(counts.Counts(*there).logged for wants, there, _ in votes if wants)
+            counts.set_counts(self._trainer, replace(counts.counts_of(self._trainer), logged=logged))
+            agreed = replace(agreed[0], logged=logged), agreed[1]
         if agreed is not None:
             self._done[what] = agreed[0]
             self._wanted.pop(what, None)
