@@ -185,6 +185,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     )
     add(
         "--non-iid",
+        "--dirichlet",
         type=float,
         metavar="ALPHA",
         help="draw each rank's class distribution from Dirichlet(ALPHA), with fixed shards of equal size: 0.1 gives a"

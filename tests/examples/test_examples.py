@@ -54,6 +54,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch, *options: str, fill_in: Callable[...
         ("--timeout 0", "--timeout must be a finite number above 0, got 0.0"),
         ("--seed -1", "--seed must be from 0 to 4294967295, got -1"),
         ("--non-iid 0", "--non-iid must be a finite number above 0, got 0.0"),
+        ("--dirichlet -1", "--non-iid must be a finite number above 0, got -1.0"),
         ("--non-iid 1 --data-shares whole", "--non-iid needs --data-shares fixed, got whole"),
         ("--strategy all-reduce --data-shares dealt", "--data-shares dealt (dynamic load balancing) does not work"),
         ("--resume", "--resume needs --run-id"),

@@ -45,6 +45,7 @@ class OwnData(pl.LightningDataModule):
     def __init__(self, lengths, kind=list):
         super().__init__()
         self.lengths, self.kind = lengths, kind
+        self.allow_zero_length_dataloader_with_multiple_devices = True
 
     def train_dataloader(self):
         replica = self.trainer.global_rank // self.trainer.strategy.replica_size

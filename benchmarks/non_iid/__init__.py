@@ -1,0 +1,1 @@
+"""Accuracy on MNIST when the ranks hold different classes."""

@@ -1,0 +1,125 @@
+"""One training on forked ranks, with the package's classes for custom loops or with torch's DDP."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import tempfile
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from shares import deal, deal_unevenly
+from tensor_data import Labelled
+from torch import nn
+from torch.optim.lr_scheduler import OneCycleLR
+
+from lightning_gossip import DiLoCo, Gossip, LocalSGD
+
+BATCH_SIZE, LR, MOMENTUM, HIDDEN = 32, 0.2, 0.9, 64
+OUTER = {"outer_lr": 1.0, "outer_momentum": 0.5, "outer_warmup": 0}
+
+SETUPS: dict[str, partial[Any] | None] = {
+    "ddp": None,
+    "alone": None,
+    "local-sgd": partial(LocalSGD, period=8),
+    "local-sgd+outer": partial(DiLoCo, period=8, delay=0, fragments=1, wire_dtype=None, **OUTER),
+    "ring": partial(Gossip, period=8, peers="ring"),
+    "ring+outer": partial(Gossip, period=8, peers="ring", **OUTER),
+    "exponential": partial(Gossip, period=8, peers="exponential"),
+    "exponential+outer": partial(Gossip, period=8, peers="exponential", **OUTER),
+    "exponential-2-int8": partial(Gossip, period=2, peers="exponential", wire_dtype="int8"),
+    "local-sgd-2-int4": partial(LocalSGD, period=2, wire_dtype="int4"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """The settings of a run. ``split`` is ``"iid"``, or the concentration of the Dirichlet distribution."""
+
+    setup: str
+    split: str
+    seed: int
+    ranks: int
+    steps: int
+    real: bool = False
+
+
+def train(case: Case, train_set: Labelled, test_set: Labelled) -> dict[str, float | None]:
+    """Return test accuracies in percent, and the megabytes that a rank has sent in its steps."""
+    torch.optim.SGD([torch.zeros(1)])  # imports much of torch, which each fork would otherwise repeat
+    with tempfile.TemporaryDirectory() as folder, socket.create_server(("127.0.0.1", 0)) as listener:
+        arguments = case, train_set, test_set, Path(folder), listener
+        torch.multiprocessing.start_processes(_rank, arguments, case.ranks, start_method="fork")
+        ranks = [json.loads(file.read_text()) for file in Path(folder).glob("*.json")]
+    return {
+        "consensus": ranks[0]["consensus"],
+        "worst": min(rank["replica"] for rank in ranks),
+        "best": max(rank["replica"] for rank in ranks),
+        "megabytes": fmean(rank["bytes"] for rank in ranks) / 1e6,
+    }
+
+
+def _rank(
+    rank: int, case: Case, train_set: Labelled, test_set: Labelled, folder: Path, listener: socket.socket
+) -> None:
+    model = make_model(case, train_set)
+    optimizer, scheduler = make_optimizer(case, list(model.parameters()))
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    # torch's own socket would listen on all interfaces
+    serves = {"is_master": True, "master_listen_fd": os.dup(listener.fileno())} if rank == 0 else {}
+    store = dist.TCPStore(*listener.getsockname(), wait_for_workers=False, **serves)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=case.ranks, timeout=timedelta(minutes=10))
+    with ExitStack() as closing:
+        closing.callback(dist.destroy_process_group)
+        make = SETUPS[case.setup]
+        replicas = None if make is None else closing.enter_context(make(model, overlap=False))
+        forward = nn.parallel.DistributedDataParallel(model) if case.setup == "ddp" else model
+        for batch in batches_of(rank, case, train_set.labels):
+            inputs, labels = train_set.part(batch)
+            with nullcontext() if replicas is None else replicas.step():
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(forward(inputs), labels).backward()
+                optimizer.step()
+            scheduler.step()
+        result: dict[str, Any] = {"replica": accuracy(model, test_set), "consensus": None, "bytes": 0}
+        if replicas is not None:
+            replicas.adopt_consensus()
+            result |= {"consensus": accuracy(model, test_set), "bytes": replicas.stats.bytes_sent}
+        elif case.setup == "ddp":
+            per_step = 2 * (case.ranks - 1) / case.ranks * sum(p.nbytes for p in model.parameters())
+            result |= {"consensus": result["replica"], "bytes": case.steps * per_step}
+        dist.barrier()
+    (folder / f"{rank}.json").write_text(json.dumps(result))
+
+
+def make_model(case: Case, data: Labelled) -> nn.Module:
+    torch.manual_seed(case.seed)
+    return nn.Sequential(nn.Linear(data.inputs.shape[1], HIDDEN), nn.ReLU(), nn.Linear(HIDDEN, 10))
+
+
+def make_optimizer(case: Case, weights: list[Any]) -> tuple[torch.optim.SGD, OneCycleLR]:
+    optimizer = torch.optim.SGD(weights, LR, MOMENTUM, nesterov=True, fused=True)
+    return optimizer, OneCycleLR(optimizer, LR, case.steps, pct_start=0.1, cycle_momentum=False)
+
+
+def batches_of(rank: int, case: Case, labels: torch.Tensor) -> torch.Tensor:
+    if case.split == "iid":
+        shard = deal(len(labels), case.ranks, case.seed)[rank]
+    else:
+        shard = deal_unevenly(labels, case.ranks, case.seed, float(case.split))[rank]
+    generator, needed = torch.Generator().manual_seed(case.seed * case.ranks + rank), case.steps * BATCH_SIZE
+    epochs = [shard[torch.randperm(len(shard), generator=generator)] for _ in range(0, needed, len(shard))]
+    return torch.cat(epochs)[:needed].view(case.steps, BATCH_SIZE)
+
+
+@torch.no_grad()
+def accuracy(model: nn.Module, data: Labelled) -> float:
+    return 100 * (model(data.inputs).argmax(1) == data.labels).double().mean().item()
