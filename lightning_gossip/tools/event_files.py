@@ -88,6 +88,28 @@ class Run:
         ranks = np.sum(~np.isnan(seconds), axis=0)
         return pd.DataFrame({"step": steps, "seconds": np.nanmean(seconds, axis=0), **spread, "ranks": ranks})
 
+    def evaluations(self, tag: str | None) -> pd.DataFrame | None:
+        """Return what :meth:`curve` does for a result of validations, with one row for each and no interpolation.
+
+        Up to version 0.5, ranks with uneven data shards logged one validation at different steps. Such a validation
+        appears at the largest of them.
+        """
+        if not (tables := self._tables(tag)):
+            return None
+        if len(set(map(len, tables))) == 1:
+            steps = np.array([table["step"] for table in tables])
+            if (steps.max(axis=0)[:-1] < steps.min(axis=0)[1:]).all():
+                tables = [table.assign(step=steps.max(axis=0)) for table in tables]
+        points = pd.concat(tables).astype({"step": float}).replace([np.inf, -np.inf], np.nan)
+        spread = {"mean": ("value", "mean"), "low": ("value", "min"), "high": ("value", "max")}
+        return points.groupby("step", as_index=False).agg(
+            seconds=("seconds", "mean"), **spread, ranks=("value", "size")
+        )
+
+    def ranks_at(self, tag: str | None, steps: pd.Series) -> np.ndarray:
+        """Return how many ranks logged ``tag`` at each of ``steps``."""
+        return np.sum([steps.isin(table["step"]) for table in self._tables(tag)], axis=0)
+
     def last(self, tag: str | None) -> np.ndarray:
         """Return the last value of ``tag`` for each rank that logged it."""
         return np.array([table["value"].iloc[-1] for table in self._tables(tag)])

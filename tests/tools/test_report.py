@@ -64,6 +64,36 @@ def test_ranks_that_logged_at_other_steps_are_interpolated_within_their_own_rang
     assert curve["ranks"].tolist() == [1, 2, 2, 1]
 
 
+def test_a_validation_that_ranks_logged_at_different_steps_is_one_point(tmp_path):
+    ranks = [
+        {"val_acc": [(last + 17 * epoch, 0.25 * (epoch + 1)) for epoch in range(3)], "gossip/bytes_sent": [(33, 2e6)]}
+        for last in (4, 9, 16)
+    ]
+    runs = {"run": read_run(write_run(tmp_path / "run", ranks))}
+    plot = report_plots.against_traffic(report_plots.accuracy_and_loss(runs)[0], runs)
+    curve = plot.curves["run"].to_dict("list")
+    assert curve["step"] == [16, 33, 50]
+    assert curve["low"] == curve["high"] == [25, 50, 75]
+    assert (curve["bytes"], plot.traffic) == ([1, 2, 3], "Cumulative traffic per rank (MB)")
+
+
+def test_ranks_that_missed_different_validations_keep_their_steps(tmp_path):
+    run = read_run(
+        write_run(
+            tmp_path / "run", [{"x": [(1, 1.0), (2, 2.0)]}, {"x": [(1, 1.0), (3, 9.0)]}, {"x": [(2, 2.0), (3, 9.0)]}]
+        )
+    )
+    assert run.evaluations("x")[["step", "high", "ranks"]].to_numpy().tolist() == [[1, 1, 2], [2, 2, 2], [3, 9, 2]]
+
+
+def test_interpolated_points_get_no_marker(tmp_path):
+    ranks = [{"gossip/bytes_sent": [(step, 1.0) for step in steps]} for steps in ((0, 20), (0, 10, 20))]
+    [plot] = [
+        each for each in report_plots.network({"run": read_run(write_run(tmp_path / "run", ranks))}) if each.curves
+    ]
+    assert plot.curves["run"]["measured"].tolist() == [True, False, True]
+
+
 def test_windows_average_over_steps(tmp_path: Path) -> None:
     run = read_run(write_run(tmp_path / "run", [{"x": [(step, float(step)) for step in range(1, 9)]}]))
     curve = run.curve("x", windows=2)
@@ -129,6 +159,8 @@ def test_a_report_has_every_plot_that_there_is_data_for(
     out = tmp_path / "out"
     assert main(["report", str(tmp_path / "logs"), "--out", str(out)]) == 0
     plots = [
+        "accuracy_vs_bytes.png",
+        "loss_vs_bytes.png",
         "accuracy_vs_time.png",
         "accuracy_vs_updates.png",
         "bytes_sent_vs_updates.png",

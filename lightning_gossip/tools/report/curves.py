@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pandas as pd
@@ -24,12 +24,14 @@ class Plot:
     Args:
         name: beginning of the file name.
         label: label of the vertical axis, with the unit.
-        curves: result of :meth:`Run.curve` by the run's label, for each run that has this quantity.
+        curves: result of :meth:`Run.curve` by the run's label, for each run that has this quantity. The further
+            column ``measured`` is False for a point that is interpolated, which gets no marker.
         consensus: curves of the consensus model, if they were logged in addition to the replicas'.
         log: whether the vertical axis is logarithmic.
         from_zero: whether a linear vertical axis begins at 0.
         note: processing of the values, for the legend.
         subjects: evaluated model of each run (consensus or replicas), for the legend.
+        traffic: label of the horizontal axis, if that shows the curves' column ``bytes`` instead of steps or time.
     """
 
     name: str
@@ -40,6 +42,7 @@ class Plot:
     from_zero: bool = False
     note: str = ""
     subjects: Mapping[str, str] = field(default_factory=dict)
+    traffic: str = ""
 
     def caption(self, dashes: bool, moments: bool) -> str:
         """Return what the lines mean, also the ``dashes`` of consensus models and the ``moments`` of losses."""
@@ -55,8 +58,10 @@ def accuracy_and_loss(
     plots = []
     for name, quantity, given in (("accuracy", "acc", accuracy_tag), ("loss", "loss", loss_tag)):
         tags = {label: given or run.validation_tag(quantity) for label, run in runs.items()}
-        curves = _curves(runs, tags)
-        consensus = _curves(runs, {label: run.validation_tag(quantity, consensus=True) for label, run in runs.items()})
+        curves = _evaluations(runs, tags)
+        consensus = _evaluations(
+            runs, {label: run.validation_tag(quantity, consensus=True) for label, run in runs.items()}
+        )
         axis = f"Validation {name}" if given is None else given
         if name == "accuracy" and (given is None or "acc" in given.lower()):
             axis += " (%)"
@@ -68,14 +73,35 @@ def accuracy_and_loss(
     return plots
 
 
-def network(runs: Mapping[str, Run]) -> list[Plot]:
-    """Return the plots of consensus and partner distance, traffic, waiting, staleness and lags."""
+def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
+    """Return ``plot`` against the bytes that a rank has sent, for the runs that logged them."""
+    sent, unit = _traffic(runs)
+
+    def with_bytes(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
+        return {label: c.assign(bytes=_sent_by(c["step"], sent[label])) for label, c in curves.items() if label in sent}
+
+    curves, consensus = with_bytes(plot.curves), with_bytes(plot.consensus)
+    return replace(plot, curves=curves, consensus=consensus, traffic=f"Cumulative traffic per rank ({unit})")
+
+
+def _sent_by(steps: pd.Series, sent: pd.DataFrame) -> np.ndarray:
+    """Interpolate the traffic at ``steps``, which count from 0. After its last value, it grows at its mean rate."""
+    known, updates = sent["step"].to_numpy() + 1, steps.to_numpy() + 1
+    return np.interp(updates, [0, *known], [0, *sent["mean"]]) * np.maximum(1, updates / known[-1])
+
+
+def _traffic(runs: Mapping[str, Run]) -> tuple[dict[str, pd.DataFrame], str]:
     sent = _logged(runs, "bytes_sent")
     largest = max((float(np.nanmax(curve["high"])) for curve in sent.values()), default=0.0)
     scale, unit = next((pair for pair in _BYTE_UNITS if largest >= pair[0]), _BYTE_UNITS[-1])
-    sent = {label: _scaled(curve, 1 / scale) for label, curve in sent.items()}
+    return {label: _scaled(curve, 1 / scale) for label, curve in sent.items()}, unit
+
+
+def network(runs: Mapping[str, Run]) -> list[Plot]:
+    """Return the plots of consensus and partner distance, traffic, waiting, staleness and lags."""
+    sent, unit = _traffic(runs)
     waits = {label: _scaled(curve, 1e3) for label, curve in _logged(runs, "wait_seconds", _WINDOWS).items()}
-    distance, busy = _logged(runs, "consensus_distance"), _logged(runs, "busy")
+    distance, busy = _evaluations(runs, _tags(runs, "consensus_distance")), _logged(runs, "busy")
     partners, staleness, lags = (
         _logged(runs, name, _WINDOWS) for name in ("partner_distance", "staleness", "partner_step_lag")
     )
@@ -111,20 +137,29 @@ def colour(number: int) -> str:
     return COLOURS[number % len(COLOURS)]
 
 
-def _curves(
-    runs: Mapping[str, Run], tags: Mapping[str, str | None], windows: int | None = None
-) -> dict[str, pd.DataFrame]:
-    found = {label: run.curve(tags[label], windows) for label, run in runs.items()}
-    # a curve with only nan (the training diverged at once) cannot be drawn
-    return {label: curve for label, curve in found.items() if curve is not None and curve["mean"].notna().any()}
+def _evaluations(runs: Mapping[str, Run], tags: Mapping[str, str | None]) -> dict[str, pd.DataFrame]:
+    found = _drawable({label: run.evaluations(tags[label]) for label, run in runs.items()})
+    return {label: curve.assign(measured=True) for label, curve in found.items()}
 
 
 def _logged(runs: Mapping[str, Run], name: str, windows: int | None = None) -> dict[str, pd.DataFrame]:
-    """Return the curves of a quantity of ``GossipMonitor``, under either of its prefixes."""
+    """Return the curves of a quantity that ``GossipMonitor`` logs during training."""
+    tags = _tags(runs, name)
+    found = _drawable({label: run.curve(tags[label], windows) for label, run in runs.items()})
+    for label, curve in found.items():
+        curve["measured"] = bool(windows) or runs[label].ranks_at(tags[label], curve["step"]) == curve["ranks"]
+    return found
+
+
+def _tags(runs: Mapping[str, Run], name: str) -> dict[str, str]:
+    """Return the tags of a quantity of ``GossipMonitor``, under either of its prefixes."""
     tag = f"gossip/{name}"
-    return _curves(
-        runs, {label: tag if tag in run.tags else f"downpour/{name}" for label, run in runs.items()}, windows
-    )
+    return {label: tag if tag in run.tags else f"downpour/{name}" for label, run in runs.items()}
+
+
+def _drawable(curves: Mapping[str, pd.DataFrame | None]) -> dict[str, pd.DataFrame]:
+    # a curve has only nan if the training diverged at once
+    return {label: curve for label, curve in curves.items() if curve is not None and curve["mean"].notna().any()}
 
 
 def _scaled(curve: pd.DataFrame, factor: float) -> pd.DataFrame:
