@@ -10,6 +10,7 @@ if the strategy's name contains ``ddp``.
 
 from __future__ import annotations
 
+import re
 import sys
 from functools import partial
 from importlib import import_module
@@ -39,6 +40,18 @@ _PREFIXES = ("", "ddp_")
 _START_METHODS = {"": "popen", "_spawn": "spawn", "_fork": "fork", "_notebook": "fork"}
 """Start methods by suffix of the name."""
 
+_BUILT_IN = {
+    f"{prefix}{strategy}{suffix}": (strategy, {"start_method": start_method})
+    for prefix, strategy, (suffix, start_method) in product(_PREFIXES, STRATEGIES, _START_METHODS.items())
+}
+
+_OF_LIGHTNING = re.compile(
+    "auto|ddp(_spawn|_fork|_notebook)?(_find_unused.*)?|(deepspeed|fsdp|xla).*|single_(device|xla)"
+)
+"""Lightning's own names. Its registry may not be imported yet."""
+
+_custom: dict[str, tuple[str, dict[str, Any]]] = {}
+
 
 def register_with_lightning() -> None:
     """Register the names now if Lightning's strategies are imported, else on their import; repeated calls do nothing.
@@ -54,16 +67,44 @@ def register_with_lightning() -> None:
         sys.meta_path.insert(0, _HOOK)
 
 
+def register_strategy(name: str, strategy: str, /, **settings: Any) -> None:
+    """Make ``Trainer(strategy=name)`` create a strategy with these settings, in both Lightning packages.
+
+    Use it for libraries that accept only a name, pickle their Trainer's arguments, or import both packages. Each
+    Trainer gets a new instance, whose constructor validates the settings. Registering a name again replaces it.
+
+    Args:
+        name: the new name.
+        strategy: ``"elastic_gossip"``, ``"gossip"``, ``"local_sgd"``, ``"diloco"`` or ``"downpour"``.
+        settings: the arguments of that strategy's class.
+
+    Raises:
+        ValueError: if ``strategy`` is unknown, or ``name`` is not lowercase or belongs to a built-in strategy.
+
+    Example::
+
+        register_strategy("slow_link", "local_sgd", period=16, wire_dtype="int4")
+        trainer = Trainer(strategy="slow_link")
+    """
+    if not isinstance(strategy, str) or strategy not in STRATEGIES:
+        raise ValueError(f"`strategy` must be one of {', '.join(map(repr, STRATEGIES))}; got {strategy!r}")
+    if not isinstance(name, str) or not name.islower():  # Lightning converts the Trainer's argument to lowercase
+        raise ValueError(f"`name` must be a lowercase string, got {name!r}")
+    if name in _BUILT_IN or _OF_LIGHTNING.fullmatch(name):
+        raise ValueError(f"`name` must not be that of a built-in strategy, got {name!r}. Try 'my_{name}'.")
+    _custom[name] = strategy, settings
+    register_with_lightning()
+
+
 def _register(module: ModuleType) -> None:
-    for prefix, (name, class_name), (suffix, start_method) in product(
-        _PREFIXES, STRATEGIES.items(), _START_METHODS.items()
-    ):
+    for name, (strategy, settings) in (_BUILT_IN | _custom).items():
+        described = ", ".join(f"`{key}` {value!r}" for key, value in settings.items())
         module.StrategyRegistry.register(
-            f"{prefix}{name}{suffix}",
-            partial(_make, _REGISTRIES[module.__name__], name),
-            description=f"{class_name} with `start_method` '{start_method}'",
+            name,
+            partial(_make, _REGISTRIES[module.__name__], strategy),
+            description=f"{STRATEGIES[strategy]} with {described or 'its defaults'}",
             override=True,
-            start_method=start_method,
+            **settings,
         )
 
 

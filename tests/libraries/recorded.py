@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy
+import lightning_gossip
 
 OUT = Path(sys.argv[1])
 NAME = sys.argv[2]
@@ -19,15 +19,18 @@ PERIOD = 4
 
 
 def by_name(prefix: str = "") -> Any:
-    """Return the strategy's name with ``prefix``, or an object if its defaults do not suit a short training."""
-    return as_object() if NAME == "diloco" else prefix + NAME
+    """Return the strategy's name with ``prefix``, or a new name if its defaults do not suit a short training."""
+    if NAME != "diloco":
+        return prefix + NAME
+    lightning_gossip.register_strategy(name := f"{prefix}short_rounds", NAME, period=PERIOD)
+    return name
 
 
 def as_object() -> Any:
     """Return the strategy as an object, for libraries that check its class."""
     if NAME == "diloco":
-        return DiLoCoStrategy(period=PERIOD)
-    return DownpourStrategy() if NAME == "downpour" else ElasticGossipStrategy()
+        return lightning_gossip.DiLoCoStrategy(period=PERIOD)
+    return lightning_gossip.DownpourStrategy() if NAME == "downpour" else lightning_gossip.ElasticGossipStrategy()
 
 
 def equal(one: nn.Module, other: nn.Module) -> bool:

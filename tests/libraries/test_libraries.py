@@ -25,6 +25,8 @@ BATCHES = {
     "lightly": (4, 32),
     "neuralforecast": (20, 4),
     "pytorch_forecasting": (2, 37),
+    "pytorch_tabular": (4, 24),
+    "rl4co": (4, 24),
     "scvi": (4, 24),
     "transformers": (4, 32),
 }

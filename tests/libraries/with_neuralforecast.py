@@ -7,12 +7,7 @@ import pandas as pd
 from neuralforecast import NeuralForecast
 from neuralforecast.models import NLinear
 from pytorch_lightning import Callback
-
-import lightning_gossip
-
-lightning_gossip.use_lightning("pytorch_lightning")  # neuralforecast trains with this one
-
-from recorded import OUT, Recorded, by_name  # noqa: E402
+from recorded import OUT, Recorded, by_name
 
 
 class Recorder(Recorded, Callback):

@@ -153,3 +153,8 @@ def test_a_store_on_a_port_that_is_taken() -> None:
         done = subprocess.run(command, env={**os.environ}, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == 1
     assert f"port {port} is in use, possibly by another run" in done.stderr
+
+
+def test_a_short_fit_with_an_adaptive_interval_is_not_told_to_lower_its_period():
+    assert "Nothing will ever be exchanged" in LocalSGDStrategy(period=15).scheme.warning(0, 8, 2)
+    assert not LocalSGDStrategy(period="auto").scheme.warning(0, 8, 2)

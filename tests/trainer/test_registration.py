@@ -10,6 +10,7 @@ import pytest
 from helpers.environments import LEAN
 from helpers.waiting import LIMIT
 
+from lightning_gossip import LocalSGDStrategy, register_strategy
 from lightning_gossip.host.import_hook import AfterImport
 from lightning_gossip.trainer.registration import STRATEGIES, register_with_lightning
 
@@ -69,3 +70,39 @@ def test_repeated_registration_adds_only_one_import_hook(monkeypatch: pytest.Mon
     register_with_lightning()
     register_with_lightning()
     assert sum(map(is_our_hook, sys.meta_path)) == 1
+
+
+def test_a_registered_name_gives_each_trainer_its_own_strategy_with_the_settings():
+    register_strategy("my_rounds", "diloco")
+    register_strategy("my_rounds", "local_sgd", period=7)
+    one, other = (pl.Trainer(strategy="my_rounds", accelerator="cpu", barebones=True).strategy for _ in range(2))
+    assert one is not other
+    assert (type(one), one.scheme.period) == (LocalSGDStrategy, 7)
+
+
+@pytest.mark.parametrize(
+    ("name", "strategy", "message"),
+    [
+        ("mine", LocalSGDStrategy, "`strategy` must be one of 'gossip'"),
+        ("Mine", "gossip", "`name` must be a lowercase string, got 'Mine'"),
+        *((name, "gossip", "must not be that of a built-in") for name in ("ddp", "auto", "ddp_spawn", "diloco")),
+    ],
+)
+def test_an_invalid_registration_raises(name, strategy, message):
+    with pytest.raises(ValueError, match=message):
+        register_strategy(name, strategy)
+
+
+BOTH = """
+import lightning.pytorch, lightning_gossip
+lightning_gossip.register_strategy("mine", "local_sgd", period=7)
+import pytorch_lightning as pl
+strategy = pl.Trainer(strategy="mine", accelerator="cpu", barebones=True).strategy
+assert isinstance(strategy, pl.strategies.Strategy) and strategy.scheme.period == 7
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_registered_name_follows_the_package_of_the_trainer():
+    assert subprocess.run([sys.executable, "-c", BOTH], env=LEAN, timeout=LIMIT).returncode == 0

@@ -5,7 +5,8 @@ Weights are read and replaced while such layers are in training mode, so that th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+import inspect
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from torch import nn
@@ -52,13 +53,23 @@ class Modes:
 def _switching(layers: Iterable[nn.Module], left_out: Collection[nn.Module]) -> Iterator[nn.Module]:
     """Yield the outermost layers in evaluation mode that have their own ``train`` or ``eval``."""
     for layer in layers:
-        methods = type(layer).train, type(layer).eval
+        methods = type(layer).train, _eval_of(layer)
         # those of torch's wrappers only pass the mode on, and those of its exported graphs raise errors
         has_own = not all(getattr(method, "__module__", "").startswith("torch.") for method in methods)
         if has_own and not layer.training and layer not in left_out:
             yield layer
         else:
             yield from _switching(layer.children(), left_out)
+
+
+def _eval_of(layer: nn.Module) -> Callable[[nn.Module], object]:
+    """Return the layer's ``eval``, or torch's if it has named arguments.
+
+    torch calls only ``train(False)`` on a child, so a child may use the name for something else, as rl4co's do.
+    """
+    own = type(layer).eval
+    _, *arguments = inspect.signature(own).parameters.values()
+    return own if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in arguments) else nn.Module.eval
 
 
 @contextmanager
@@ -70,7 +81,7 @@ def _in_training(layers: Collection[nn.Module]) -> Iterator[None]:
         yield
     finally:
         for layer in layers:
-            layer.eval()
+            _eval_of(layer)(layer)
         for part, mode in modes.items():  # for example dropout that stays on
             if part.training != mode:
                 part.train(mode)
