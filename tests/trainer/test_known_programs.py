@@ -14,7 +14,7 @@ from lightning.pytorch import callbacks as known
 from torch import nn
 
 from lightning_gossip import GossipMonitor
-from lightning_gossip.trainer.epochs.program import doubt_in_steps
+from lightning_gossip.trainer.epochs.program import analyze
 
 
 class Plain(pl.LightningModule):
@@ -119,7 +119,7 @@ CALLBACKS = {
 def check(module, callbacks, expected):
     trainer = pl.Trainer(accelerator="cpu", logger=False, callbacks=callbacks)
     trainer.strategy.connect(module)
-    doubt = doubt_in_steps(trainer)
+    doubt = analyze(trainer).doubt()
     assert re.search(expected, doubt) if expected else doubt == "", doubt
 
 

@@ -31,7 +31,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from lightning_gossip.trainer.epochs.program import doubt_in_steps, monitored_in_steps
+from lightning_gossip.trainer.epochs.program import analyze
 
 CALLS, TOTALS = 0, {"steps": 0}
 
@@ -40,7 +40,7 @@ def doubt_of(module, *optimizers):
     trainer = pl.Trainer(accelerator="cpu", logger=False, enable_progress_bar=False, callbacks=[Recorder(Path())])
     trainer.strategy.connect(module)
     module.trainer, trainer.optimizers = trainer, list(optimizers)
-    return doubt_in_steps(trainer)
+    return analyze(trainer).doubt()
 
 
 def increment(tensor):
@@ -526,7 +526,7 @@ def test_an_exception_in_the_analysis_gives_equal_steps():
 
     module = module_with(Opaque())
     assert doubt_of(module).startswith("the analysis of `training_step` failed with KeyError")
-    assert monitored_in_steps(module.trainer) is None
+    assert analyze(module.trainer).monitored() is None
 
 
 @pytest.mark.parametrize(("folder", "is_installed"), [("my-packages", False), ("libraries", True)])

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from lightning_gossip.batches.sampler import divider_of, length_of, mark_of_draws, shares_in_turn, source_of
 from lightning_gossip.membership.fixed import Membership
-from lightning_gossip.trainer.epochs.program import doubt_in_loader, doubt_in_steps
+from lightning_gossip.trainer.epochs.program import analyze
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
 
@@ -51,11 +51,12 @@ def choose(
         The obstacle: why no rank can load any batch. The doubt: why the program may depend on taking every step. Each
         is a clause, and empty if there is none. And whether any rank ``resumes``.
     """
-    obstacle, doubt = _obstacle(trainer, loader, count, placed, len(membership.members)), doubt_in_steps(trainer)
-    mark = None
-    if not obstacle:
+    obstacle, mark = _obstacle(trainer, loader, count, placed, len(membership.members)), None
+    if obstacle:
+        doubt = analyze(trainer).doubt()
+    else:
         sampler = loader.sampler if placed is None else loaders.wrapped_by(placed)
-        doubt = doubt or doubt_in_loader(loader, sampler)
+        doubt = analyze(trainer).doubt(loader, sampler)
         if required or resumes or not doubt:  # else the program's sampler is not even copied
             mark = _mark(loader, sampler, placed, membership)
     own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)

@@ -4,6 +4,9 @@ Scripts count steps in more ways than can be followed, so this module only looks
 step, reads of Lightning's counters, and state that outlives a step (:mod:`.side_effects`). A failure of the analysis is
 such a reason too. A needless doubt costs speed, and never a result. The heuristic does not read datasets, or installed
 libraries other than the one that defines the LightningModule.
+
+The heuristic is frozen: released scripts rely on its decisions, and more rules did not make it accept many more real
+modules. Users who want load balancing pass ``dealt=True``.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -50,29 +54,44 @@ _COUNTERS = re.compile(
 """Names by which code learns its step, or does what all ranks must do in the same step."""
 
 
-def doubt_in_steps(trainer: pl.Trainer) -> str:
-    """Return the first reason why every rank must take every step of this program; empty if there is none."""
-    try:
-        return next(_doubts(trainer), "")
-    except Exception as error:  # noqa: BLE001 - inspecting a script's objects can raise anything
-        return f"the analysis of `training_step` failed with {type(error).__name__}: {str(error)[:100]}"
+def analyze(trainer: pl.Trainer) -> Script:
+    """Return the analysis of the Trainer's script. This is the package's only way into the heuristic."""
+    return Script(trainer)
 
 
-def doubt_in_loader(loader: Any, sampler: Any) -> str:
+@dataclass(frozen=True)
+class Script:
+    """The questions that the heuristic answers. Each call inspects the script as it is now."""
+
+    trainer: pl.Trainer
+
+    def doubt(self, loader: Any = None, sampler: Any = None) -> str:
+        """Return the first reason why every rank must take every step; empty if there is none.
+
+        Args:
+            loader, sampler: the training loader and the script's own sampler in it, if they should be checked too.
+        """
+        try:
+            doubt = next(_doubts(self.trainer), "")
+        except Exception as error:  # noqa: BLE001 - inspecting a script's objects can raise anything
+            return f"the analysis of `training_step` failed with {type(error).__name__}: {str(error)[:100]}"
+        return doubt if doubt or loader is None else _doubt_in_loader(loader, sampler)
+
+    def monitored(self) -> set[str] | None:
+        """Return the names of the logged values that the script reads after each step; None if it may read any."""
+        try:
+            return _monitored(self.trainer)
+        except Exception:  # noqa: BLE001 - as in `doubt`
+            return None
+
+
+def _doubt_in_loader(loader: Any, sampler: Any) -> str:
     """Return why a loader with this sampler of the program is not of a known kind; empty if it is."""
     if type(loader).__iter__ is not data.DataLoader.__iter__:
         return f"`{type(loader).__name__}` has its own `__iter__`"
     known = (type(None), *(getattr(data, f"{name}Sampler") for name in _SAMPLERS))
     samplers = (loader.batch_sampler, sampler, getattr(sampler, "sampler", None))
     return next((f"`{type(s).__name__}` is not one of torch's samplers" for s in samplers if type(s) not in known), "")
-
-
-def monitored_in_steps(trainer: pl.Trainer) -> set[str] | None:
-    """Return the names of the logged values that the program reads after each step; None if it may read any."""
-    try:
-        return _monitored(trainer)
-    except Exception:  # noqa: BLE001 - as in `doubt_in_steps`
-        return None
 
 
 def _monitored(trainer: pl.Trainer) -> set[str] | None:
