@@ -15,7 +15,9 @@ be several at a time         until the copy is complete
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Hashable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +36,9 @@ from lightning_gossip.transport.locked_memory import host_bytes
 
 OWN = "own"
 """Key of the snapshot for this rank's request, or for the one exchange that it has accepted."""
+
+_SPARE = 2
+"""Released buffers that are kept for reuse, because the first write to new memory is slow."""
 
 
 @dataclass(frozen=True)
@@ -107,17 +112,26 @@ class Buffers:
     def __init__(self, stages: bool) -> None:
         self._stages = stages
         self._on_host: dict[Hashable, FlatBuffer] = {}
+        self._spare: deque[FlatBuffer] = deque(maxlen=_SPARE)
         self._staging: Staging | None = None
         self._on_device: FlatBuffer | None = None
 
     def on_host(self, key: Hashable, current: CurrentParameters) -> FlatBuffer:
         """Return the buffer for a purpose, which one thread uses at a time."""
         buffer, layout, device = self._on_host.get(key), current.layout, current.device
+        if buffer is None:
+            with suppress(IndexError):
+                buffer = self._on_host[key] = self._spare.pop()
         if buffer is None or buffer.layout.fingerprint != layout.fingerprint:
             # huge pages for the CPU, locked ones for a GPU
             memory = empty_bytes(layout.nbytes, HOST) if device == HOST else host_bytes(layout.nbytes, device)
             buffer = self._on_host[key] = FlatBuffer(layout, memory)
         return buffer
+
+    def release(self, key: Hashable) -> None:
+        """Free the buffer for a purpose, so that memory does not grow with the number of partners."""
+        if (buffer := self._on_host.pop(key, None)) is not None:
+            self._spare.append(buffer)
 
     def take(self, key: Hashable, current: CurrentParameters, write: Callable[[FlatBuffer], None]) -> Snapshot:
         """Take a snapshot with ``write``; the caller prevents changes of the parameters."""
@@ -139,6 +153,7 @@ class Buffers:
         if self._staging is not None:
             self._staging.settle()
         self._on_host, self._staging, self._on_device = {}, None, None
+        self._spare.clear()
 
 
 @dataclass(frozen=True)

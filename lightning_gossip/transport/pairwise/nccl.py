@@ -6,6 +6,7 @@ cancel it alone. So partners first meet over a link, and only those that have be
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any, cast
@@ -29,13 +30,16 @@ class NcclTransport(Transport):
 
     Args:
         links: of this process, for the headers; closed with this object.
+        idle_steps: see :class:`.LinkTransport`.
         coordinator: of this rank.
         device: of this rank.
     """
 
-    def __init__(self, links: Links, coordinator: Coordinator, device: torch.device) -> None:
+    def __init__(
+        self, links: Links, coordinator: Coordinator, device: torch.device, idle_steps: float = math.inf
+    ) -> None:
         self.links = links
-        self._headers = LinkTransport(links, coordinator, shared_memory=False)
+        self._headers = LinkTransport(links, coordinator, shared_memory=False, idle_steps=idle_steps)
         self._coordinator = coordinator
         # 0: payload to send; others: received
         self._buffers = BufferPool(lambda nbytes: torch.empty(nbytes, dtype=torch.uint8, device=device))
