@@ -69,6 +69,12 @@ def announce(lost_after: float = 0) -> None:
             launcher.recv(1)
 
 
+def relayed_nodes() -> list[int]:
+    """Return the nodes to which this one connects through node 0. It needs a launcher, which limits the wait."""
+    with _request("relayed") as launcher, launcher.makefile() as answer:
+        return list(json.loads(answer.readline() or "[]"))
+
+
 def wait_for_ranks(stage: Stage, world_size: int, min_ranks: int | None = None, restarts: int = 0) -> list[int]:
     """Wait until the other ranks have reached ``stage``, for up to the launcher's ``--wait``.
 

@@ -292,3 +292,49 @@ def test_a_service_of_all_interfaces_is_no_port_of_the_run(tmp_path):
 
     with Machines(2, tmp_path) as machines:
         assert machines.exit_codes([machines.fork(0, ports_beside_a_service)]) == [0]
+
+
+def map_port(homes, k):
+    homes.at_router(k, "nft add rule ip router in iifname eth0 tcp dport 40023 dnat to 192.168.1.2:29500")
+
+
+def start_direct(homes, *program):
+    """Start machines 1 and 2 with a mapped port, and any further ones without."""
+    commands = [homes.start(0, "--machines", homes.count, "--direct", *program)]
+    commands[0].await_text("lightning-gossip run --direct")
+    for k in range(1, homes.count):
+        map_port(homes, k)
+        advertised = {1: ["--advertise", "203.0.113.2:40023"], 2: ["--advertise", "40023"]}.get(k, [])
+        commands.append(homes.start(k, "--direct", *advertised, *program))
+        commands[k].await_text("joined as")
+    return commands
+
+
+def test_nodes_connect_directly_where_they_can_and_check_shows_it(tmp_path):
+    with homes_of(4, tmp_path) as homes:
+        homes.machines.run(4, "tc qdisc replace dev eth0 root tbf rate 4mbit burst 16kb latency 50ms")
+        commands = start_direct(homes, "check", "--seconds", 0.5)
+        assert [command.wait() for command in commands] == [0] * 4
+    rows = re.findall(r"^(\d) +(\d) .* (\S+) Mbit/s +(\w+)$", commands[0].output(), re.MULTILINE)
+    assert {source + target for source, target, _, path in rows if path == "relay"} == {"13", "23"}
+    beyond_the_relay = {source + target for source, target, rate, _ in rows if float(rate) > 8 and target != "0"}
+    assert beyond_the_relay == {"12", "21", "31", "32"}
+    assert "connections to machine 2 are direct" in commands[1].output()
+    assert "connections to machine 3 go through the relay" in commands[1].output()
+
+
+def test_a_node_behind_nat_trains_with_direct_ones_of_which_one_is_cut_off_and_returns(tmp_path):
+    strategy = "ElasticGossipStrategy(period=2, min_replicas=1, lost_after=timedelta(seconds=8))"  # not a hang guard
+    with homes_of(4, tmp_path) as homes:
+        commands = start_direct(homes, FIT, tmp_path, strategy)
+        homes.await_steps(commands)
+        assert [len(homes.machines.run(k, "ss -Hltn not src 127.0.0.0/8").splitlines()) for k in range(4)] == [1] * 4
+        homes.machines.set_link(homes.count + 2, False)
+        commands[0].await_text("the connection to machine 2 was lost")
+        until(lambda: not homes.machines.run(1, "ss -Htn state established dst 203.0.113.3"), look=0.2)
+        homes.machines.set_link(homes.count + 2, True)
+        commands[2].await_text("reconnecting")
+        homes.await_steps(commands)
+        assert len(homes.results(commands)) == 4
+    assert commands[1].output().count("connections to machine 2 are direct") == 2
+    assert not any("never retrieved" in command.output() for command in commands)

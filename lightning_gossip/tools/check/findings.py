@@ -49,12 +49,14 @@ class Route:
         round_trip: in seconds.
         ahead: seconds by which the other clock is ahead.
         mbit: rate; 0 if the transfer stalled.
+        path: ``"direct"`` or ``"relay"`` with ``lightning-gossip run``; else empty.
     """
 
     error: str = ""
     round_trip: float = 0.0
     ahead: float = 0.0
     mbit: float = 0.0
+    path: str = ""
 
 
 @dataclass(frozen=True)
@@ -143,10 +145,10 @@ class Findings:
             row = [str(node), machine.name, machine.interface, machine.address]
             row += [machine.versions.get(package, "none") for package in packages]
             machines.append([*row, "?" if route.error else f"{route.ahead:+z.2f} s", f"{machine.free_gib:.1f} GiB"])
-        routes = [["from", "to", "round trip", "bandwidth"]]
+        routes = [["from", "to", "round trip", "bandwidth", "path" * any(route.path for route in self.routes.values())]]
         for (source, target), route in sorted(self.routes.items()):
             measured = [f"{1000 * route.round_trip:.2f} ms", f"{route.mbit:.1f} Mbit/s"]
-            routes.append([str(source), str(target), *([route.error, ""] if route.error else measured)])
+            routes.append([str(source), str(target), *([route.error, ""] if route.error else measured), route.path])
         parts = [f"store: {self.main}:{self.port}; ranks use any free TCP port at these addresses", _table(machines)]
         if self.routes:
             parts.append(_table(routes))

@@ -6,8 +6,9 @@ in a TLS connection of its own (``streams``, ``keys``). The relay splices it wit
 in advance. Machine 0 has a launcher like the others; it shares a process with the relay and the run's store, and needs
 no TLS. ``command`` checks the arguments, which the others call ``job``.
 
-A launcher forwards ports with ``tunnels``, and supervises its ``ranks``, which begin in ``bootstrap`` with torchrun's
-``environment``. The relay holds them at the ``startup`` barrier until all are ready. ``messages`` has what both send.
+A launcher forwards ports with ``tunnels``, on a ``direct`` path if it has one. It supervises its ``ranks``, which begin
+in ``bootstrap`` with torchrun's ``environment``. The relay holds them at the ``startup`` barrier until all are ready.
+``messages`` has what both send.
 
 One TLS connection for each lets the system share the line as it does without a launcher: a heartbeat never waits behind
 a snapshot. SSH channels share one connection, and with asyncssh a byte costs twice the processor time.

@@ -18,6 +18,7 @@ import torch
 
 from lightning_gossip.arguments import check_integer, check_number
 from lightning_gossip.host.addresses import family_of
+from lightning_gossip.tools.run.direct import parse_advertised
 from lightning_gossip.tools.run.keys import context_of
 from lightning_gossip.tools.run.launcher import Launcher
 from lightning_gossip.tools.run.messages import tell
@@ -65,6 +66,12 @@ def _complete(job: Namespace) -> None:
     check_number("--wait", job.wait, low=0, open_low=True)
     check_number("--timeout", job.timeout, low=5)
     check_number("--shutdown-timeout", job.shutdown_timeout, low=0)
+    if job.advertise is not None:
+        if not job.direct or job.machines is not None:
+            raise ValueError("`--advertise` needs `--direct`, and is not for machine 0, whose address the others know")
+        job.advertise = parse_advertised(job.advertise)
+    if job.direct:
+        check_integer("--port", job.port, low=1, high=65535)
 
 
 def _console_script(name: str) -> str:
@@ -89,7 +96,7 @@ def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
     family = socket.AF_INET6 if both else family_of(job.host)
     with socket.create_server((job.host, job.port), family=family, backlog=1024, dualstack_ipv6=both) as listener:
         options = [word for name in shared for word in (f"--{name.replace('_', '-')}", f"{getattr(job, name):g}")]
-        command = shlex.join(["lightning-gossip", "run", *options, *job.words])
+        command = shlex.join(["lightning-gossip", "run", *options, *["--direct"] * job.direct, *job.words])
         line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} {command}"
         tell(f"run this on each other machine, with the address and port at which it reaches this one:\n{line}")
         tls, restarts = context_of(secret, is_server=True), 0
@@ -112,7 +119,8 @@ def _join(job: Namespace, secret: str) -> Launcher:
         raise ValueError(f"give machine 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
     if job.min_machines is not None or job.max_restarts:
         tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of machine 0 apply to all")
-    connect = partial(dial, host.strip("[]"), int(port), job.timeout, context_of(secret, is_server=False))
+    job.client_tls, job.server_tls = context_of(secret, is_server=False), context_of(secret, is_server=True)
+    connect = partial(dial, host.strip("[]"), int(port), job.timeout, job.client_tls)
     launcher = asyncio.run(Launcher(job, connect).run())
     while launcher.rejoins:
         tell(f"{launcher.cause}; reconnecting")

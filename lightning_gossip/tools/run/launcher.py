@@ -14,10 +14,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 
 from lightning_gossip.host import forwarding
+from lightning_gossip.tools.run.direct import DirectPaths
 from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, tell
 from lightning_gossip.tools.run.ranks import GRACE, LocalRanks, Rank
 from lightning_gossip.tools.run.streams import Stream, is_refusal, spawn, until
-from lightning_gossip.tools.run.tunnels import Tunnels, ports_at
+from lightning_gossip.tools.run.tunnels import Tunnels, nodes_on_this_host, ports_at
 
 LOST = "the connection to machine 0 was lost"
 
@@ -50,6 +51,7 @@ class Launcher:
         self.cause, self.signal = "", 0
         self._state, self._ranks = State(), LocalRanks(job)
         self._tunnels: Tunnels | None = None
+        self._ports: dict[int, list[int]] = {}  # by node
         self._opened = -math.inf  # the last request for ports that all nodes have fulfilled
         self._kills_from = math.inf  # the time from which a further signal kills the ranks
         self._has_failed = False  # whether ranks are to learn the cause now
@@ -163,7 +165,12 @@ class Launcher:
             server = await loop.create_unix_server(lambda: Stream(self._answer).protocol, name)
             spawn(server.serve_forever())  # so that it closes with the event loop
             self._tunnels = Tunnels(state, self._control, lambda kind: self._connect(kind, state.node), self._publish)
-        await self._tunnels.mirror(state.ports)
+            if self._job.direct and state.node:  # connections to node 0 end at the relay anyway
+                self._tunnels.direct = DirectPaths(self._job, self._control, self._tunnels.answer)
+        if self._tunnels.direct is not None:
+            self._tunnels.direct.update(dict(state.listeners))
+        self._ports.update(state.ports)
+        await self._tunnels.mirror(list(self._ports.items()))
         self._control.say("seen", state.sent)
         if state.node != self._state.node:
             tell(f"joined as machine {state.node}")
@@ -224,8 +231,15 @@ class Launcher:
                     await until(lambda: self._state.stage >= stage or self._has_failed)
                     rank.is_connected |= not self._has_failed
                     stream.say(self.cause if self._has_failed else "", self._state.absent)
+                case ["relayed", _]:
+                    stream.say(*await self._relayed_nodes())
                 case ["training", number] if rank := self._ranks.by_number.get(number):
                     await self._watch_training(rank, stream)
+
+    async def _relayed_nodes(self) -> list[int]:
+        direct = await self._tunnels.direct.reached() if self._tunnels and self._tunnels.direct else []
+        others = set(range(1, len(self._state.sizes))) - {self._state.node, *direct}
+        return sorted(others - nodes_on_this_host(self._state.network, others)) if self._state.node else []
 
     async def _watch_training(self, rank: Rank, stream: Stream) -> None:
         """Count a rank as training until it says otherwise, and tell it if the run fails meanwhile."""

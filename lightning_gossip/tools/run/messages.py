@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 PATIENCE = 5
 """Seconds that ranks get to notice a failure by themselves before a launcher acts. They know the cause better."""
@@ -37,7 +37,7 @@ class State(NamedTuple):
         node: the number of the receiving node.
         silence: seconds without a message after which the connection counts as lost; None on node 0.
         sent: the relay's clock, which the launcher returns to acknowledge this state.
-        ports: pairs of a node and the ports that its ranks listen on.
+        ports: pairs of a node and the ports that its ranks listen on; only those that have changed.
         sizes: the number of ranks on each node; empty until enough nodes have joined.
         store_port: the port of the run's store on node 0.
         stage: the last start-up stage that ranks may pass.
@@ -48,6 +48,7 @@ class State(NamedTuple):
         restart_count, max_restarts: how often all ranks have been restarted, and ``--max-restarts``.
         restarts_all: whether all nodes start again after a failure.
         cause: why the run has ended early; else empty.
+        listeners: pairs of a node and its launcher's name and addresses for ``--direct``; likewise only changes.
     """
 
     network: str = ""
@@ -66,6 +67,7 @@ class State(NamedTuple):
     max_restarts: int = 0
     restarts_all: bool = False
     cause: str = ""
+    listeners: Sequence[tuple[int, list[Any]]] = ()
 
     @property
     def address(self) -> str:

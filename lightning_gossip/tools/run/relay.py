@@ -5,7 +5,7 @@ A launcher begins each connection with one of these messages:
 * ``join``: its control connection. The relay sends the ``state`` of the run every second and after each change, which
   the launcher confirms as ``seen``. The launcher sends its ``ports``, which are ``opened`` when all have seen them; the
   status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; and that
-  it has ``left``. The relay's last word is ``end``.
+  it has ``left``. It may also send its addresses for ``direct`` connections. The relay's last word is ``end``.
 * ``call``: a connection on which it will name a machine and a port.
 * ``offer``: a connection on which the relay will name one of its ports.
 """
@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from socket import socket
 from ssl import SSLContext
+from typing import Any
 
 from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, ranks_of, tell
@@ -37,6 +38,12 @@ class _Machine:
     control: Stream
     offers: deque[Stream] = field(default_factory=deque)
     seen: float = 0  # when the last state that it has confirmed was sent
+    known: dict[str, dict[int, Any]] = field(default_factory=dict)
+
+    def news(self, name: str, table: dict[int, Any]) -> list[tuple[int, Any]]:
+        """Return the entries that have changed since the last call. Whole tables would take quadratic traffic."""
+        known, self.known[name] = self.known.get(name, {}), dict(table)
+        return [(node, entry) for node, entry in table.items() if known.get(node) != entry]
 
     def has_offer(self) -> bool:
         """Whether the first of the offers is usable; a proxy may have closed idle connections."""
@@ -53,6 +60,7 @@ class Relay:
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
         self._machines: dict[int, _Machine] = {}
         self._sizes, self._ports = [0] * job.machines, {0: [self._store.port]}
+        self._listeners: dict[int, list[Any]] = {}
         self._has_begun = self._has_own_left = False
         self._cause, self._lost_after = "", 0.0  # the strategy's, once a rank has said that it has `min_replicas`
         self._admitting: asyncio.Task[None] | None = None
@@ -120,6 +128,10 @@ class Relay:
                 case ["ports", ports, lost_after, request]:
                     self._ports[number], self._lost_after = ports, max(self._lost_after, lost_after)
                     spawn(self._confirm(machine, request))
+                case ["direct", name, addresses]:
+                    seen_as = control.writer.get_extra_info("peername")[0].removeprefix("::ffff:")
+                    self._listeners[number] = [name, sorted({(host or seen_as, port) for host, port in addresses})]
+                    self._send_state()
                 case ["ranks", statuses]:
                     self._statuses |= {status.rank: status for status in map(RankStatus._make, statuses)}
                     self._update()
@@ -169,7 +181,6 @@ class Relay:
         state = State(
             network=self._network,
             sent=time.monotonic(),
-            ports=list(self._ports.items()),
             sizes=self._sizes if self._has_begun else [],
             store_port=self._store.port,
             stage=self._barrier.stage,
@@ -183,7 +194,9 @@ class Relay:
             cause=self._cause,
         )
         for number, machine in self._machines.items():
-            machine.control.say("state", *state._replace(node=number, silence=self._silence(number)))
+            ports, listeners = machine.news("ports", self._ports), machine.news("listeners", self._listeners)
+            own = state._replace(node=number, silence=self._silence(number), ports=ports, listeners=listeners)
+            machine.control.say("state", *own)
         return state.sent
 
     async def _confirm(self, asker: _Machine, request: float) -> None:
@@ -201,6 +214,7 @@ class Relay:
     def _dismiss(self, number: int, is_lost: bool = False) -> None:
         """Free the place of a machine, and close its connections and ports."""
         control, self._ports[number] = self._machines.pop(number).control, []
+        self._listeners[number] = []
         ranks = self._statuses.keys() & ranks_of(number, self._sizes)
         if is_lost:
             was_training = any(self._statuses[rank].is_training for rank in ranks)

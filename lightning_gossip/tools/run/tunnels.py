@@ -1,4 +1,4 @@
-"""Port forwarding: carries the connections between this node's ranks and those of other nodes through the relay."""
+"""Port forwarding: carries the connections between this node's ranks and those of other nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import socket
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any
 from weakref import WeakSet
 
 from lightning_gossip.host import forwarding
+from lightning_gossip.tools.run.direct import DirectPaths
 from lightning_gossip.tools.run.messages import State
 from lightning_gossip.tools.run.streams import Stream, dial, serve, spawn, splice
 
@@ -28,6 +29,12 @@ def ports_at(address: str) -> list[int]:
     return [int(row[1].removeprefix(own), 16) for row in rows if row[1].startswith(own) and row[3] == "0A"]
 
 
+def nodes_on_this_host(network: str, nodes: Iterable[int]) -> set[int]:
+    """Return those of ``nodes`` whose launchers share this one's loopback interface."""
+    sockets = Path("/proc/net/unix").read_text(errors="replace")
+    return {node for node in nodes if forwarding.launcher_at(f"{network}.{node}")[1:] in sockets}
+
+
 class Tunnels:
     """The forwarded ports and connections of one node.
 
@@ -36,6 +43,9 @@ class Tunnels:
         control: the control connection. All others are aborted with it.
         connect: returns a further connection of the given kind that the relay has accepted.
         publish: sends this node's current ports to all nodes.
+
+    Attributes:
+        direct: the paths that bypass the relay; None without ``--direct``.
     """
 
     def __init__(
@@ -47,6 +57,7 @@ class Tunnels:
     ) -> None:
         self._network, self._address = state.network, state.address
         self._control, self._connect, self._publish = control, connect, publish
+        self.direct: DirectPaths | None = None
         self._mirrors: dict[tuple[int, int], asyncio.Server] = {}
         self._carrying: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._calls = deque(asyncio.ensure_future(connect("call")) for _ in range(_SPARE))
@@ -63,9 +74,8 @@ class Tunnels:
 
         Ranks reach the ports of launchers on this host by themselves, and those launchers share the other ports.
         """
-        here = Path("/proc/net/unix").read_text(errors="replace")
-        remote = [(k, some) for k, some in ports if forwarding.launcher_at(f"{self._network}.{k}")[1:] not in here]
-        wanted = {(node, port) for node, some in remote for port in some}
+        here = nodes_on_this_host(self._network, dict(ports))
+        wanted = {(node, port) for node, some in ports if node not in here for port in some}
         for place in self._mirrors.keys() - wanted:
             self._mirrors.pop(place).close()
         for node, port in wanted - self._mirrors.keys():
@@ -74,18 +84,31 @@ class Tunnels:
     async def _call(self, node: int, port: int, rank: Stream) -> None:
         """Carry the connection of a rank to a port of another node."""
         self._control.dependents.add(rank)
+        if self.direct is not None and (line := await self.direct.connect(node)):
+            line.say(port)
+        else:
+            (line := await self._call_relay()).say(node, port)
+        self._carrying.add(spawn(splice(rank, line)))
+
+    async def _call_relay(self) -> Stream:
         while True:
             self._calls.append(asyncio.ensure_future(self._connect("call")))
             if not (line := await self._calls.popleft()).at_eof():  # a proxy may have closed an idle connection
-                break
-        line.say(node, port)
-        self._carrying.add(spawn(splice(rank, line)))
+                return line
 
     async def _offer(self) -> None:
-        """Wait with a connection until another node wants a port. Only the run's own ports are reached."""
+        """Wait with a connection until another node wants a port."""
         line = await self._connect("offer")
         call = await line.hear()
         spawn(self._offer())
+        await self._carry(line, call)
+
+    async def answer(self, line: Stream) -> None:
+        """Serve a direct connection, on which another node is about to name a port."""
+        await self._carry(line, await line.hear())
+
+    async def _carry(self, line: Stream, call: list[Any]) -> None:
+        """Connect ``line`` to the port in ``call``. Only the run's own ports are reached."""
         if call and call[0] in ports_at(self._address):
             with suppress(OSError):
                 return self._carrying.add(spawn(splice(line, await dial(self._address, call[0]))))
