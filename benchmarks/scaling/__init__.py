@@ -1,0 +1,1 @@
+"""What a whole `fit` costs each node as the number of nodes grows."""
