@@ -81,6 +81,7 @@ class Meter:
 
     def __init__(self) -> None:
         self.totals: Counter[str] = Counter()
+        self._inherited = psutil.Process().num_fds()  # two pipes for each earlier fork
         self._phase, self._since = "", {"seconds": 0.0}
 
     def enter(self, phase: str) -> None:
@@ -88,7 +89,7 @@ class Meter:
         now = {"seconds": time.monotonic(), "cpu": time.process_time(), "mb": sent / 1e6}
         if self._phase:
             self.totals.update({f"{self._phase}_{name}": now[name] - self._since[name] for name in now})
-        for name, count in (("threads", process.num_threads()), ("files", process.num_fds())):
+        for name, count in (("threads", process.num_threads()), ("files", process.num_fds() - self._inherited)):
             self.totals[name] = max(self.totals[name], count)
         self._phase, self._since = phase, now
 
