@@ -184,13 +184,14 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         " default with --period auto)",
     )
     add(
-        "--non-iid",
         "--dirichlet",
+        dest="non_iid",
         type=float,
         metavar="ALPHA",
         help="draw each rank's class distribution from Dirichlet(ALPHA), with fixed shards of equal size: 0.1 gives a"
         " rank few classes, and 100 is almost IID",
     )
+    add("--non-iid", type=float, metavar="ALPHA", help="the same as --dirichlet")
     add = parser.add_argument_group("results").add_argument
     add("--log-dir", default="logs", help="folder of the TensorBoard event files and checkpoints")
     add(

@@ -284,7 +284,7 @@ class Orthogonalizer:
 
 def _momenta(optimizers: Iterable[Optimizer]) -> dict[int, float]:
     """Return the momentum or β₁ of each optimized tensor, by its id."""
-    momenta = {}
+    momenta: dict[int, float] = {}
     for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         momentum = group["betas"][0] if group.get("betas") else group.get("momentum")
         momenta |= dict.fromkeys(

@@ -6,13 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from helpers.on_device import device, on_device, take_peak
+from helpers.on_device import device, needs_stand_in, on_device, take_peak
 from helpers.orthogonal_reference import LR, correction, initial, replay, target
 from helpers.waiting import LIMIT, TIMEOUT
 from torch import nn
 from torch.distributed import HashStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.shared.stand_in import tracer
 from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
@@ -266,3 +267,21 @@ def test_heavy_momentum_weakens_the_rule_with_a_warning(caplog):
     settings = {"lr": 0.01, "momentum": 0.99, "nesterov": True}
     assert final_loss(4, **settings) < 1.5 * final_loss(False, **settings)
     assert caplog.text.count("would overshoot with the optimizer's momentum of 0.99") == 1
+
+
+@pytest.mark.long
+@pytest.mark.device
+@needs_stand_in
+def test_the_copy_crosses_to_or_from_the_device_six_times_in_two_periods():
+    def copies(orthogonalize):
+        model, sizes, transfer = nn.ParameterDict({"weight": torch.zeros(64, 4096).to(device())}), [], tracer.transfer
+        with Loop(model=model, period=8, orthogonalize=orthogonalize) as loop:
+            for step in range(32):
+                if step == 16:
+                    tracer.transfer = lambda target, *rest: sizes.append(target.nbytes) or transfer(target, *rest)
+                with loop.replicas.step():
+                    pass
+            tracer.transfer = transfer
+        return sum(sizes) / model.weight.nbytes
+
+    assert on_device(lambda: copies(3) - copies(False), piece=2**17) == pytest.approx(6, abs=0.05)
