@@ -18,7 +18,7 @@ def make_model():
     return AttentionModel(
         TSPEnv(generator_params={"num_loc": 10}),
         baseline="exponential",
-        policy_kwargs={"embed_dim": 32, "num_encoder_layers": 1},
+        policy_kwargs={"embed_dim": 64, "num_encoder_layers": 1},
         batch_size=32,
         train_data_size=768,
         val_data_size=64,
