@@ -30,7 +30,7 @@ from lightning_gossip.tools.run.streams import HANDSHAKE, Handler, Stream, admit
 Address = tuple[str, int]
 
 _PATIENCE = 3.0
-"""Seconds that a node has to answer before the relay is used."""
+"""Seconds that a rank waits for a node to answer before it uses the relay. The attempt itself lasts longer."""
 
 _RETRY = 60.0
 """Seconds after which an unreachable node is tried again, in the background."""
@@ -53,7 +53,7 @@ class _Peer:
     addresses: Sequence[Address]
     streams: WeakSet[Stream] = field(default_factory=WeakSet)
     is_direct: bool | None = None  # None until the first attempt has ended
-    tried_at: float = 0.0
+    tried_at: float = field(default_factory=time.monotonic)
     spare: asyncio.Task[Stream | None] = field(init=False)
 
 
@@ -95,14 +95,15 @@ class DirectPaths:
 
     async def reached(self) -> list[int]:
         """Return the nodes that this one reaches directly."""
-        await until(lambda: all(peer.is_direct is not None for peer in self._peers.values()), 2 * _PATIENCE)
+        await until(lambda: all(peer.is_direct is not None for peer in self._peers.values()), 2 * HANDSHAKE)
         return [node for node, peer in self._peers.items() if peer.is_direct]
 
     async def connect(self, node: int) -> Stream | None:
         """Return a connection on which to name a port of ``node``; None if the relay must carry it."""
         if (peer := self._peers.get(node)) is None:
             return None
-        if peer.is_direct is False:
+        await until(lambda: peer.is_direct is not None, peer.tried_at + _PATIENCE - time.monotonic())
+        if not peer.is_direct:
             if peer.spare.done() and time.monotonic() > peer.tried_at + _RETRY:
                 peer.spare = spawn(self._open(peer))
             return None
@@ -121,7 +122,7 @@ class DirectPaths:
         attempts, line = [spawn(self._dial(peer, *address)) for address in peer.addresses], None
         try:
             with suppress(TimeoutError):
-                for attempt in asyncio.as_completed(attempts, timeout=HANDSHAKE if peer.is_direct else _PATIENCE):
+                for attempt in asyncio.as_completed(attempts, timeout=HANDSHAKE):
                     if (line := await attempt) is not None:
                         break
         finally:

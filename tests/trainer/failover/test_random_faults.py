@@ -61,6 +61,11 @@ class Case:
     elastic: bool
     averages: bool
 
+    @property
+    def dies(self):
+        """Whether SIGTERM comes before Lightning handles it. Without a launcher, the others then see only silence."""
+        return self.fault == "sigterm" and self.hook in ("setup", "on_fit_start") and not self.elastic
+
 
 def draw(seed):
     rng = random.Random(seed)
@@ -161,7 +166,11 @@ def run(folder, case, mark=None):
             devices=case.disks.count("a"),
             num_nodes=len(set(case.disks)),
             strategy=strategy_of(
-                case.scheme, start_method="popen", timeout=TIMEOUT, progress_timeout=TIMEOUT, **options
+                case.scheme,
+                start_method="popen",
+                timeout=LOST_AFTER if case.dies else TIMEOUT,
+                progress_timeout=TIMEOUT,
+                **options,
             ),
             logger=[CSVLogger(".", "csv"), RankTensorBoardLogger(".", "tensorboard")],
             callbacks=[*callbacks, GossipMonitor(), *[EMAWeightAveraging(decay=0.5)] * case.averages],
@@ -202,8 +211,9 @@ def test_a_run_ends_with_a_good_model_or_stops_with_the_cause_and_resumes(tmp_pa
     healthy = {rank: loss for rank, loss in enumerate(losses) if rank != case.rank}
     if has_stopped := None in healthy.values():
         assert not case.elastic, "two healthy ranks are enough"
-        assert CAUSES[case.fault] is not None
-        assert all(CAUSES[case.fault] in logs_of(folder, rank) for rank, loss in healthy.items() if loss is None)
+        cause = f"rank {case.rank}, which gave no sign of life" if case.dies else CAUSES[case.fault]
+        assert cause is not None
+        assert all(cause in logs_of(folder, rank) for rank, loss in healthy.items() if loss is None)
         losses = run(folder, without_fault)
         assert None not in losses
     if (key := (case.scheme, case.averages)) not in FAULT_FREE:
