@@ -310,10 +310,24 @@ def start_direct(homes, *program):
     return commands
 
 
+GATED_CHECK = """
+import os, sys, time
+while not os.path.exists("../go"):
+    time.sleep(0.1)
+from lightning_gossip.__main__ import main
+sys.exit(main(["check", "--seconds", "0.5"]))
+"""
+"""On a busy host, four imports of torch would starve the launchers during their handshakes."""
+
+
 def test_nodes_connect_directly_where_they_can_and_check_shows_it(tmp_path):
+    (tmp_path / "check.py").write_text(GATED_CHECK)
     with homes_of(4, tmp_path) as homes:
         homes.machines.run(4, "tc qdisc replace dev eth0 root tbf rate 4mbit burst 16kb latency 50ms")
-        commands = start_direct(homes, "check", "--seconds", 0.5)
+        commands = start_direct(homes, tmp_path / "check.py")
+        for k in (1, 2):
+            commands[3].await_text(f"connections to machine {k} ")
+        (tmp_path / "go").touch()
         assert [command.wait() for command in commands] == [0] * 4
     rows = re.findall(r"^(\d) +(\d) .* (\S+) Mbit/s +(\w+)$", commands[0].output(), re.MULTILINE)
     assert {source + target for source, target, _, path in rows if path == "relay"} == {"13", "23"}

@@ -32,8 +32,8 @@ Address = tuple[str, int]
 _PATIENCE = 3.0
 """Seconds that a rank waits for a node to answer before it uses the relay. The attempt itself lasts longer."""
 
-_RETRY = 60.0
-"""Seconds after which an unreachable node is tried again, in the background."""
+_RETRY = 10.0
+"""Seconds after which the next connection to an unreachable node also tries the direct path again."""
 
 
 def parse_advertised(text: str) -> Address:
