@@ -55,7 +55,7 @@ def planned(suite: str, sizes: Sequence[int], repeats: int) -> Iterator[Case]:
         for nodes, strategy, elastic in product(sizes, STRATEGIES, (False, True)):
             if strategy == "ddp" and not elastic and nodes in few:
                 yield short(strategy=strategy, nodes=nodes, model="17kB", steps=1)
-            elif strategy == "gossip" or (strategy not in ("ddp", "blocking") and nodes in few):
+            elif (strategy == "gossip" and not elastic) or (strategy not in ("ddp", "blocking") and nodes in few):
                 yield short(strategy=strategy, nodes=nodes, model="17kB", elastic=elastic)
     elif suite == "starts":
         yield from (short(nodes=nodes, start=start, steps=1) for nodes in few for start in ("unseeded", "resumed"))

@@ -228,7 +228,7 @@ def test_ranks_with_unequal_numbers_of_batches_make_equal_numbers_of_steps(tmp_p
     trainer.fit(Uneven())
     seen = [torch.load(tmp_path / f"rank_{rank}.pt", weights_only=False) for rank in range(2)]
     assert seen[0]["step"] == seen[1]["step"] == 60
-    assert seen[0]["stats"].exchanges == seen[1]["stats"].exchanges == 9, "three rounds per epoch"
+    assert seen[0]["stats"].exchanges == seen[1]["stats"].exchanges == 15, "five rounds per epoch"
     for name, value in seen[0]["global_parameters"].items():
         assert torch.equal(value, seen[1]["global_parameters"][name])
 
