@@ -14,6 +14,7 @@ import torch.distributed as dist
 from lightning_gossip.coordination.barrier import Heartbeats
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
+from lightning_gossip.coordination.posted_rounds import PostedRounds
 from lightning_gossip.coordination.store import watch
 from lightning_gossip.membership import process_groups
 from lightning_gossip.trainer.launch import connecting
@@ -31,7 +32,12 @@ INSIDE_TORCH = [
     (dist.ProcessGroup, "allreduce", 2),
 ]
 
-ONLY_WHILE_A_RANK_IS_LATE = [(Heartbeats, "silence"), (Coordinator, "has_left"), (ElasticCoordinator, "_declare_late")]
+ONLY_WHILE_A_RANK_IS_LATE = [
+    (Heartbeats, "silence"),
+    (Coordinator, "has_left"),
+    (ElasticCoordinator, "_declare_late"),
+    (PostedRounds, "poll"),
+]
 
 
 class RoundTrips:
