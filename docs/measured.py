@@ -15,6 +15,7 @@ number in a table has no such comment. A table of settings, which are not measur
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import sys
 from collections.abc import Iterator
@@ -94,6 +95,28 @@ def middle(file: str, column: str, **where: Any) -> float:
     if not found:
         raise ValueError(f"no row of {file}.csv matches {where}")
     return median(float(row[column]) for row in found)
+
+
+def scaling(column: str, nodes: int = 64, suite: str = "times", pick: Any = median, **where: Any) -> float:
+    """Return a column of the scaling benchmark, by default the median for gossip without ``min_replicas``."""
+    where = {"strategy": "gossip", "elastic": False, "nodes": nodes, "suite": suite} | where
+    return pick([float(row[column]) for row in _rows("scaling", where)])
+
+
+def path_seconds(path: str, pick: Any = median) -> float:
+    """Return the seconds of a run on eight nodes with open ports, with ``--direct`` or through the relay."""
+    return scaling("total_seconds", 8, "paths", pick, strategy="blocking", path=path)
+
+
+def extrapolated(column: str, nodes: int) -> float:
+    """Continue the power law between the counts on 64 and on 128 nodes."""
+    small, large = (scaling(column, size, "counts") for size in (64, 128))
+    return large * (large / small) ** math.log2(nodes / 128)
+
+
+def non_iid(setup: str, split: str, column: str = "consensus", pick: Any = median) -> float:
+    """Return a result of the simulated non-IID runs, by default the median over the seeds."""
+    return pick([float(row[column]) for row in _rows("non_iid", {"setup": setup, "split": split, "real": False})])
 
 
 def to_ddp(setup: str, rate: int = 200) -> float:
@@ -286,6 +309,7 @@ FUNCTIONS = {
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, min, max,
+        scaling, path_seconds, extrapolated, non_iid,
     )
 }  # fmt: skip
 
