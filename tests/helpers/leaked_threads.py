@@ -1,5 +1,6 @@
 """Detect threads of the package that outlive their run."""
 
+import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -7,16 +8,26 @@ from unittest.mock import patch
 
 from helpers.waiting import SOON
 from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner
+from lightning_gossip.transport.link import gloo_group
 
 
 def package_threads():
     return {each for each in threading.enumerate() if isinstance(each, HelperThread) or each.name.startswith("staging")}
 
 
+def is_leaked(thread):
+    """Whether a thread still runs, except inside gloo's constructor.
+
+    If the peer dies while a link connects, nothing can end that wait before its timeout. The package warns about it.
+    """
+    frame = sys._current_frames().get(thread.ident)
+    return thread.is_alive() and (frame is None or frame.f_code is not gloo_group.__code__)
+
+
 def still_running(threads, seconds=SOON):
     """Return the names of the threads that do not end by themselves."""
     deadline = time.monotonic() + seconds
-    while (names := sorted(each.name for each in threads if each.is_alive())) and time.monotonic() < deadline:
+    while (names := sorted(each.name for each in threads if is_leaked(each))) and time.monotonic() < deadline:
         time.sleep(0.002)
     return names
 
