@@ -234,13 +234,12 @@ class Orthogonalizer:
     @torch.no_grad()
     def _orthogonalize(self, step: int) -> None:
         device, momenta = self._replica.device, _momenta(self._optimizers())
+        heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
         total = torch.zeros((), device=device)
         # `moving` also updates the optimizers' own copies of the weights
         with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
             for name, p in self._parameters.items():
-                # an optimizer that updates a float32 copy does not list the parameter itself
-                momentum = momenta.get(id(p), max(momenta.values(), default=0.0))
-                total += self._correct(name, step, self._factor_for(momentum)).to(device)
+                total += self._correct(name, step, self._factor_for(momenta.get(id(p), heaviest))).to(device)
         with overlapped():
             copy_all(self._origins, {name: local(p) for name, p in self._parameters.items()})
         if not total.isfinite():

@@ -44,7 +44,8 @@ class RoundFollower:
     def pause(self) -> None:
         """Complete the transfers in flight, and follow the others' rounds from now on."""
         self.exchange.pause()
-        self._paused_at = min(self._paused_at, self.exchange.step) if self._has_followed else self.exchange.step
+        if not self._has_followed:  # else a barrier interrupts a wait in which rounds have advanced the step
+            self._paused_at = self.exchange.step
         if isinstance(self.exchange, Rounds) and not self.membership.joining:
             self.membership.coordinator.posted_rounds.follow = partial(self._follow, self.exchange)
 

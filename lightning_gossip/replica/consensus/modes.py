@@ -67,7 +67,8 @@ def _eval_of(layer: nn.Module) -> Callable[[nn.Module], object]:
 
     torch calls only ``train(False)`` on a child, so a child may use the name for something else, as rl4co's do.
     """
-    own = type(layer).eval
+    if (own := type(layer).eval) is nn.Module.eval:
+        return own
     _, *arguments = inspect.signature(own).parameters.values()
     return own if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in arguments) else nn.Module.eval
 

@@ -8,6 +8,7 @@ import secrets
 import shlex
 import shutil
 import socket
+import sys
 import sysconfig
 from argparse import Namespace
 from collections.abc import Callable
@@ -18,6 +19,7 @@ import torch
 
 from lightning_gossip.arguments import check_integer, check_number
 from lightning_gossip.host.addresses import family_of
+from lightning_gossip.host.open_files import raise_limit
 from lightning_gossip.tools.run.direct import parse_advertised
 from lightning_gossip.tools.run.keys import context_of
 from lightning_gossip.tools.run.launcher import Launcher
@@ -35,12 +37,9 @@ _SHARED = ("ranks", "wait", "timeout", "shutdown_timeout")
 
 def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None) -> int:
     """Run the command with these arguments, and return its exit status; ``default_of`` returns an option's default."""
-    import resource  # Windows has none
-
     tolerate_closed_output()
     secret, _, job.place = os.environ.pop(JOIN, "").partition("@")  # ranks do not inherit it
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # the relay has two sockets for each pair of ranks
+    raise_limit(sys.maxsize)  # the relay has two sockets for each pair of ranks
     try:
         if secret and len(secret) < 32:
             raise ValueError(f"the secret in {JOIN} needs 32 characters, got {len(secret)}. Use `openssl rand -hex 16`")
@@ -119,7 +118,8 @@ def _join(job: Namespace, secret: str) -> Launcher:
         raise ValueError(f"give machine 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
     if job.min_machines is not None or job.max_restarts:
         tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of machine 0 apply to all")
-    job.client_tls, job.server_tls = context_of(secret, is_server=False), context_of(secret, is_server=True)
+    job.client_tls = context_of(secret, is_server=False)
+    job.server_tls = context_of(secret, is_server=True) if job.direct else None
     connect = partial(dial, host.strip("[]"), int(port), job.timeout, job.client_tls)
     launcher = asyncio.run(Launcher(job, connect).run())
     while launcher.rejoins:

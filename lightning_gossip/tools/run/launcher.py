@@ -156,7 +156,7 @@ class Launcher:
             self._end(last)
             self._control.abort()
             if self._tunnels is not None:
-                await self._tunnels.mirror([])
+                await self._tunnels.mirror({})
 
     async def _adopt(self, state: State) -> None:
         if self._tunnels is None:
@@ -170,7 +170,7 @@ class Launcher:
         if self._tunnels.direct is not None:
             self._tunnels.direct.update(dict(state.listeners))
         self._ports.update(state.ports)
-        await self._tunnels.mirror(list(self._ports.items()))
+        await self._tunnels.mirror(self._ports)
         self._control.say("seen", state.sent)
         if state.node != self._state.node:
             tell(f"joined as machine {state.node}")

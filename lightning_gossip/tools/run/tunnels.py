@@ -6,7 +6,7 @@ import asyncio
 import socket
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -69,13 +69,13 @@ class Tunnels:
         """Whether all forwarded connections have closed."""
         return all(task.done() for task in self._carrying)
 
-    async def mirror(self, ports: Sequence[tuple[int, list[int]]]) -> None:
+    async def mirror(self, ports: Mapping[int, list[int]]) -> None:
         """Listen at the ports of other nodes, and only there: a refusal tells ranks that a process has ended.
 
         Ranks reach the ports of launchers on this host by themselves, and those launchers share the other ports.
         """
-        here = nodes_on_this_host(self._network, dict(ports))
-        wanted = {(node, port) for node, some in ports if node not in here for port in some}
+        here = nodes_on_this_host(self._network, ports)
+        wanted = {(node, port) for node, some in ports.items() if node not in here for port in some}
         for place in self._mirrors.keys() - wanted:
             self._mirrors.pop(place).close()
         for node, port in wanted - self._mirrors.keys():
