@@ -15,7 +15,6 @@ seconds of a phase approach its seconds times the cores, the host was the limit.
 
 from __future__ import annotations
 
-import gc
 import json
 import secrets
 import shutil
@@ -114,9 +113,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--table", action="store_true", help="print and plot existing results without training")
     args = parser.parse_args(arguments)
     if not args.table:
-        with tempfile.TemporaryDirectory() as folder:
-            warm_up(Path(folder))
-        gc.freeze()  # a collection in a fork would copy the memory of the imports
+        warm_up()
     for suite in () if args.table else args.suites:
         for case in planned(suite, args.nodes, args.repeats):
             if case.strategy in args.strategies and not find(read(args.out), key := {"suite": suite} | asdict(case)):

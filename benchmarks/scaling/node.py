@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import os
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -166,12 +168,14 @@ def _await_all_nodes(nodes: int) -> None:
         time.sleep(0.05)
 
 
-def warm_up(folder: Path) -> None:
+def warm_up() -> None:
     """Train a step alone, so that the forks share what torch and Lightning import lazily."""
     options = {"enable_progress_bar": False, "enable_model_summary": False, "logger": False}
-    trainer = pl.Trainer(accelerator="cpu", max_epochs=1, default_root_dir=folder, **options)
-    trainer.fit(Module(Case(nodes=1, step_seconds=0), lambda phase: None), [0], [0])
+    with tempfile.TemporaryDirectory() as folder:
+        trainer = pl.Trainer(accelerator="cpu", max_epochs=1, default_root_dir=folder, **options)
+        trainer.fit(Module(Case(nodes=1, step_seconds=0), lambda phase: None), [0], [0])
     importlib.import_module("torch.utils.tensorboard")
+    gc.freeze()  # a collection in a fork would copy the memory of the imports
 
 
 if __name__ == "__main__":  # a rank of `lightning-gossip run`

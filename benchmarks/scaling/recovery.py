@@ -8,7 +8,6 @@ middle of the second epoch, and the restart once the survivors have begun the th
 
 from __future__ import annotations
 
-import gc
 import json
 import tempfile
 from functools import partial
@@ -98,9 +97,7 @@ def main(arguments: list[str] | None = None) -> None:
     args = parser.parse_args(arguments)
     image_data.prepare(source := image_data.SOURCES["mnist"], args.data_dir)
     data = image_data.read(source, args.data_dir)
-    with tempfile.TemporaryDirectory() as folder:
-        warm_up(Path(folder))
-    gc.freeze()
+    warm_up()
     for killed in (args.nodes // 4, 0):
         if not find(read(args.out), key := {"nodes": args.nodes, "killed": killed}):
             with exiting():
