@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner, in_thread
+from lightning_gossip.trainer.launch import launchers
 
 
 def test_all_threads_are_asked_before_any_is_awaited(caplog):
@@ -69,17 +70,16 @@ class Failing(Linear):
 @pytest.mark.parametrize("scheme", ["pull, links", "asynchronous", "diloco, auto", "downpour, two shards"])
 def test_a_fit_leaves_no_thread_in_its_ranks(tmp_path, monkeypatch, scheme, module):
     """The fixture cannot see the threads of forked ranks."""
-    strategy = strategy_of(scheme)
-    teardown = type(strategy).teardown
+    strategy, call_in_rank = strategy_of(scheme), launchers.call_in_rank
 
-    def checking(self):
-        was_running = self.current_run is not None
-        teardown(self)
-        if was_running:
+    def checking(*args, **kwargs):
+        try:
+            return call_in_rank(*args, **kwargs)
+        finally:
             threads = [each for each in package_threads() if each.name != "metrics"]  # the logger outlives the run
-            (tmp_path / f"threads_{self.global_rank}").write_text(" ".join(still_running(threads)))
+            (tmp_path / f"threads_{strategy.global_rank}").write_text(" ".join(still_running(threads)))
 
-    monkeypatch.setattr(type(strategy), "teardown", checking)
+    monkeypatch.setattr(launchers, "call_in_rank", checking)  # a forked rank that fails gets no `teardown`
     options = {"logger": RankTensorBoardLogger(tmp_path), "callbacks": [GossipMonitor()], "max_epochs": 2}
     with pytest.raises(Exception, match="on purpose") if module is Failing else nullcontext():
         fit(tmp_path, module(), strategy, val=DataLoader(regression(), 4), **options)
