@@ -30,12 +30,15 @@ class RoundFollower:
         membership: of this rank.
         call: makes a call that may change the parameters outside a step.
         shared: the replica, if several ranks train it with DDP.
+        may_move: returns whether the current barrier may change the parameters. If not, all ranks skip the rounds that
+            this rank has not posted.
     """
 
     exchange: Exchange
     membership: Membership
     call: Callable[[Callable[[], None]], None]
     shared: SharedReplica | None
+    may_move: Callable[[], bool]
 
     def __post_init__(self) -> None:
         self._paused_at = 0
@@ -46,18 +49,22 @@ class RoundFollower:
         self.exchange.pause()
         if not self._has_followed:  # else a barrier interrupts a wait in which rounds have advanced the step
             self._paused_at = self.exchange.step
-        if isinstance(self.exchange, Rounds) and not self.membership.joining:
-            self.membership.coordinator.posted_rounds.follow = partial(self._follow, self.exchange)
+        self._set_following(self.may_move())
 
     def resume(self, barrier: Barrier) -> None:
         """Continue at the step of the rank that has trained the longest."""
-        lags = barrier.clock > self._paused_at and not self.membership.joining
+        lags = barrier.clock > self._paused_at and self.may_move() and not self.membership.joining
         self.exchange.resume(barrier)
         if isinstance(self.exchange, Rounds) and (lags or self._has_followed):
             self.call(self.exchange.apply_due)
         if lags and self.shared is not None:
             self.shared.copy_first()
         self._paused_at, self._has_followed = self.exchange.step, False
+        self._set_following(True)  # for a wait that this barrier has interrupted
+
+    def _set_following(self, on: bool) -> None:
+        if isinstance(self.exchange, Rounds) and not self.membership.joining:
+            self.membership.coordinator.posted_rounds.follow = partial(self._follow, self.exchange) if on else None
 
     def _follow(self, rounds: Rounds, first: int, step: int, content: int) -> None:
         posted = self.membership.coordinator.posted_rounds
