@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica import tensors
+from lightning_gossip.replica.checks import update_sizes
 from lightning_gossip.replica.consensus import mean
 from lightning_gossip.replica.snapshots import pieces
 from lightning_gossip.rules import clock
@@ -102,6 +103,7 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2, timeout=LIM
 
     def to_scale():
         clock.LEAST_PART, clock.code_for = 64, lambda *_: 16
+        update_sizes._STEPS = 1  # else only a round that ends late would include this check
         mean.MESSAGE, tensors._WORDS = message // SCALE, tensors._WORDS // SCALE
         return fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more)
 

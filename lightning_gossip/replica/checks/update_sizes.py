@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import elements, sample_stride
 
@@ -76,7 +77,9 @@ class UpdateSizes:
         """Warn if one of the recorded moves was too large."""
         if not self._moves:
             return
-        samples = host_copy(torch.stack(self._samples)).double().view(len(self._moves), 3, -1)
+        with overlapped():
+            copied = host_copy(torch.stack(self._samples))
+        samples = copied.double().view(len(self._moves), 3, -1)
         moves, self._moves, self._samples = self._moves, [], []
         for (step, partner), (update, move) in zip(moves, samples.diff(dim=1).norm(dim=2).tolist(), strict=True):
             if not math.isfinite(update + move):
