@@ -25,7 +25,7 @@ def fetch(link: Link) -> Any:
 
 
 def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
-    store = HashStore()
+    store, earlier = HashStore(), _links()
     for incarnation in range(3):
         state = {"theta": torch.full((5,), float(incarnation))}
         donors = state_transfer.donor_link(store, 0, 2, incarnation, TIMEOUT)
@@ -35,7 +35,7 @@ def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
         sent.result(LIMIT)
         joining.close()
         until(lambda donors=donors: donors.has_ended)  # type: ignore[misc]
-    until(lambda: not _links())
+    until(lambda: _links() <= earlier)
     assert store.num_keys() == 0
 
 
@@ -72,5 +72,5 @@ def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.Monkey
     until(lambda: donors.has_ended and joining.has_ended)
 
 
-def _links() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name.startswith(("link-donor0", "link-joining2"))]
+def _links() -> set[threading.Thread]:
+    return {thread for thread in threading.enumerate() if thread.name.startswith(("link-donor0", "link-joining2"))}

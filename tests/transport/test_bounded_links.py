@@ -30,14 +30,23 @@ def on_ranks(body, **options):
         return list(pool.map(run, range(RANKS), timeout=2 * LIMIT))
 
 
-def await_links(gossip, most):
-    gossip.wait_for_all()
-    until(lambda: sum(thread.name.startswith("link-") for thread in threading.enumerate()) <= RANKS * most)
+@pytest.fixture
+def await_links():
+    earlier = set(threading.enumerate())  # a link to a rank that another test has killed may still be connecting
+
+    def links():
+        return sum(thread.name.startswith("link-") for thread in set(threading.enumerate()) - earlier)
+
+    def wait(gossip, most):
+        gossip.wait_for_all()
+        until(lambda: links() <= RANKS * most)
+
+    return wait
 
 
 @pytest.mark.cases("False")
 @pytest.mark.parametrize("shared_memory", [False, True])
-def test_synchronous_gossip_closes_idle_links_with_the_same_result(monkeypatch, shared_memory):
+def test_synchronous_gossip_closes_idle_links_with_the_same_result(monkeypatch, await_links, shared_memory):
     def body(gossip, weight):
         start = gossip.state_dict()
         for steps in (6, 14):
@@ -55,7 +64,7 @@ def test_synchronous_gossip_closes_idle_links_with_the_same_result(monkeypatch, 
 
 @pytest.mark.cases("elastic")
 @pytest.mark.parametrize("variant", ["elastic", "pull", "push"])
-def test_asynchronous_gossip_closes_the_least_recently_used_links(monkeypatch, variant):
+def test_asynchronous_gossip_closes_the_least_recently_used_links(monkeypatch, await_links, variant):
     monkeypatch.setattr(listener, "KEPT_LINKS", KEPT)
     done = set()
 
