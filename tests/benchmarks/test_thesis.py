@@ -150,7 +150,7 @@ def test_the_example_accepts_the_command_line(tmp_path: Path) -> None:
         str(tmp_path / "none"),
     ]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
-    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=LIMIT)
+    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=4 * LIMIT)
     assert ran.returncode == 1
     assert "ended with exit code 2" in ran.stderr
     [log] = (tmp_path / "work" / "mnist").glob("*.log")

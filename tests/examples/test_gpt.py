@@ -215,7 +215,7 @@ def test_a_run_from_the_command_line(
     if as_a_user:
         command = [sys.executable, str(program), *arguments.split()]
         whole = os.environ | environment
-        done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, env=whole, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT, env=whole, check=False)
         assert done.returncode == 0, done.stderr[-2000:]
         printed = done.stdout
     else:

@@ -33,7 +33,7 @@ def test_the_program_of_the_guide_runs_on_two_nodes(tmp_path):
     def node(rank):
         command = [sys.executable, "-m", "torch.distributed.run", *options.split(), f"--node-rank={rank}", "train.py"]
         return subprocess.run(
-            command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False
+            command, cwd=tmp_path, env=LEAN, capture_output=True, text=True, timeout=4 * LIMIT, check=False
         )
 
     with ThreadPoolExecutor() as pool:

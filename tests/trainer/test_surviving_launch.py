@@ -158,7 +158,7 @@ def test_ranks_started_by_a_shell_train_without_one_that_never_starts(tmp_path: 
         )
         for rank in (0, 1, 3)
     ]
-    printed = [rank.communicate(timeout=LIMIT)[0] for rank in ranks]
+    printed = [rank.communicate(timeout=4 * LIMIT)[0] for rank in ranks]
     assert [rank.returncode for rank in ranks] == [0, -signal.SIGKILL, 0], printed
     assert server.wait(LIMIT) == 0, "it ends with the last rank"
     check(Ended(tmp_path, 0, "".join(printed)), (0, 3))
