@@ -23,7 +23,7 @@ from helpers.hugging_face_trainers import (
 )
 from torch.distributed import TCPStore
 
-from lightning_gossip import LocalSGD, ReplicaCallback
+from lightning_gossip import LocalSGD, ReplicaCallback, RunStopped
 
 pytestmark = pytest.mark.forks
 
@@ -172,7 +172,9 @@ def test_unequal_accumulation_is_refused_with_collectives_in_each_batch(tmp_path
             make(accelerator_config={"split_batches": True}).train()
         trainer = make()  # as TRL's trainers do for their metrics
         trainer.model.register_forward_hook(lambda *_: (trainer.accelerator.gather_for_metrics(torch.ones(1)), None)[1])
-        with pytest.raises(ValueError, match=r"`accelerator.gather_for_metrics` .* \[3, 1\].*`independent=True`"):
+        message = r"`accelerator.gather_for_metrics` .* \[3, 1\].*`independent=True`"
+        # a slower rank hears of the other's error before it makes its own call
+        with pytest.raises((ValueError, RunStopped), match=message):
             trainer.train()
 
     run_ranks(tmp_path, body)

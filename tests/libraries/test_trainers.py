@@ -23,7 +23,7 @@ from helpers.hugging_face_trainers import (
     transformers,
 )
 
-from lightning_gossip import LocalSGD, ReplicaCallback
+from lightning_gossip import LocalSGD, ReplicaCallback, RunStopped
 
 datasets = pytest.importorskip("datasets")
 
@@ -117,7 +117,8 @@ def test_unequal_accumulation_in_trl_needs_independent_processes(tmp_path, name)
             trainer.train()
             return trainer.state.epoch, state_of(trainer.model)
 
-        with pytest.raises(ValueError, match=r"makes a collective in each batch.*`independent=True`"):
+        # a slower rank hears of the other's error before it makes its own call
+        with pytest.raises((ValueError, RunStopped), match=r"makes a collective in each batch.*`independent=True`"):
             train(independent=False)
         return train(independent=True)
 
