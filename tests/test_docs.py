@@ -242,6 +242,7 @@ def messages() -> list[str]:
     ]
 
 
+@pytest.mark.xdist_group("messages")  # so that only one worker parses the package
 @pytest.mark.parametrize("message", messages())
 def test_documented_messages_exist_in_the_package(message: str) -> None:
     parts = [part.strip(" ;:()") for part in message.split("…")]
