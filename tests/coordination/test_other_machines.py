@@ -90,6 +90,7 @@ def test_a_living_process_is_not_declared_dead(tmp_path, fault):
     assert changes_of_rank_zero(machines) == []
 
 
+@pytest.mark.long
 def test_another_job_gets_a_lost_rank_only_if_it_names_the_run(tmp_path):
     with Machines(2, tmp_path) as machines:
         _, found = start_store(machines)

@@ -215,6 +215,7 @@ def mnist_options(folder: Path, run_id: str, epochs: int) -> list[str]:
     return [*options, "--run-id", run_id, "--epochs", str(epochs), "--summary", str(folder / f"{run_id}.json")]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:The number of training batches", "ignore:Checkpoint directory .* exists")
 def test_a_resumed_run_equals_an_uninterrupted_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -256,6 +257,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(
     assert f"Nothing to resume: there is no checkpoint in {logs / 'new'}" in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.forks
 def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
     idx_files(tmp_path)

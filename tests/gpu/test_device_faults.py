@@ -30,7 +30,7 @@ def in_consensus(error, rank):
     return at(STEPS, plant, ranks=(rank,))
 
 
-@pytest.mark.cases("AcceleratorError-1")
+@pytest.mark.long
 @pytest.mark.parametrize(("error", "rank"), [(torch.AcceleratorError, 1), (torch.OutOfMemoryError, 0)])
 def test_only_the_rank_leaves_that_cannot_build_the_consensus_model(tmp_path, error, rank):
     body = fitting(in_consensus(error, rank), options={"min_replicas": 1}, accelerator=Accelerator())

@@ -32,7 +32,7 @@ class Overflows(Network):
         return super().training_step([part.float() for part in batch], batch_idx) * (1e38 if skips else 1e-6)
 
 
-@pytest.mark.cases("None")
+@pytest.mark.long
 @pytest.mark.parametrize("backend", [None, pytest.param("nccl", marks=needs_nccl())])
 def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, backend, monkeypatch):
     restart = Run.restart_from_first

@@ -281,6 +281,7 @@ def test_sigterm_saves_one_checkpoint_that_resumes_exactly(tmp_path):
     run_ranks(tmp_path, body)
 
 
+@pytest.mark.long
 def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_steps(tmp_path):
     """Both ask after the evaluation at step 3, and rank 1 alone after its log at step 4."""
 

@@ -71,7 +71,7 @@ DATA = {
 }
 
 
-@pytest.mark.cases("True")
+@pytest.mark.long
 @pytest.mark.parametrize("independent", [False, True])
 def test_unequal_accumulation_divides_the_rows_in_proportion(tmp_path, independent):
     """Of 19 rows, two steps take 8 each. The last one repeats some, and has single rows only where DDP has."""

@@ -263,6 +263,7 @@ def test_the_rule_backs_off_if_the_optimizer_converges_by_itself():
     assert final_loss(4, lr=0.1) < 0.012
 
 
+@pytest.mark.long
 def test_heavy_momentum_weakens_the_rule_with_a_warning(caplog):
     settings = {"lr": 0.01, "momentum": 0.99, "nesterov": True}
     assert final_loss(4, **settings) < 1.5 * final_loss(False, **settings)

@@ -186,7 +186,7 @@ def test_asynchronous_ranks_continue_without_a_killed_rank(monkeypatch: pytest.M
         np.testing.assert_allclose(stay.ends_with, theta[stay.rank], rtol=0, atol=1e-12)
 
 
-@pytest.mark.cases("elastic")
+@pytest.mark.long
 @pytest.mark.parametrize("variant", ["elastic", "pull", "push"])
 def test_asynchronous_ranks_are_killed_and_rejoin(monkeypatch: pytest.MonkeyPatch, variant: str) -> None:
     lives: dict[int, Any] = {0: [(15, "posted"), None], 2: [(2 * EVERY, "within the collective"), None]}

@@ -64,7 +64,7 @@ class Aliased(Network):
         return self.alias
 
 
-@pytest.mark.cases("local sgd-columns-True")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("strategy", "view", "first"),
     [

@@ -101,7 +101,7 @@ ON_DEVICE = [
 ]
 
 
-@pytest.mark.cases("local sgd")
+@pytest.mark.long
 @pytest.mark.device
 @pytest.mark.parametrize(("scheme", "backend"), ON_DEVICE)
 def test_another_device_trains_and_resumes_like_the_cpu(tmp_path: Path, scheme: str, backend: str | None) -> None:

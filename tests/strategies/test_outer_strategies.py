@@ -81,7 +81,7 @@ class SetsScale(TwoLayers):
         return torch.optim.SGD(self.layer.parameters(), lr=0.01)
 
 
-@pytest.mark.cases("outer step, delay")
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["diloco, unrounded", "local sgd, delay", "outer step, delay"])
 def test_a_parameter_that_the_module_sets_ends_as_under_ddp(tmp_path: Path, scheme: str) -> None:
     [ddp, _] = run(tmp_path, "ddp_fork_find_unused_parameters_true", module=SetsScale())

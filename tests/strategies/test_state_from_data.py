@@ -133,6 +133,7 @@ class Codes(Linear):
         seen[self.trainer.global_step] = self.codes.clone(), self.norm.running_mean.clone()  # type: ignore[union-attr]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("evaluate", ["consensus", pytest.param("replica", marks=pytest.mark.long)])
 def test_codes_are_rank_zeros_after_the_first_step_and_after_each_save(tmp_path: Path, evaluate: str) -> None:
     """Running statistics differ between replicas after the first step; a resumed run is equal bit for bit."""

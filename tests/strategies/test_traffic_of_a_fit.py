@@ -130,6 +130,7 @@ class SavedAtTheStart(Square):
         self.trainer.save_checkpoint(f"{self.trainer.default_root_dir}/start.ckpt")
 
 
+@pytest.mark.long
 def test_the_same_replicas_after_a_resume_give_no_new_anchor(tmp_path, monkeypatch):
     def final(folder, **kwargs):
         saver = pl.callbacks.ModelCheckpoint(folder / "checkpoints", "{epoch}", save_top_k=-1)

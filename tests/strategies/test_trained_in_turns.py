@@ -109,7 +109,7 @@ class Turns(Linear):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-@pytest.mark.cases("local sgd")
+@pytest.mark.long
 @pytest.mark.parametrize("name", KINDS)
 def test_a_layer_is_exchanged_after_its_turn_and_a_resume_is_exact(tmp_path: Path, name: str) -> None:
     def train(folder: Path, epochs: int, path: Path | None = None) -> list[dict[str, Any]]:

@@ -65,6 +65,7 @@ def test_rates_of_a_sound_network_fit_into_the_plan(machines):
     assert float(seconds) == pytest.approx(int(trips) * 2 * float(plan.split()[6]) / 1e3, abs=0.06)
 
 
+@pytest.mark.long
 def test_a_closed_port(machines):
     firewall(machines, 0, "ip saddr 10.77.0.3 tcp dport 29500 reject")
     *others, refused = check(machines, "--wait", "3")

@@ -267,7 +267,7 @@ def without_scalars(run: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.cases("flip_a_bit-is damaged or cut off at byte")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

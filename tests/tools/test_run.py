@@ -195,7 +195,7 @@ def test_a_signal_ends_the_wait_for_other_machines(run):
 
 
 @pytest.mark.faults
-@pytest.mark.cases("1")
+@pytest.mark.long
 @pytest.mark.parametrize("frozen", [0, 1])
 def test_after_a_long_silence_a_machine_of_an_elastic_run_dials_again_and_restarts_its_ranks(run, frozen):
     commands = [run.lead(PLAIN, "elastic"), run.join(PLAIN, "elastic")]

@@ -180,7 +180,7 @@ def test_a_trainer_starts_with_min_machines_and_another_joins_later(run, strateg
     finish_with_equal_models(run, leader, member)
 
 
-@pytest.mark.cases("too few replicas")
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "least", "absent"), [(2, [], []), (3, [2], [2])], ids=["fixed", "too few replicas"])
 def test_min_machines_still_waits_for_the_ranks_that_the_strategy_needs(run, nodes, least, absent):
     leader = run.lead("--min-machines", 1, "--ranks", 1, STAGED, *least, machines=nodes)

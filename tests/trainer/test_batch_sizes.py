@@ -155,7 +155,7 @@ class Saving(ModelCheckpoint):
         recorded(module).setdefault("saved", {})[checkpoint["global_step"]] = [row for rows in trained for row in rows]
 
 
-@pytest.mark.cases("larger steps")
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Resuming all ranks from the consensus model")
 @pytest.mark.parametrize("case", RESUMES)
 def test_a_resume_in_mid_epoch_trains_the_rows_that_are_left(tmp_path, case):

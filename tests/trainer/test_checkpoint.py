@@ -294,6 +294,7 @@ class Worse(Linear):
         self.log("worse", -float(self.current_epoch) + (0.5 * self.global_rank) * (-1) ** self.current_epoch)
 
 
+@pytest.mark.long
 def test_loading_follows_a_symbolic_link_and_removing_does_not(tmp_path: Path) -> None:
     checkpoint = ModelCheckpoint(dirpath=tmp_path / "saved", filename="{epoch}", save_top_k=-1, save_last="link")
     fit(tmp_path, Noisy(), make("elastic"), max_epochs=2, callbacks=[checkpoint], enable_checkpointing=True)
@@ -335,7 +336,7 @@ def test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file(tmp_path
     }
 
 
-@pytest.mark.cases("AsyncCheckpointIO")
+@pytest.mark.long
 @pytest.mark.parametrize("plugin", [TorchCheckpointIO, AsyncCheckpointIO])
 def test_checkpoint_plugins_keep_working(tmp_path: Path, plugin: Any) -> None:
     checkpoint = ModelCheckpoint(dirpath=tmp_path / "saved", filename="last")
@@ -402,7 +403,7 @@ class SavesAfterFit(Recorder):
         assert torch.equal(pl_module.layer.weight, self.seen["state"]["layer.weight"]), "the replica is restored"
 
 
-@pytest.mark.cases("replica")
+@pytest.mark.long
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 def test_a_checkpoint_saved_after_fit_holds_the_consensus_and_the_step_counter(
     tmp_path: Path, evaluate: str, monkeypatch: Any
@@ -452,6 +453,7 @@ class SavesOnOwnDisk(Recorder):
             trainer.strategy.remove_checkpoint(f"saved/{trainer.current_epoch - 1}.ckpt")
 
 
+@pytest.mark.long
 def test_nodes_with_separate_disks_remove_the_files_of_old_saves(tmp_path: Path) -> None:
     ranks = fit(tmp_path, Linear(), make("elastic"), max_epochs=4, recorder=SavesOnOwnDisk(tmp_path))
     assert [rank["kept saves"] for rank in ranks] == [[1, 1, 1, 1], [1, 1, 1, 1]]

@@ -39,6 +39,7 @@ def saved(folder: Path) -> list[int]:
     return sorted(int(path.stem) for path in folder.glob("*.ckpt") if path.stem.isdecimal())
 
 
+@pytest.mark.long
 def test_a_rank_without_batches_takes_part_in_saves(tmp_path: Path) -> None:
     strategy = ElasticGossipStrategy(start_method="fork", timeout=TIMEOUT)
     options: dict[str, Any] = {"devices": 2, "use_distributed_sampler": False}

@@ -120,7 +120,7 @@ def test_max_steps_counts_the_steps_of_the_rank_with_most_batches(tmp_path: Path
     assert (results[0]["global_step"], [result["batches"] for result in results]) == (20, [16, 20])
 
 
-@pytest.mark.cases("unsized")
+@pytest.mark.long
 @pytest.mark.parametrize("sized", [True, False], ids=["sized", "unsized"])
 def test_checkpoints_every_n_steps(tmp_path: Path, sized: bool) -> None:
     checkpoint = ModelCheckpoint(tmp_path / "saved", filename="{step}", every_n_train_steps=10, save_top_k=-1)

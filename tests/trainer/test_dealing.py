@@ -265,6 +265,7 @@ def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name:
         train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
 
 
+@pytest.mark.long
 def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
     options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
     assert batches(train(tmp_path, Walk(24), downpour(dealt=None), **options), 0) == [12, 12]

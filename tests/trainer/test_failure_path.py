@@ -74,6 +74,7 @@ def test_dataloader_workers_that_die_with_sigterm_do_not_prevent_the_checkpoint(
 
 
 @pytest.mark.long
+@pytest.mark.launches
 def test_sigterm_to_torchrun_saves_although_it_reaches_the_dataloader_workers(tmp_path):
     (tmp_path / "tmp").mkdir()
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
@@ -105,7 +106,7 @@ def test_a_further_signal_does_not_interrupt_the_save(tmp_path, number):
     assert torch.load(*emergencies(tmp_path))["global_step"] == 2
 
 
-@pytest.mark.cases("elastic")
+@pytest.mark.long
 @pytest.mark.parametrize("scheme", ["elastic", "diloco", "local sgd, auto", "asynchronous", "downpour"])
 def test_weights_and_their_average_resume_unswapped_after_sigterm_in_a_validation(tmp_path, scheme):
     def record(name, hook):

@@ -156,7 +156,7 @@ class PlateauAfterTheEstimate(Program):
 
 
 @pytest.mark.forks
-@pytest.mark.cases("HookOnOneRank")
+@pytest.mark.long
 @pytest.mark.parametrize("program", [Program, HookOnOneRank, PlateauAfterTheEstimate])
 def test_all_ranks_decide_alike(tmp_path, program):
     with steps_lasting(3, 1) if program is Program else nullcontext():

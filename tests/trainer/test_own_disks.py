@@ -90,7 +90,7 @@ def referred(disk):
     return {torch.load(path, weights_only=True)[KEY]["save_id"] for path in regular}
 
 
-@pytest.mark.cases("elastic")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ckpt_path", "scheme"),
     [

@@ -86,6 +86,7 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
             assert min(series[2:]) <= max(series[:2]), held
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not LISTS_KEYS, reason="torch 2.9 cannot list keys")
 @pytest.mark.parametrize(
     "strategy", [lambda: ElasticGossipStrategy(asynchronous=True), pytest.param(DownpourStrategy, marks=long)]

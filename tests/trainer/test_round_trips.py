@@ -42,6 +42,7 @@ class Shares(Linear):
         recorded(self)["objects"] = [*texts, strategy.broadcast(PurePath(str(rank))), strategy.broadcast("a" * 9999)]
 
 
+@pytest.mark.long
 @MEMBERSHIPS
 def test_reductions_and_broadcasts_give_what_ddp_gives(tmp_path, trips, min_replicas):
     train = partial(fit, tmp_path, Shares(trips), devices=3, max_steps=1)

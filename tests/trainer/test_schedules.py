@@ -152,6 +152,7 @@ def test_shares_that_become_unequal_and_equal_again(tmp_path: Path) -> None:
     assert [result["made"] for result in results] == [15, 20]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "options"),
     [
