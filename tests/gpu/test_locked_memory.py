@@ -69,6 +69,12 @@ def test_only_trained_parameters_take_page_locked_memory(tmp_path, name, options
     assert all(expected <= locked <= mappings * expected + 4 * BUFFER + 2**10 for locked in found), (found, expected)
 
 
+def locked_outside_the_pool():
+    """Ranks in threads share the pool of copy buffers, which grows whenever they happen to copy at the same time."""
+    pool = [memory for idle in host_copies._idle.values() for buffers in idle for memory in buffers._memory]
+    return locked_bytes() - sum(memory.nbytes for memory in pool if memory is not None)
+
+
 def test_shared_memory_locks_nothing_more_without_a_partner_on_the_host(monkeypatch):
     monkeypatch.setattr(RemoteBuffer, "open", lambda *_: None)
 
@@ -81,7 +87,7 @@ def test_shared_memory_locks_nothing_more_without_a_partner_on_the_host(monkeypa
             exchange.begin_step()
             exchange.end_step()
         me.coordinator.barrier("all have exchanged")
-        locked = locked_bytes()
+        locked = locked_outside_the_pool()
         me.coordinator.barrier("all have counted")
         exchange.close()
         return locked
@@ -91,11 +97,11 @@ def test_shared_memory_locks_nothing_more_without_a_partner_on_the_host(monkeypa
         for shares in (False, True):
             found.append(run_ranks(2, lambda me, shares=shares: body(me, shares))[0])
             gc.collect()
-        return found, locked_bytes()
+        return found, locked_outside_the_pool()
 
     (over_links, with_slots), left = on_device(both)
-    assert with_slots == over_links
-    assert left == over_links - 2 * 2 * 4096, "each rank has locked one snapshot to send, and one that it receives"
+    assert with_slots == over_links == 2 * 2 * 4096, "each rank locks one snapshot to send, and one that it receives"
+    assert left == 0
 
 
 def test_the_locked_part_grows_when_parameters_are_unfrozen():
