@@ -1,6 +1,7 @@
 """Custom training loops whose ranks are threads, on a quadratic loss whose minimum changes with rank and step."""
 
 from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from datetime import timedelta
 
 import numpy as np
@@ -47,7 +48,8 @@ def run_loops(world_size, body, kind, **options):
     store = HashStore()
 
     def run(rank):
-        loop = Loop(kind, rank, world_size=world_size, store=store, **options)
+        # as in processes, each rank has its own objects: networkx fills caches in a graph that is only read
+        loop = Loop(kind, rank, world_size=world_size, store=store, **deepcopy(options))
         with loop.replicas:
             return body(loop)
 
