@@ -87,7 +87,7 @@ def main() -> None:
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,
-        **shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
+        **shared_options(args, epoch_lines=True),  # GossipMonitor, ModelCheckpoint and the progress bar
     )
     trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
     evaluate_and_report(args, trainer, model, data)

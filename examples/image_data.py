@@ -31,11 +31,15 @@ class DataNotFoundError(Exception):
 
 @dataclass(frozen=True)
 class Source:
-    """A dataset of torchvision: its class, a folder that exists if it was downloaded, and its image mode in Pillow."""
+    """A dataset of torchvision: its class, a folder that exists if it was downloaded, and its image mode in Pillow.
+
+    ``files`` tells a user without a network what belongs in that folder.
+    """
 
     name: str
     mark: str
     mode: str
+    files: str = "its files"
 
     def dataset(self, folder: Path, **options: bool) -> Any:
         """Return torchvision's dataset in ``folder``.
@@ -48,8 +52,13 @@ class Source:
 
 
 SOURCES = {
-    "mnist": Source("MNIST", "MNIST/raw", "L"),
-    "cifar10": Source("CIFAR10", "cifar-10-batches-py", "RGB"),
+    "mnist": Source(
+        "MNIST",
+        "MNIST/raw",
+        "L",
+        "train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte",
+    ),
+    "cifar10": Source("CIFAR10", "cifar-10-batches-py", "RGB", "the files of cifar-10-python.tar.gz"),
 }
 
 
@@ -133,7 +142,10 @@ def _download(source: Source, folder: Path) -> None:
     try:
         source.dataset(folder, download=True)
     except (OSError, RuntimeError) as error:  # no network; torchvision raises RuntimeError after its last mirror
-        raise DataNotFoundError(f"{_not_found(source, None)} The download failed: {error}") from error
+        raise DataNotFoundError(
+            f"{_not_found(source, None)} The download failed: {str(error).strip()}\n"
+            f"Without a network, put {source.files}, unpacked, into {folder / source.mark}."
+        ) from error
 
 
 def _not_found(source: Source, data_dir: Path | None) -> str:
