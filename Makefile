@@ -11,17 +11,20 @@ IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 MINUTES ?= 60
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
+TABLE ?= mnist-short
+RESULTS_DIR ?= logs/results
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
 DEMO := $(VENV)/.installed-demo
+THESIS := $(VENV)/.installed-thesis
 INSTALLED := $(VENV)/.installed
 TORCHFT := $(VENV)/.installed-torchft
 DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
+.PHONY: help demo demo-faults thesis test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -32,6 +35,9 @@ help: ## list these targets
 
 demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 	$(BIN)/python examples/faults.py
+
+thesis: $(THESIS) ## reproduce the thesis' main comparison in 15 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
+	$(BIN)/python -m benchmarks.thesis --table $(TABLE) --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)")
 
 test: $(INSTALLED) ## run the standard test suite
 	$(BIN)/python -m pytest $(IN_ORDER)
@@ -96,17 +102,18 @@ build: $(INSTALLED) ## build and check the wheel and the sdist in dist/
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
 
-# `dev` contains `demo`, so installing it serves both.
+# `dev` contains `thesis`, which contains `demo`, so installing one serves the smaller ones.
 $(DEMO): EXTRA := demo
+$(THESIS): EXTRA := thesis
 $(INSTALLED): EXTRA := dev
-$(DEMO) $(INSTALLED): pyproject.toml
+$(DEMO) $(THESIS) $(INSTALLED): pyproject.toml
 	@test -x $(BIN)/python || test -n "$(PYTHON)" || { \
 	  echo "make needs Python 3.11 or newer with its venv and ensurepip modules (Debian: apt install python3-venv);" \
 	    "none of $(CANDIDATES) is one. Name another: make PYTHON=/path/to/python $(MAKECMDGOALS)" >&2; exit 1; }
 	@echo "Installing PyTorch and the other dependencies into $(VENV). The first time takes a few minutes (6 to 7 GB on Linux)."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --editable '.[$(EXTRA)]'
-	touch $@ $(DEMO)
+	touch $@ $(DEMO) $(if $(filter dev,$(EXTRA)),$(THESIS))
 
 clean: ## remove the virtual environments, build output and caches
 	rm -rf $(VENV) $(OLDEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache

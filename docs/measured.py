@@ -195,6 +195,25 @@ def thesis_gb(row: str) -> float:
     return value("thesis_mnist", "bytes_sent_per_rank", id=row, seed=1234, epochs=100) / 1e9
 
 
+def published(row: str, column: str) -> float:
+    """Return an accuracy on MNIST from the thesis' tables, in percent."""
+    return 100 * value("reference_thesis_mnist", column, id=row)
+
+
+def curve_mean(*runs: str) -> float:
+    """Return the validation accuracy on MNIST in percent, averaged over the 100 epochs of these runs."""
+    return 100 * fmean(float(epoch["mean"]) for run in runs for epoch in _thesis_curve(run))
+
+
+def at_98(row: str, column: str) -> float:
+    """Return a column of the first epoch after which the mean validation accuracy on MNIST is 98 %."""
+    return min(float(epoch[column]) for epoch in _thesis_curve(row) if float(epoch["mean"]) >= 0.98)
+
+
+def _thesis_curve(row: str) -> list[rows.Row]:
+    return _rows("thesis_mnist_curves", {"id": row, "seed": 1234, "epochs": 100})
+
+
 def text(scheme: str, column: str = "loss", after: int = 600, model: str = "nano", steps: int = 600) -> float:
     """Return a column of the trainings on text that start after ``after`` updates under DDP: the mean over seeds.
 
@@ -309,7 +328,7 @@ FUNCTIONS = {
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, min, max,
-        scaling, path_seconds, extrapolated, non_iid,
+        scaling, path_seconds, extrapolated, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip
 

@@ -1,6 +1,6 @@
 """Compare the validated loss of the consensus model, sent as 4-bit differences, with that of the exact mean.
 
-    python -m benchmarks.consensus --starts pretrained,random --schemes local-sgd,diloco,gossip --ranks 2,3
+    python -m benchmarks.consensus --schemes local-sgd,diloco,gossip --ranks 2,3 --results-dir logs/results
 
 Forked ranks train all weights of a small language model in a plain loop, and validate three times. Existing rows are
 not computed again.
@@ -26,6 +26,7 @@ from benchmarks.finetune.text import Text
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.ranks import fork_ranks
 from benchmarks.shared.replicas import endless
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
@@ -106,6 +107,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=listed(int), default="0", help="of the data's order")
     parser.add_argument("--steps", type=at_least(VALIDATIONS), default=222, help="of each rank")
     parser.add_argument("--out", type=Path, default=RESULTS / "consensus.csv", help="file of the rows")
+    add_results_dir(parser)
     args = parser.parse_args()
     if unknown := (set(args.starts) - set(RATES)) | (set(args.schemes) - set(SCHEMES)):
         parser.error(f"unknown start or scheme: {', '.join(sorted(unknown))}")
@@ -122,6 +124,7 @@ def main() -> None:
         exact, rounded, models = (float(row[name]) for name in ("exact", "rounded", "models"))
         shown.append([*(row[name] for name in names), f"{exact:.4f}", f"{rounded / exact - 1:+.3%}", f"{models:.2f}"])
     show("the consensus model from rounded differences", (*names, "exact mean's loss", "rounded", "models"), shown)
+    report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

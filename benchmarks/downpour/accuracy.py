@@ -1,6 +1,6 @@
 """Compare the test accuracy of Downpour's server model with that of a single process: Iris, MNIST, CIFAR-10.
 
-    python -m benchmarks.downpour.accuracy mnist --data-dir DIR [--workers 1 2 3] [--seeds 1234 1235 1236] [--plot]
+    python -m benchmarks.downpour.accuracy mnist --data-dir DIR [--workers 1 2 3] [--plot] --results-dir logs/results
 
 A worker's learning rate is that of the single process divided by n_push, as in the DistBelief project. With MNIST and
 CIFAR-10 every worker uses the whole training set in each epoch, in its own order. With Iris each worker has a fixed,
@@ -41,6 +41,7 @@ from benchmarks.downpour.tables import gather, print_summary, table
 from benchmarks.downpour.training import Training
 from benchmarks.shared.machine import cores
 from benchmarks.shared.options import at_least, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 
 WORK_DIR = ROOT / "logs" / "downpour"
@@ -88,7 +89,8 @@ def make_options() -> argparse.ArgumentParser:
     parser = make_parser(__spec__, __doc__)
     commands = parser.add_subparsers(dest="name", required=True, metavar="{" + ",".join(EXPERIMENTS) + "}")
     for name, experiment in EXPERIMENTS.items():
-        add = commands.add_parser(name, formatter_class=argparse.ArgumentDefaultsHelpFormatter).add_argument
+        command = commands.add_parser(name, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+        add = command.add_argument
         add("--workers", type=int, nargs="+", default=experiment.workers, help="1: a single process, without Downpour")
         add("--seeds", type=int, nargs="+", default=experiment.seeds, help="seeds of data split, weights and order")
         add("--epochs", type=at_least(1), default=experiment.epochs, help="epochs of a worker")
@@ -115,6 +117,7 @@ def make_options() -> argparse.ArgumentParser:
             help="folder for checkpoints, from which an interrupted run resumes",
         )
         add("--out", type=Path, default=RESULTS, help="folder of the CSV files")
+        add_results_dir(command)
         add(
             "--plot",
             action="store_true",
@@ -140,6 +143,8 @@ def main() -> None:
             run(args, args.out / f"downpour_{args.name}.csv", curves)
     except (DataNotFoundError, NothingToDrawError) as error:
         parser.error(str(error))
+    if not args.plot:
+        report_if_all_skipped(args.out)
 
 
 class NothingToDrawError(Exception):

@@ -1,9 +1,11 @@
 """Measure the cost of an exchange per step, compared with Lightning's DDP and decent-dp, for ranks on one host.
 
-    python -m benchmarks.exchange                                     # all models at 2, 4 and 8 ranks
-    python -m benchmarks.exchange --models mlp --ranks 4 --rounds 30  # one model and number of ranks
-    python -m benchmarks.exchange --setups '32'                       # outer steps, and their reference
-    python -m benchmarks.exchange --setups asynchronous --steps 64    # and synchronous gossip with the same period
+    python -m benchmarks.exchange --results-dir logs/results  # all models at 2, 4 and 8 ranks
+    # one model and number of ranks
+    python -m benchmarks.exchange --models mlp --ranks 4 --rounds 30 --results-dir logs/results
+    python -m benchmarks.exchange --setups '32' --results-dir logs/results  # outer steps, and their reference
+    # and synchronous gossip with the same period
+    python -m benchmarks.exchange --setups asynchronous --steps 64 --results-dir logs/results
 
 All set-ups train the same model in alternating blocks of steps (`shared/side_by_side.py`). Each block is a row in
 ``results/exchange.csv``. Existing rounds of blocks are not measured again, so you can stop the program and continue
@@ -39,6 +41,7 @@ from benchmarks.shared.meters import InterfaceMeter, MemoryMeter, PartsMeter
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.plain_loop import PlainSetup
 from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read, rounds_missing
 from benchmarks.shared.side_by_side import LightningSetup, Plan, Setup, Values, run_rank
 from benchmarks.shared.trainer import plain_diloco
@@ -180,6 +183,7 @@ def main() -> None:
     add("--steps", type=int, default=16, help="measured steps per block; a multiple of 8")
     add("--seconds", type=float, default=8 * 3600.0, help="time after which no new round starts; run again to continue")
     add("--out", type=csv_file, default=RESULTS / "exchange.csv", help="CSV file of the rows")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without measuring")
     args = parser.parse_args()
     if args.steps < WARM_UP or args.steps % WARM_UP:
@@ -202,6 +206,8 @@ def main() -> None:
                 measure(model, ranks, setups, missing, args)
             if summaries := summarize(find(read(args.out), cell), compared):
                 print_table(summaries)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

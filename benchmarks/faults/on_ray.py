@@ -1,7 +1,8 @@
 """Measure what the loss of a worker and of a whole node costs under Ray Train, beside ``RayDDPStrategy``.
 
-    python -m benchmarks.faults.on_ray           # needs root, iproute2 and the extra `ray`; 2 to 3 minutes per run
-    python -m benchmarks.faults.on_ray --table   # print existing results
+    # needs root, iproute2 and the extra `ray`; 2 to 3 minutes per run
+    python -m benchmarks.faults.on_ray --results-dir logs/results
+    python -m benchmarks.faults.on_ray --table  # print existing results
 
 Three nodes, each a namespace with its own process numbers and no route out, have one worker each. In the middle of an
 epoch a worker is killed. Once three workers train again, a node loses its cable and then all its processes.
@@ -30,6 +31,7 @@ from benchmarks.faults.storm_schemes import LOST_AFTER
 from benchmarks.shared import rows
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.tables import median_and_range, show
 
 STRATEGIES = ("gossip", "ddp")
@@ -153,6 +155,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
     add("--strategies", type=listed(one_of(STRATEGIES)), default=list(STRATEGIES), help="some of gossip,ddp")
     add("--runs", type=at_least(1), default=3, help="trainings with each strategy")
     add("--results", type=csv_file, default=RESULTS / "faults_ray.csv", help="file of the rows")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without running anything")
     return parser.parse_args(arguments)
 
@@ -169,6 +172,8 @@ def main() -> None:
                     costs = run(strategy)
                 rows.append(args.results, [given | {"fault": fault} | found for fault, found in costs.items()])
     show_table(args.results)
+    if not args.table:
+        report_if_all_skipped(args.results)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Measure how much work 8 small ranks do despite frequent faults, and how soon the other and the lost ranks continue.
 
-    python -m benchmarks.faults.storm                    # needs root and iproute2; 10 minutes per run
-    python -m benchmarks.faults.storm --schemes gossip --minutes 3
-    python -m benchmarks.faults.storm --table            # print existing results; --plot draws them
+    python -m benchmarks.faults.storm --results-dir logs/results  # needs root and iproute2; 10 minutes per run
+    python -m benchmarks.faults.storm --schemes gossip --minutes 3 --results-dir logs/results
+    python -m benchmarks.faults.storm --table  # print existing results; --plot draws them
 
 There are 125 faults per hour, scaled to the run. In each, the process of one rank is killed and restarted, stopped for
 two seconds, or disconnected for so long that the rank counts as lost. Each rank has its own network namespace and
@@ -39,6 +39,7 @@ from benchmarks.faults.storm_schemes import DEFAULT, LOST_AFTER, SCHEMES, WATCHE
 from benchmarks.network import torchft_loop
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 
 FAULTS_AN_HOUR = 125
 
@@ -213,6 +214,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
     add("--seed", type=int, default=1, help="seed of the faults")
     add("--work-dir", type=Path, default=ROOT / "logs" / "storm", help="folder for the records of the ranks")
     add("--results", type=Path, default=RESULTS, help="folder of the rows")
+    add_results_dir(parser)
     add("--watch", action="store_true", help="also record the resources of the processes once a minute, for gossip")
     add("--table", action="store_true", help="print existing results without running anything")
     add("--plot", action="store_true", help="draw existing results without running anything")
@@ -238,6 +240,8 @@ def main() -> None:
     if args.plot:
         report.draw_all(args.results)
     report.show_table(args.results)
+    if not (args.table or args.plot):
+        report_if_all_skipped(args.results)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """Compare the loss after fine-tuning pretrained models with rare exchanges, with all replicas in one process.
 
-    python -m benchmarks.finetune --schemes ddp,local-sgd:10 --lrs 1e-3,2e-3         # LoRA on text
-    python -m benchmarks.finetune --schemes diloco:10:0.7:0.9 --ranks 2,4 --seeds 0,1,2
-    python -m benchmarks.finetune --lora 0 --schemes ddp,alone,end --lrs 2e-4        # all weights
-    python -m benchmarks.finetune --table                                            # print existing results
+    python -m benchmarks.finetune --schemes ddp,local-sgd:10 --lrs 1e-3,2e-3 --results-dir logs/results  # LoRA on text
+    python -m benchmarks.finetune --schemes diloco:10:0.7:0.9 --ranks 2,4 --seeds 0,1,2 --results-dir logs/results
+    python -m benchmarks.finetune --lora 0 --schemes ddp,alone,end --lrs 2e-4 --results-dir logs/results  # all weights
+    python -m benchmarks.finetune --table  # print existing results
 
 Replicas exchange by the package's own rules and schedules. Existing rows are not computed again.
 """
@@ -23,6 +23,7 @@ from typing import Any
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.replicas import train
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rounds import Run
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show, spread
@@ -128,6 +129,7 @@ def main() -> None:
     add("--seeds", type=listed(int), default=[0], help="seeds of the order of the data, and of new weights")
     add("--processes", type=at_least(1), default=os.cpu_count(), help="trainings at a time")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     file = args.out / FILE
@@ -142,6 +144,8 @@ def main() -> None:
                 append(file, [columns | measured], digits=6)
                 print(*columns.values(), f"{measured['loss']:.4f}", flush=True)
     table(read(file))
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

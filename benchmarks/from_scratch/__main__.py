@@ -1,8 +1,9 @@
 """Time to target loss of training from scratch on 2, 4 and 8 simulated nodes, with and without `orthogonalize`.
 
-python -m benchmarks.from_scratch --table                  # print the stored results
-python -m benchmarks.from_scratch --data-dir DIR           # measure the missing runs, the most important first
-python -m benchmarks.from_scratch --tasks gpt-small --case nodes=8,gain=5
+python -m benchmarks.from_scratch --table  # print the stored results
+# measure the missing runs, the most important first
+python -m benchmarks.from_scratch --data-dir DIR --results-dir logs/results
+python -m benchmarks.from_scratch --tasks gpt-small --case nodes=8,gain=5 --results-dir logs/results
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from benchmarks.from_scratch.plan import planned
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
 
@@ -41,6 +43,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--case", type=parse_case, action="append", help=f"a run in place of the plan, as changes to {DEFAULTS}")
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
     add("--out", type=csv_file, default=RESULTS / "from_scratch.csv", help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args(arguments)
     cases = [replace(case, task=task) for case in args.case for task in args.tasks] if args.case else planned()
@@ -51,6 +54,8 @@ def main(arguments: list[str] | None = None) -> None:
             print(row, flush=True)
     for task in args.tasks:
         show(task, report.HEAD, report.lines(find(read(args.out), {"task": task})))
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

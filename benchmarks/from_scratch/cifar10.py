@@ -1,7 +1,8 @@
 """`examples/cifar10.py --devices 4 --period 8` over its 20 epochs, with and without `--orthogonalize`, beside DDP.
 
-python -m benchmarks.from_scratch.cifar10 --data-dir DIR  # 40 minutes per run; resumes after an interruption
-python -m benchmarks.from_scratch.cifar10 --table         # print and plot the stored results
+# 40 minutes per run; resumes after an interruption
+python -m benchmarks.from_scratch.cifar10 --data-dir DIR --results-dir logs/results
+python -m benchmarks.from_scratch.cifar10 --table  # print and plot the stored results
 
 DDP's run is the row AR-4 of `benchmarks.thesis`, which trains the same example with the same seed.
 """
@@ -17,6 +18,7 @@ from benchmarks import EXAMPLES, RESULTS, ROOT
 from benchmarks.shared.options import listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
 from benchmarks.shared.processes import run
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
 from benchmarks.thesis.results import cut_torn_event_files, read_curve
@@ -73,6 +75,7 @@ def main() -> None:
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
     add("--work-dir", type=Path, default=ROOT / "logs" / "from_scratch", help="for event files and checkpoints")
     add("--results", type=Path, default=RESULTS, help="folder of the rows and the plot")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print and plot existing results without training")
     args = parser.parse_args()
     for name in () if args.table else args.runs:
@@ -81,6 +84,8 @@ def main() -> None:
     cells = [(LABELS[row["id"]], f"{float(row['consensus_test_accuracy']):.2%}") for row in stored(args.results)]
     show("CIFAR-10", ("run", "test accuracy of the consensus model"), cells)
     draw({args.results / f"{NAME}.png": lambda: figure(stored(args.results, "_curves"))})
+    if not args.table:
+        report_if_all_skipped(args.results)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Wall-clock time to a target loss of the small GPT from scratch, on four nodes with a round trip of 40 ms.
 
-    sudo python -m benchmarks.from_scratch.wall_clock     # four minutes per seed
+    sudo python -m benchmarks.from_scratch.wall_clock --results-dir logs/results  # four minutes per seed
     python -m benchmarks.from_scratch.wall_clock --table  # print the stored results
 
 The target is the final loss of the four nodes. A single node's loss does not depend on the clock, so the steps that it
@@ -26,6 +26,7 @@ from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show, spread
 
@@ -77,6 +78,7 @@ def main() -> None:
     add("--batches", type=at_least(16), default=TASK.batches, help="of all nodes together")
     add("--step", type=float, default=0.13, help="seconds per step; must leave the shared cores time for all nodes")
     add("--out", type=csv_file, default=RESULTS / "from_scratch_wall_clock.csv", help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     settings = {"batches": args.batches, "step": args.step}
@@ -95,6 +97,8 @@ def main() -> None:
         for row in find(read(args.out), settings)
     ]
     show(f"{NODES} nodes by the wall clock", ("seed", "seconds", "loss", "speedup", "vs node with rule"), cells)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
 """Measure the step times of gossip on one GPU. ``make test-gpu`` checks the results.
 
-    python -m benchmarks.gpu                 # exits with status 2 if there is no GPU
-    python -m benchmarks.gpu --rehearse      # the same on the CPU with small models, as in the tests
+    python -m benchmarks.gpu --results-dir logs/results  # exits with status 2 if there is no GPU
+    # the same on the CPU with small models, as in the tests
+    python -m benchmarks.gpu --rehearse --results-dir logs/results
 
 To train the thesis' CIFAR-10 rows with ranks that share a GPU, use ``python -m benchmarks.thesis --share-device``.
 
@@ -24,6 +25,7 @@ from benchmarks import RESULTS
 from benchmarks.gpu import rows, speed
 from benchmarks.gpu.ranks import share_device
 from benchmarks.shared.options import make_parser
+from benchmarks.shared.results_dir import add_results_dir
 
 _SECONDS = 150.0
 """Time limit of one model."""
@@ -36,6 +38,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--rounds", type=int, default=5, help="maximum number of rounds")
     add("--seconds", type=float, default=45.0, help="time for each model")
     add("--results", type=Path, default=RESULTS)
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without measuring")
     return parser.parse_args(argv)
 

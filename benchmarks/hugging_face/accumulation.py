@@ -23,6 +23,7 @@ from benchmarks.second_machine.machines import Link, on_machines
 from benchmarks.shared import rows
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import LocalSGD, ReplicaCallback
 
@@ -101,12 +102,14 @@ def main() -> None:
     add("--steps", type=at_least(1), default=200, help="of the optimizer, each with 4 batches")
     add("--repetitions", type=at_least(1), default=3, help="of both trainings")
     add("--out", type=csv_file, default=RESULTS / "hugging_face_accumulation.csv", help="existing rows are kept")
+    add_results_dir(parser)
     options = parser.parse_args()
     with exiting():
         measure(options)
     ratios = [float(row["ratio"]) for row in rows.find(rows.read(options.out), {"steps": options.steps})]
     table = [[str(options.steps), median_and_range(ratios), f"{1 + 1 / SLOWER:.2f}"]]
     show("times as fast as the fast machine alone", ("steps", "measured", "limit"), table)
+    report_if_all_skipped(options.out)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Measure the peak memory of each scheme on the device and on the host, for each byte of trained parameters.
 
-    python -m benchmarks.memory            # needs Linux and a C++ compiler; run only one at a time
-    python -m benchmarks.memory --table    # print existing results
+    python -m benchmarks.memory --results-dir logs/results  # needs Linux and a C++ compiler; run only one at a time
+    python -m benchmarks.memory --table  # print existing results
 
 The device is a stand-in (``benchmarks/shared/stand_in``). A figure is the slope between two sizes of the model, so
 memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
@@ -24,6 +24,7 @@ from benchmarks import RESULTS
 from benchmarks.memory.training import PHASES, Layers, peaks
 from benchmarks.shared import stand_in
 from benchmarks.shared.options import at_least, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
 
@@ -74,6 +75,7 @@ def main() -> None:
     add("--dtypes", nargs="+", choices=tuple(DTYPES), default=list(DTYPES), help="of the parameters")
     add("--layers", type=at_least(1), default=32, help="of the smaller model, each with 65,536 parameters")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     for key in ({"setup": setup, "dtype": dtype} for setup in args.setups for dtype in args.dtypes):
@@ -81,6 +83,8 @@ def main() -> None:
             append(args.out / FILE, [key | measure(key["setup"], DTYPES[key["dtype"]], args.layers)], digits=3)
     if rows := read(args.out / FILE):
         show("bytes for each trained byte", list(rows[0]), [list(row.values()) for row in rows])
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,14 @@
 """Measure training over slow links, with each rank in its own network namespace.
 
-    python -m benchmarks.network [--rates 200 1000 50]   # steps/s and link use at these rates in Mbit/s
-    python -m benchmarks.network --outer --rates 200     # outer steps, and other methods for slow links
-    python -m benchmarks.network --stalls                # every rank stalls now and then
-    python -m benchmarks.network --straggler 3           # one rank always takes 3 times as long
-    python -m benchmarks.network --machines --rates 200  # two machines with two ranks each
-    python -m benchmarks.network --dtypes --rates 200    # data types of the transfers
-    python -m benchmarks.network --table                 # print existing results; --plot draws them
+    # steps/s and link use at these rates in Mbit/s
+    python -m benchmarks.network [--rates 200 1000 50] --results-dir logs/results
+    # outer steps, and other methods for slow links
+    python -m benchmarks.network --outer --rates 200 --results-dir logs/results
+    python -m benchmarks.network --stalls --results-dir logs/results  # every rank stalls now and then
+    python -m benchmarks.network --straggler 3 --results-dir logs/results  # one rank always takes 3 times as long
+    python -m benchmarks.network --machines --rates 200 --results-dir logs/results  # two machines with two ranks each
+    python -m benchmarks.network --dtypes --rates 200 --results-dir logs/results  # data types of the transfers
+    python -m benchmarks.network --table  # print existing results; --plot draws them
 
 The program needs root and iproute2, and exits with status 2 without them.
 
@@ -40,6 +42,7 @@ from benchmarks.network.schemes import FILES, TORCHFT
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import make_parser
 from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import find, read, rounds_missing
 
 RANKS = 4
@@ -98,6 +101,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=8, help="rounds of blocks for each rate")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="time after which no new round starts")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     parser.add_argument("--table", action="store_true", help="print existing results without measuring")
     parser.add_argument("--plot", action="store_true", help="draw existing results without measuring")
     args = parser.parse_args()
@@ -114,6 +118,8 @@ def main() -> None:
         report.draw(args.out)
     else:
         report.print_tables(args.out, [kind] if not args.table else list(FILES))
+    if not (args.table or args.plot):
+        report_if_all_skipped(args.out)
 
 
 def run(kind: str, args: argparse.Namespace) -> None:

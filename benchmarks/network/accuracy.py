@@ -1,6 +1,6 @@
 """Count the updates to 97 % validation accuracy on MNIST, from which the times over slow links are computed.
 
-    python -m benchmarks.network.accuracy --data-dir DIR
+    python -m benchmarks.network.accuracy --data-dir DIR --results-dir logs/results
 
 Four ranks on this host, without slow links, train the thesis' network with its settings (arXiv:1812.02407;
 `examples/mnist.py`). Every 100 updates they validate: under DDP its model, under gossip the consensus model. Each
@@ -28,6 +28,7 @@ from benchmarks import RESULTS
 from benchmarks.network.schemes import ACCURACY, ACCURACY_FILE, GOSSIP, make_strategy
 from benchmarks.shared.options import make_parser
 from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.trainer import make_trainer
 
@@ -103,6 +104,7 @@ def main() -> None:
         "--setups", nargs="+", choices=CHOICES, default=CHOICES, metavar="NAME", help=", ".join(CHOICES)
     )
     parser.add_argument("--out", type=Path, default=RESULTS / ACCURACY_FILE)
+    add_results_dir(parser)
     args = parser.parse_args()
     try:
         prepare(SOURCES["mnist"], args.data_dir)
@@ -111,6 +113,7 @@ def main() -> None:
     for setup in args.setups:
         if not find(read(args.out), {"setup": setup}):
             fork_ranks(RANKS, partial(train, setup, args.data_dir, args.out), LIMIT)
+    report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

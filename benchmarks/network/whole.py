@@ -1,7 +1,7 @@
 """Compare the time of a complete training with one slow rank to that with four equal ranks.
 
-    python -m benchmarks.network.whole --data-dir DIR     # train all missing set-ups
-    python -m benchmarks.network.whole --table            # print existing results
+    python -m benchmarks.network.whole --data-dir DIR --results-dir logs/results  # train all missing set-ups
+    python -m benchmarks.network.whole --table  # print existing results
 
 The program needs root and iproute2, and exits with status 2 without them.
 
@@ -32,6 +32,7 @@ from benchmarks.network.whole_setups import NAMES
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import at_least, make_parser
 from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
 
@@ -112,6 +113,7 @@ def main() -> None:
     parser.add_argument("--samples", type=at_least(1000), help="number of training samples; all by default")
     parser.add_argument("--seed", type=at_least(0), default=1234)
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     parser.add_argument("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     if not 1 < args.factor <= 100:
@@ -125,6 +127,8 @@ def main() -> None:
         except DataNotFoundError as error:
             parser.error(str(error))
     print_table(read(args.out / FILE))
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 def run(args: Any) -> None:

@@ -1,6 +1,6 @@
 """Test accuracy on MNIST with 16 ranks whose class distributions are drawn from Dirichlet(alpha).
 
-python -m benchmarks.non_iid --data-dir DIR     # measure the missing runs
+python -m benchmarks.non_iid --data-dir DIR --results-dir logs/results  # measure the missing runs
 python -m benchmarks.non_iid --table
 
 The ranks train an MLP 784-64-10 for five epochs, with batches of 32, Nesterov momentum 0.9 and
@@ -22,6 +22,7 @@ from benchmarks import RESULTS
 from benchmarks.non_iid.simulation import simulate
 from benchmarks.non_iid.training import SETUPS, Case, train
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show, spread
 
@@ -45,6 +46,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--steps", type=at_least(20), default=583, help="steps of each rank")
     add("--data-dir", type=Path, help="MNIST, as for examples/mnist.py; downloaded if left out")
     add("--out", type=csv_file, default=RESULTS / "non_iid.csv", help="existing rows are kept")
+    add_results_dir(parser)
     add("--real", action="store_true", help="fork the ranks instead of simulating them; about ten times as slow")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args(arguments)
@@ -63,6 +65,8 @@ def main(arguments: list[str] | None = None) -> None:
             rows = find(read(args.out), size | {"setup": setup, "split": split})
             lines.append([setup, *(spread([float(row[name] or "nan") for row in rows], ".1f") for name in COLUMNS)])
         show(split, ["setup", *COLUMNS], lines)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Seconds and bytes of a whole `fit` on 4 to 128 nodes, each with 20 Mbit/s up, 100 Mbit/s down and 40 ms RTT.
 
-python -m benchmarks.scaling                 # measure the missing runs of all suites; needs root
+python -m benchmarks.scaling --results-dir logs/results  # measure the missing runs of all suites; needs root
 python -m benchmarks.scaling --table
 
 times:   gossip beside DDP, with a 2.4 MB model and two epochs of 24 one-second steps. DDP takes one step per epoch,
@@ -34,6 +34,7 @@ from benchmarks.scaling.cluster import PORT, Cluster
 from benchmarks.scaling.node import PHASES, STRATEGIES, Case, fit, warm_up
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from lightning_gossip.__main__ import main as command_line
 
@@ -110,6 +111,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--strategies", type=listed(one_of(STRATEGIES)), default=list(STRATEGIES), help="leave out the others")
     add("--repeats", type=at_least(1), default=3, help="of each timed run")
     add("--out", type=csv_file, default=RESULTS / "scaling.csv", help="existing rows are kept; the plot goes beside it")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print and plot existing results without training")
     args = parser.parse_args(arguments)
     if not args.table:
@@ -121,6 +123,8 @@ def main(arguments: list[str] | None = None) -> None:
                 with exiting():
                     append(args.out, [key | measure(case, suite in TIMED)])
     report.write(read(args.out), args.out.with_suffix(".png"))
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

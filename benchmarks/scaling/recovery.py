@@ -1,6 +1,6 @@
 """MNIST on 32 nodes, of which a quarter is killed at once and restarted, beside the same run without a fault.
 
-python -m benchmarks.scaling.recovery --data-dir DIR     # needs root
+python -m benchmarks.scaling.recovery --data-dir DIR --results-dir logs/results  # needs root
 
 The nodes are those of `benchmarks.scaling`. They train an MLP 784-32-10 with elastic gossip. The kill comes in the
 middle of the second epoch, and the restart once the survivors have begun the third.
@@ -27,6 +27,7 @@ from benchmarks.scaling.cluster import Cluster
 from benchmarks.scaling.node import warm_up
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 
@@ -94,6 +95,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--nodes", type=at_least(4), default=32, help="number of nodes")
     parser.add_argument("--data-dir", type=Path, help="MNIST, as for examples/mnist.py; downloaded if left out")
     parser.add_argument("--out", type=csv_file, default=RESULTS / "scaling_recovery.csv", help="existing rows are kept")
+    add_results_dir(parser)
     args = parser.parse_args(arguments)
     image_data.prepare(source := image_data.SOURCES["mnist"], args.data_dir)
     data = image_data.read(source, args.data_dir)
@@ -103,6 +105,7 @@ def main(arguments: list[str] | None = None) -> None:
             with exiting():
                 append(args.out, [key | measure(args.nodes, killed, data)])
     print(args.out.read_text())
+    report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

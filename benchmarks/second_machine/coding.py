@@ -1,6 +1,6 @@
 """Processor time of a round of two replicas for each weight, on one core and without a link, beside a plain copy.
 
-    python -m benchmarks.second_machine.coding          # a minute, and 3 GB of memory
+    python -m benchmarks.second_machine.coding --results-dir logs/results  # a minute, and 3 GB of memory
     python -m benchmarks.second_machine.coding --table  # print existing results
 
 A replica copies its parameters and, later, applies the result; only these two keep it from training. A helper thread
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip.compression.select import SIGN_LEVELS
@@ -87,6 +88,7 @@ def main() -> None:
     add("--codes", type=listed(int), default=list(SIGN_LEVELS), help="one of so many differences is sent")
     add("--repetitions", type=at_least(1), default=3, help="of the rounds of all parts")
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without measuring")
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -100,6 +102,8 @@ def main() -> None:
         copies = median_and_range([float(row["total"]) / float(row["copy"]) for row in found], ".1f")
         cells.append((model, m, *medians, copies))
     show("nanoseconds for a weight", ("model", "m", *columns, "times a copy"), cells)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

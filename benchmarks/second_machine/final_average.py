@@ -1,6 +1,6 @@
 """How much loss does a compressed average cost? Two simulated replicas train with sparse signs at a constant rate.
 
-    python -m benchmarks.second_machine.final_average          # half a minute on one core
+    python -m benchmarks.second_machine.final_average --results-dir logs/results  # half a minute on one core
     python -m benchmarks.second_machine.final_average --table  # print existing results
 
 The replicas sync every 16 steps. Their last differences to the global parameters are then averaged with the codec of
@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
 from lightning_gossip.compression.select import SIGN_LEVELS, codec_at
@@ -114,6 +115,7 @@ def main() -> None:
     parser.add_argument("--codes", type=listed(int), default=[3, 15], help="group sizes of the rounds' sparse signs")
     parser.add_argument("--steps", type=at_least(1), default=400, help="steps of each replica")
     parser.add_argument("--out", type=csv_file, default=FILE, help="existing rows are kept")
+    add_results_dir(parser)
     parser.add_argument("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -123,6 +125,8 @@ def main() -> None:
                 append(args.out, [case | row for row in measure(name, m, args.steps)])
     columns = ("task", "steps", "m", "final m (0: int4)", "loss", "exact mean", "gap, %")
     show("the final average", columns, [tuple(row.values()) for row in read(args.out)])
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

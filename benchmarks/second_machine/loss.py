@@ -1,6 +1,6 @@
 """The same loss: how much sooner do two machines fine-tune a pretrained model to it than the faster one alone?
 
-    sudo python -m benchmarks.second_machine.loss     # three seeds, four learning rates
+    sudo python -m benchmarks.second_machine.loss --results-dir logs/results  # three seeds, four learning rates
     python -m benchmarks.second_machine.loss --table  # print existing results, and draw them
 
 Each training has its own cosine schedule. One machine alone trains for several lengths, between which its time to a
@@ -32,6 +32,7 @@ from benchmarks.second_machine.ratios import alone, best, sooner
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
@@ -166,6 +167,7 @@ def main() -> None:
         help="seconds of its step; more than this processor needs, or it has no time for rounds",
     )
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     if not args.table:
@@ -176,6 +178,8 @@ def main() -> None:
         cells = [(name, median_and_range(sooner(rows, name))) for name in PAIRS]
         show("the same loss", ("second machine : steps of a transfer", "times sooner"), cells)
         draw({args.out.with_suffix(".png"): lambda: figure(rows)})
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """One port: what does a training lose if ``lightning-gossip run`` carries all its connections?
 
-    sudo python -m benchmarks.second_machine.one_port                    # both cases, both ways, three seeds
-    sudo python -m benchmarks.second_machine.one_port --cases four --seeds 0
-    python -m benchmarks.second_machine.one_port --table                 # print existing results
+    sudo python -m benchmarks.second_machine.one_port --results-dir logs/results  # both cases, both ways, three seeds
+    sudo python -m benchmarks.second_machine.one_port --cases four --seeds 0 --results-dir logs/results
+    python -m benchmarks.second_machine.one_port --table  # print existing results
 
 "two" is the set-up "far:10" of ``loss``. "four" is the case "far:plain" of ``samples`` with four machines, of which the
 first relays between the others. The seconds are those of ``fit``, before which ranks wait for each other's imports.
@@ -28,6 +28,7 @@ from benchmarks.second_machine.machines import Fit, Link, on_machines
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
 from benchmarks.shared.ranks import watch
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import LocalSGDStrategy
@@ -100,6 +101,7 @@ def main() -> None:
     add("--cases", type=listed(one_of(CASES)), default=CASES, help="by their numbers of machines")
     add("--seeds", type=listed(int), default=[0, 1, 2], help="each is trained both ways, one after the other")
     add("--out", type=csv_file, default=RESULTS / "second_machine_one_port.csv", help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     add("--rank-in", type=Path, metavar="FOLDER", help="be a rank; the benchmark sets this itself")
     args = parser.parse_args()
@@ -116,6 +118,8 @@ def main() -> None:
 
     cells = [(case, *(seconds(case, way) for way in WAYS)) for case in CASES]
     show("seconds of a training", ("machines", "all ports open", "one port"), cells)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """The same samples: how much sooner do several machines end a training than the fastest one alone?
 
-    sudo python -m benchmarks.second_machine.samples                   # all cases, the most important ones first
-    sudo python -m benchmarks.second_machine.samples --cases 'short:*' # some of them
-    python -m benchmarks.second_machine.samples --table                # print existing results
+    # all cases, the most important ones first
+    sudo python -m benchmarks.second_machine.samples --results-dir logs/results
+    sudo python -m benchmarks.second_machine.samples --cases 'short:*' --results-dir logs/results  # some of them
+    python -m benchmarks.second_machine.samples --table  # print existing results
 
 The Trainer has its defaults: a sanity check, and a validation and a checkpoint after each epoch. A step changes all
 weights, and sleeps for the rest of its time, which is proportional to its batch size. ``batches`` counts in batches of
@@ -33,6 +34,7 @@ from benchmarks.second_machine.machines import Link, bytes_sent, on_machines, ti
 from benchmarks.second_machine.ratios import faster
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read, write
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
@@ -244,6 +246,7 @@ def main() -> None:
     add("--batches", type=at_least(4), help="of an epoch, in place of each case's own number")
     add("--again", action="store_true", help="first remove the existing rows of these cases")
     add("--out", type=csv_file, default=RESULTS / "second_machine_samples.csv", help="existing rows are kept")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     if unknown := [pattern for pattern in args.cases if not any(fnmatch(name, pattern) for name in CASES)]:
@@ -254,6 +257,8 @@ def main() -> None:
     rows = read(args.out)
     table = [cells(rows, name) for name in CASES if find(rows, {"case": name})]
     show("times as fast as one machine alone, and seconds", ("case", "measured", "planned", *PHASES), table)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

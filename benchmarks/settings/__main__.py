@@ -1,11 +1,14 @@
 """Compare settings and lengths of trainings with rare exchanges, with all replicas in one process.
 
-    python -m benchmarks.settings --steps 600,2400 --periods 1,25,100      # DDP and DiLoCo on text
-    python -m benchmarks.settings --outer 1:0,1:0.5,0.7:0.9 --lrs 0.0015,0.003,0.005
-    python -m benchmarks.settings --peers matching,exponential --ranks 4,8,16,32  # elastic gossip
-    python -m benchmarks.settings --rounds even,lr --optimizers adamw,muon # when rounds are; Muon in replicas
-    python -m benchmarks.settings --model alexnet --lrs 0.02 --data-dir DIR  # images
-    python -m benchmarks.settings --table                                  # print existing results
+    # DDP and DiLoCo on text
+    python -m benchmarks.settings --steps 600,2400 --periods 1,25,100 --results-dir logs/results
+    python -m benchmarks.settings --outer 1:0,1:0.5,0.7:0.9 --lrs 0.0015,0.003,0.005 --results-dir logs/results
+    # elastic gossip
+    python -m benchmarks.settings --peers matching,exponential --ranks 4,8,16,32 --results-dir logs/results
+    # when rounds are; Muon in replicas
+    python -m benchmarks.settings --rounds even,lr --optimizers adamw,muon --results-dir logs/results
+    python -m benchmarks.settings --model alexnet --lrs 0.02 --data-dir DIR --results-dir logs/results  # images
+    python -m benchmarks.settings --table  # print existing results
 
 A round follows the package's own rules and schedules. On text, each replica has the batches that its rank has in
 ``python -m benchmarks.text``, and the same weights at the start. The losses are therefore those of real trainings up to
@@ -30,6 +33,7 @@ from benchmarks import RESULTS
 from benchmarks.settings.tasks import TASKS, Text
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.replicas import Task, train
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rounds import Run
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show, spread
@@ -146,6 +150,7 @@ def main() -> None:
     add("--after", type=at_least(0), help="updates with DDP before the training; 600 for text by default, 0 for images")
     add("--final-lr", type=float, help="learning rate at the end, relative to --lrs; by default 0.1 for text, else 0")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     usual = TASKS[args.model].after
@@ -168,6 +173,8 @@ def main() -> None:
                 append(file, [asdict(run) | measured], digits=6)
                 print(run, f"{measured['loss']:.4f}", flush=True)
     table(read(file), read(args.out / "text.csv"))
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Train text models with schemes that exchange rarely; measure the loss and the bytes sent.
 
-    python -m benchmarks.text                                 # all rows, three seeds
-    python -m benchmarks.text --rows ddp,diloco-25 --seeds 0  # some rows
-    python -m benchmarks.text --table                         # print existing results
+    python -m benchmarks.text --results-dir logs/results  # all rows, three seeds
+    python -m benchmarks.text --rows ddp,diloco-25 --seeds 0 --results-dir logs/results  # some rows
+    python -m benchmarks.text --table  # print existing results
 
 All schemes train the model of ``examples/gpt.py`` on the same amount of text, the source code of Python's standard
 library; each rank has its own contiguous part of it. The ranks are processes of this host, and links are not limited.
@@ -24,6 +24,7 @@ import lightning_gossip
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.text.report import against_diloco, load, table, tried
 from benchmarks.text.schemes import OUTER, PAIRWISE, ROWS, Choice, Row, chosen
@@ -61,6 +62,7 @@ def parse_arguments() -> argparse.Namespace:
         help="time after which no new training starts; run again to continue",
     )
     add("--out", type=Path, default=RESULTS, help="folder of the results")
+    add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     if args.steps % EVERY:
@@ -122,6 +124,8 @@ def main() -> None:
             here = replace(setting, seed=seed)
             if not find(read(args.out / "text.csv"), here.key(ROWS[name], choices[name])):
                 run(ROWS[name], choices[name], here, args.out)
+    if not args.table:
+        report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":

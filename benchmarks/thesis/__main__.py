@@ -1,11 +1,11 @@
 """Reproduce the tables and plots of arXiv:1812.02407 with this package's examples, and compare the numbers.
 
-    python -m benchmarks.thesis --table mnist-alpha0.5-w4 --data-dir DIR
-    python -m benchmarks.thesis --rows EG-4-0.031,GS-4-0.031 --seeds 1235,1236 --data-dir DIR
-    python -m benchmarks.thesis --plots-only     # draw the existing results without training
+    python -m benchmarks.thesis --table mnist-alpha0.5-w4 --data-dir DIR --results-dir logs/results
+    python -m benchmarks.thesis --rows EG-4-0.031,GS-4-0.031 --seeds 1235,1236 --data-dir DIR --results-dir logs/results
+    python -m benchmarks.thesis --plots-only  # draw the existing results without training
 
-A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose command line is printed. Existing rows in
-``results/thesis_<experiment>.csv`` are not run again, and an interrupted run resumes from its last epoch. The ResNet-18
+A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose log begins with its command line. Existing rows in
+``thesis_<experiment>.csv`` are not run again, and an interrupted run resumes from its last epoch. The ResNet-18
 rows of CIFAR-10 need one GPU per worker, or a shared one (``--share-device``).
 """
 
@@ -23,17 +23,22 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from image_data import SOURCES, DataNotFoundError, prepare
 
 from benchmarks import EXAMPLES, RESULTS, ROOT
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.processes import exit_on
 from benchmarks.shared.processes import run as run_command
 from benchmarks.shared.ranks import run_as_nodes
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.thesis import results as thesis_results
 from benchmarks.thesis.checks import check
+from benchmarks.thesis.comparison import compare
+from benchmarks.thesis.figures import draw_figures
 from benchmarks.thesis.plots import draw
+from benchmarks.thesis.progress import Progress
 from benchmarks.thesis.results import Key
-from benchmarks.thesis.rows import EXPERIMENTS, METHODS, SEED, TABLES, Experiment, Row, parse
+from benchmarks.thesis.rows import EXPERIMENTS, METHODS, SEED, SHORT_EPOCHS, TABLES, Experiment, Row, parse
 from benchmarks.thesis.table import as_markdown
 
 
@@ -52,10 +57,11 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--experiment", choices=EXPERIMENTS, default="mnist", help="experiment of --rows")
     add("--seeds", type=listed(int), default=[SEED], help="by default the seed of the thesis")
-    add("--epochs", type=at_least(1), help="number of epochs; None: as in the thesis")
+    add("--epochs", type=at_least(1), help="number of epochs; None: as in the thesis, except for mnist-short")
     add("--data-dir", type=Path, help="folder with the data; downloaded by default")
     add("--work-dir", type=Path, default=ROOT / "logs" / "thesis", help="event files, checkpoints, output of the runs")
     add("--results", type=Path, default=RESULTS, help="folder of tables and plots")
+    add_results_dir(parser)
     add("--share-device", action="store_true", help="run all ranks of a row on one GPU, with gloo")
     add("--timeout", type=float, default=7200.0, help="--timeout of the examples, in seconds")
     return parser.parse_args()
@@ -83,7 +89,7 @@ def summary_file(work_dir: Path, key: Key) -> Path:
     return work_dir / f"{run_id(key)}.json"
 
 
-def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namespace) -> None:
+def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namespace, progress: Progress) -> None:
     """Run a row to its end and add it to the results.
 
     Raises:
@@ -97,12 +103,13 @@ def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namesp
     if arguments.share_device:
         line += ["--devices", "1", "--num-nodes", f"{row.workers}", "--process-group-backend", "gloo"]
     output = work_dir / f"{run_id(key)}.log"
-    print(f"{run_id(key)}: {shlex.join(line)}", flush=True)
-    with output.open("ab") as stream:
+    print(f"{row.id}: starting {row.workers} ranks. Command and output: {output}", flush=True)
+    with output.open("ab", buffering=0) as stream:
+        stream.write(f"{shlex.join(line)}\n".encode())
         if arguments.share_device:
             code = run_as_nodes(line, row.workers, stream, arguments.timeout)
         else:
-            code = run_command(line, stream)
+            code = run_command(line, stream, poll=progress.follow(row.id, output))
     if code != 0:
         raise RowFailed(f"{run_id(key)} ended with exit code {code}; its output is in {output}")
     summary = json.loads(summary_file(work_dir, key).read_text())
@@ -110,7 +117,7 @@ def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namesp
     thesis_results.add(
         arguments.results, experiment.name, result, thesis_results.read_curve(logs, key, summary["bytes_sent_per_rank"])
     )
-    print(", ".join(f"{name} {value}" for name, value in result.items()), flush=True)
+    print(f"{row.id}: mean test accuracy {result['mean_over_ranks']:.2%}", flush=True)
 
 
 def as_line(row: Row, key: Key, summary: dict[str, Any]) -> dict[str, object]:
@@ -136,7 +143,7 @@ def only_one(work_dir: Path) -> Iterator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            sys.exit(f"another run uses {work_dir}: choose another --work-dir and --results")
+            sys.exit(f"another run uses {work_dir}: choose another --results-dir")
         yield
 
 
@@ -148,7 +155,8 @@ def report(experiment: Experiment, folder: Path) -> None:
     table = as_markdown(experiment, results)
     (folder / f"thesis_{experiment.name}.md").write_text(table)
     print(table)
-    if experiment.name == "mnist":
+    if experiment.name == "mnist" and (results.rows["epochs"] == experiment.epochs).any():
+        draw_figures(results, folder)
         for outcome in check(results, experiment.epochs):
             print(outcome)
     draw(experiment, results, folder)
@@ -162,22 +170,42 @@ def check_gpus(experiment: Experiment, rows: Sequence[Row], share: bool) -> None
         sys.exit(f"{experiment.title}: {needs}, and torch sees {there}{'' if share else '; or give --share-device'}")
 
 
+def fetch_data(experiment: Experiment, data_dir: Path | None) -> None:
+    """Download the data if needed, or exit with a message that a row would leave only in its log."""
+    try:
+        prepare(SOURCES[Path(experiment.script).stem], data_dir)
+    except DataNotFoundError as error:
+        sys.exit(f"{error}\nWith make, DATA_DIR=DIR sets --data-dir.")
+
+
 def run(experiment: Experiment, rows: Sequence[Row], arguments: argparse.Namespace) -> bool:
     """Run the missing rows one after the other; return whether all succeeded."""
-    good = True
+    good, folder = True, arguments.results
+    epochs = arguments.epochs or SHORT_EPOCHS.get(arguments.table, experiment.epochs)
+    wanted = {(row.id, seed, epochs): row for seed in arguments.seeds for row in rows}
     with only_one(arguments.work_dir / experiment.name):
-        for seed in arguments.seeds:
-            for row in rows:
-                key = (row.id, seed, arguments.epochs or experiment.epochs)
-                if key in thesis_results.finished(arguments.results, experiment.name):
-                    print(f"{run_id(key)}: exists already", flush=True)
-                    continue
-                try:
-                    train(experiment, row, key, arguments)
-                except RowFailed as error:
-                    good = False
-                    print(f"{error}", file=sys.stderr, flush=True)
-    report(experiment, arguments.results)
+        finished = thesis_results.finished(folder, experiment.name)
+        missing = wanted.keys() - finished
+        if missing:
+            fetch_data(experiment, arguments.data_dir)
+        progress = Progress(len(missing), epochs)
+        for key, row in wanted.items():
+            if key in finished:
+                print(f"{run_id(key)}: exists already", flush=True)
+                continue
+            try:
+                train(experiment, row, key, arguments, progress)
+            except RowFailed as error:
+                good = False
+                print(f"{error}", file=sys.stderr, flush=True)
+    is_own = folder.resolve() != RESULTS
+    if not (is_own and arguments.table in SHORT_EPOCHS):
+        report(experiment, folder)
+    if is_own:
+        own, stored = (thesis_results.load(path, experiment.name, experiment.reference) for path in (folder, RESULTS))
+        compare(experiment, list(wanted), own, stored, folder)
+    if not missing:
+        report_if_all_skipped(folder)
     return good
 
 
@@ -191,8 +219,12 @@ def main() -> None:
     name, ids = TABLES[arguments.table] if arguments.table else (arguments.experiment, [])
     rows = [parse(row_id) for row_id in ids] if arguments.table else arguments.rows
     check_gpus(EXPERIMENTS[name], rows, arguments.share_device)
-    if not run(EXPERIMENTS[name], rows, arguments):
-        sys.exit(1)
+    try:
+        if not run(EXPERIMENTS[name], rows, arguments):
+            sys.exit(1)
+    except KeyboardInterrupt:
+        print("\nInterrupted. Run the same command again to resume.", file=sys.stderr)
+        sys.exit(128 + signal.SIGINT)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":"}
 _SHOWN_FROM = {"mnist": 96.0}
 """Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
-_BAND = "mean over the replicas (line), min–max (band)"
+BAND = "mean over the replicas (line), min–max (band)"
 
 
 def draw(experiment: Experiment, results: Results, folder: Path) -> list[Path]:
@@ -95,7 +95,9 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
                 continue
             curve = _curve(results, row)
             label = METHODS[row.method][0]
-            _draw(axes, curve, curve["updates"], label, color=_METHOD_COLOURS[row.method], lw=1.4 if gossips else 0.8)
+            draw_curve(
+                axes, curve, curve["updates"], label, color=_METHOD_COLOURS[row.method], lw=1.4 if gossips else 0.8
+            )
             if gossips:
                 _mark_test(axes, results, row, experiment.epochs, curve["updates"].min() * experiment.epochs)
         axes.plot([], [], "o", color="0.35", label="test accuracy, ours")
@@ -103,7 +105,7 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
             axes.plot([], [], "o", color="0.35", mfc="none", label="test accuracy, thesis")
         axes.set_title(f"{workers} workers, probability 1/{1 / rate:g}", fontsize=8)
         _finish(axes, experiment, "Updates of each replica")
-    _legend(figure, all_axes[0], columns=3, title=f"{experiment.title}: {_BAND}")
+    _legend(figure, all_axes[0], columns=3, title=f"{experiment.title}: {BAND}")
     return figure
 
 
@@ -125,9 +127,9 @@ def _together(experiment: Experiment, results: Results) -> Figure | None:
     axes = figure.add_subplot(ylabel="Validation accuracy (%)")
     for row in rows:
         curve = _curve(results, row)
-        _draw(axes, curve, curve["updates"], row.id, **_style(row))
+        draw_curve(axes, curve, curve["updates"], row.id, **_style(row))
     _finish(axes, experiment, "Updates of each replica")
-    _legend(figure, axes, columns=4, title=f"{experiment.title}: {_BAND}")
+    _legend(figure, axes, columns=4, title=f"{experiment.title}: {BAND}")
     return figure
 
 
@@ -141,11 +143,11 @@ def _bytes(experiment: Experiment, results: Results) -> Figure | None:
     for row in rows:
         curve = _curve(results, row)
         if row.rate:
-            _draw(axes, curve, curve["bytes_sent_per_rank"] / 1e9, row.id, **_style(row))
+            draw_curve(axes, curve, curve["bytes_sent_per_rank"] / 1e9, row.id, **_style(row))
         else:  # a logarithmic axis has no 0
             axes.axhline(100 * curve["mean"].iloc[-1], label=f"{row.id}, at the end", **_style(row))
     _finish(axes, experiment, "Sent by a worker since the start (GB)")
-    _legend(figure, axes, columns=4, title=f"{experiment.title}: {_BAND}")
+    _legend(figure, axes, columns=4, title=f"{experiment.title}: {BAND}")
     return figure
 
 
@@ -188,7 +190,7 @@ def _sweeps(
         names = [name(row) for row in group]
         for row, label, colour in zip(group, names, COLOURS, strict=False):
             curve = _curve(results, row, epochs)
-            _draw(curves, curve, curve["updates"], label, color=colour)
+            draw_curve(curves, curve, curve["updates"], label, color=colour)
         of = "" if epochs == experiment.epochs else f" of {experiment.epochs}"
         curves.set_title(
             f"{METHODS[method][0]}, {workers} workers, rate 1/{1 / rate:g}: {epochs}{of} epochs", fontsize=8
@@ -242,7 +244,7 @@ def _style(row: Row) -> dict[str, Any]:
     return {"color": _METHOD_COLOURS[row.method], "ls": _RATE_STYLES.get(row.rate, "-")}
 
 
-def _draw(axes: Axes, curve: pd.DataFrame, x: pd.Series, label: str, **style: Any) -> None:
+def draw_curve(axes: Axes, curve: pd.DataFrame, x: pd.Series, label: str, **style: Any) -> None:
     axes.plot(x, 100 * curve["mean"], label=label, **style)
     axes.fill_between(x, 100 * curve["min"], 100 * curve["max"], color=style["color"], alpha=0.18, linewidth=0)
 

@@ -50,6 +50,10 @@ class Results:
         """Whether there are published rows to compare with."""
         return not self.reference.empty
 
+    def curve(self, key: Key) -> pd.DataFrame:
+        """Return the epochs of a run in their order; none if it has not run."""
+        return self.curves[(self.curves[list(KEY)] == pd.Series(key, KEY)).all(axis=1)].sort_values("updates")
+
 
 def load(folder: Path, experiment: str, reference: str | None) -> Results:
     """Return the results in ``folder``; empty tables if there are none yet."""

@@ -113,6 +113,7 @@ EXPERIMENTS = {
 _GOSSIP_W4 = ["EG-4-0.031", "GS-4-0.031", "AR-4", "NC-4", "EG-4-0.125", "GS-4-0.125"]
 _RARE_W4 = ["EG-4-0.008", "GS-4-0.008", "EG-4-0.002", "GS-4-0.002"]
 TABLES: dict[str, tuple[str, list[str]]] = {
+    "mnist-short": ("mnist", ["EG-4-0.031", "GS-4-0.031", "AR-4", "NC-4"]),
     "mnist-alpha0.5-w4": ("mnist", _GOSSIP_W4 + _RARE_W4),
     "mnist-alpha0.5-w8": ("mnist", [f"{m}-8-{p}" for p in ("0.031", "0.008", "0.002") for m in ("EG", "GS")]),
     "mnist-alpha-p0.031-w4": ("mnist", ["EG-4-0.031", *(f"EG-4-0.031-{a}" for a in ("0.05", "0.25", "0.75", "0.95"))]),
@@ -124,6 +125,8 @@ TABLES: dict[str, tuple[str, list[str]]] = {
     "cifar10-alexnet-w4": ("cifar10_alexnet", ["AR-4", "NC-4", "EG-4-0.031", "GS-4-0.031"]),
 }
 """The experiment and row ids of each table, with the most important rows first."""
+SHORT_EPOCHS = {"mnist-short": 8}
+"""Epochs of the tables that stop earlier than the thesis."""
 
 
 def parse(row_id: str) -> Row:

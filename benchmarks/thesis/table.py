@@ -56,16 +56,16 @@ def _cells(results: Results, row: pd.Series, whole: bool) -> list[str]:
     if results.compared:
         theirs = published(results, row["id"]) if whole else (math.nan, math.nan)
         differences = (ours - other for ours, other in zip((mean, consensus), theirs, strict=True))
-        compared = [*map(_percent, theirs), *(_percent(difference, "+.2f") for difference in differences)]
+        compared = [*map(percent, theirs), *(percent(difference, "+.2f") for difference in differences)]
     return [
         row["id"],
         f"{row['seed']}",
-        f"{_percent(mean)} ({_percent(row['min_over_ranks'])}–{_percent(row['max_over_ranks'])})",
-        _percent(consensus),
+        f"{percent(mean)} ({percent(row['min_over_ranks'])}–{percent(row['max_over_ranks'])})",
+        percent(consensus),
         *compared,
         f"{row['bytes_sent_per_rank'] / 1e9:.1f}",
     ]
 
 
-def _percent(value: float, form: str = ".2f") -> str:
+def percent(value: float, form: str = ".2f") -> str:
     return "–" if math.isnan(value) else format(100 * value, form)

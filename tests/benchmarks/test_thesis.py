@@ -1,4 +1,4 @@
-"""benchmarks/thesis: row ids, result files and checked claims; no training."""
+"""benchmarks/thesis: row ids, result files checked claims, figures, and a short run on generated data."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ from typing import Any
 import pandas as pd
 import pytest
 import torch
+from helpers.fake_images import idx_files
 from helpers.waiting import LIMIT
 from torch.utils.tensorboard import SummaryWriter
 
 from benchmarks import RESULTS, ROOT
+from benchmarks.thesis import __main__ as thesis
 from benchmarks.thesis.checks import RATES, check
+from benchmarks.thesis.figures import FIGURES, figure
+from benchmarks.thesis.progress import Progress
 from benchmarks.thesis.results import (
     COLUMNS,
     CURVE_COLUMNS,
@@ -137,26 +141,72 @@ def test_tables_mention_the_thesis_only_next_to_its_numbers() -> None:
         assert ("thesis" in text) == (cells == 9)
 
 
-@pytest.mark.long
-def test_the_example_accepts_the_command_line(tmp_path: Path) -> None:
-    """Without data the example accepts all options, then exits with status 2 and names the missing data."""
-    script = [
-        sys.executable,
-        "-m",
-        "benchmarks.thesis",
-        "--rows",
-        "GS-4-tau8",
-        "--data-dir",
-        str(tmp_path / "none"),
+def test_the_tables_cover_every_row_of_the_figures() -> None:
+    drawn = {row_id for panels in FIGURES.values() for panel in panels.values() for row_id in panel.ids}
+    assert drawn <= {row_id for name, ids in TABLES.values() if name == "mnist" for row_id in ids}
+    assert drawn <= set(load(RESULTS, "mnist", "thesis_mnist").reference.index)
+    assert (len(FIGURES["pairs"]), len(FIGURES["alpha"])) == (7, 3)
+
+
+def test_a_figure_names_the_rows_that_have_not_run() -> None:
+    stored = load(RESULTS, "mnist", "thesis_mnist")
+    one = Results(stored.rows, stored.curve(("EG-4-0.125", 1234, 100)), stored.reference)
+    first = figure(one, FIGURES["pairs"]).axes[0]
+    assert {line.get_label(): len(line.get_xdata()) for line in first.lines} == {
+        "EG-4-0.125": 100,
+        "GS-4-0.125: not run": 0,
+    }
+    assert figure(one, FIGURES["alpha"]) is None
+
+
+def test_the_remaining_time_counts_start_up_once_per_run_and_ignores_an_earlier_attempt(tmp_path, capsys) -> None:
+    line, log, now = "epoch {}/5: val_accuracy 0.9000, val_loss 0.3 (rank 0)\n", tmp_path / "log", [0]
+    log.write_text(line.format(1))
+    show = Progress(runs=2, epochs=5, now=lambda: now[0]).follow("AR-4", log)
+    for epoch, now[0] in ((2, 180), (3, 240)):
+        log.write_text(log.read_text() + line.format(epoch))
+        show()
+        show()
+    assert capsys.readouterr().out.splitlines() == [
+        "[1/2] AR-4, epoch 2/5: val_accuracy 0.9000",
+        "[1/2] AR-4, epoch 3/5: val_accuracy 0.9000, about 9 min left",  # 2 epochs, then 3 + 4 minutes
     ]
-    folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
-    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=4 * LIMIT)
-    assert ran.returncode == 1
-    assert "ended with exit code 2" in ran.stderr
-    [log] = (tmp_path / "work" / "mnist").glob("*.log")
-    assert str(tmp_path / "none") in log.read_text()
-    assert "usage:" not in log.read_text()
-    assert not (tmp_path / "results").exists()
+
+
+@pytest.fixture
+def benchmark(tmp_path, monkeypatch, capsys):
+    """A function that runs the benchmark with its results in ``tmp_path / "own"``, and returns its output."""
+    monkeypatch.setattr(thesis.signal, "signal", lambda *_: None)
+
+    def run(*options):
+        monkeypatch.setattr(sys, "argv", ["thesis", "--results-dir", str(tmp_path / "own"), *map(str, options)])
+        thesis.main()
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.mark.launches
+def test_the_short_table_trains_on_generated_data_and_ends_with_a_plot(tmp_path, monkeypatch, benchmark) -> None:
+    idx_files(tmp_path, train=8800 + 256)
+    monkeypatch.setitem(TABLES, "mnist-short", ("mnist", ["NC-1"]))
+    options = ("--table", "mnist-short", "--epochs", 1, "--data-dir", tmp_path)
+    printed = benchmark(*options)
+    assert "[1/1] NC-1, epoch 1/1: val_accuracy 0." in printed
+    assert Path(printed.splitlines()[-1]).read_bytes().startswith(b"\x89PNG")
+    assert load(tmp_path / "own", "mnist", None).rows["updates"].tolist() == [2]
+    monkeypatch.setattr("benchmarks.shared.results_dir._STARTED", float("inf"))  # as for a later command
+    assert "To measure again, pass a new folder" in benchmark(*options)
+
+
+def test_without_a_network_it_says_which_files_to_put_where(tmp_path, monkeypatch, benchmark) -> None:
+    def unreachable(*_, **__):
+        raise OSError("no route")
+
+    monkeypatch.setattr("image_data.CACHE", tmp_path)
+    monkeypatch.setattr("image_data.Source.dataset", unreachable)
+    with pytest.raises(SystemExit, match=r"put train-images-idx3-ubyte, .* into .*MNIST.raw"):
+        benchmark("--table", "mnist-short")
 
 
 @pytest.mark.long

@@ -27,7 +27,9 @@ def test_the_demo_shows_the_progress_of_its_installation():
     assert "--quiet" not in install
 
 
-@pytest.mark.parametrize(("target", "extra"), [("demo", "demo"), ("demo-faults", "demo"), ("test", "dev")])
+@pytest.mark.parametrize(
+    ("target", "extra"), [("demo", "demo"), ("demo-faults", "demo"), ("thesis", "thesis"), ("test", "dev")]
+)
 def test_a_target_installs_only_what_it_needs(target, extra):
     commands = make("--dry-run", "--always-make", target, "PYTHON=python3")
     assert re.findall(r"pip install --editable '\.\[(.*)\]'", commands) == [extra]
