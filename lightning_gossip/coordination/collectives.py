@@ -28,6 +28,8 @@ GatherBytes = Callable[[bytes], list[bytes]]
 _LONGEST_TEXT = 2**22
 """The most characters of a value that is gathered as text."""
 
+_SMALL_TENSOR = 2**16
+"""The most bytes that are gathered by an all-to-all, which needs two copies per rank in host memory."""
 _SMALLEST_PART = 1024
 """The bytes per rank from which a broadcast is scattered. Smaller parts would consist mostly of headers."""
 
@@ -67,11 +69,18 @@ def gathered_rows(small: Tensor) -> Tensor:
 def gathered_tensors(tensor: Tensor) -> list[Tensor]:
     """Return the tensors of all ranks, of any shapes and dtypes, on the device of this rank's; a collective."""
     layouts = gathered_json([str(tensor.dtype).removeprefix("torch."), tensor.shape, tensor.nbytes])
-    padded = torch.zeros(max(1, *(nbytes for _, _, nbytes in layouts)), dtype=torch.uint8, device=collective_device())
+    longest = max(1, *(nbytes for _, _, nbytes in layouts))
+    is_small = longest <= _SMALL_TENSOR
+    padded = torch.zeros(longest, dtype=torch.uint8, device=collective_device() if is_small else tensor.device)
     padded[: tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
+    if is_small:
+        rows = [row.clone() for row in gathered_rows(padded).to(tensor.device)]
+    else:
+        rows = [torch.empty_like(padded) for _ in layouts]
+        dist.all_gather(rows, padded, group=_group.get())
     tensors = [
-        row[:nbytes].clone().view(getattr(torch, dtype)).view(shape)
-        for row, (dtype, shape, nbytes) in zip(gathered_rows(padded).to(tensor.device), layouts, strict=True)
+        row[:nbytes].view(getattr(torch, dtype)).view(shape)
+        for row, (dtype, shape, nbytes) in zip(rows, layouts, strict=True)
     ]
     tensors[group_rank()] = tensor  # with its autograd graph
     return tensors

@@ -16,11 +16,15 @@ _RESOURCE_ERRORS = (errno.ENOMEM, errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.E
 
 # torch raises a plain RuntimeError for these, so only the message identifies them
 _DEVICE_MESSAGE = re.compile(r"(CUDA|CUDA driver|HIP|cuDNN|cuFFT|cusolver) error|\[enforce fail at alloc_cpu")
-_GLOO_MESSAGE = re.compile(r"\[[^]]*gloo[/\\]transport")
+_GLOO_MESSAGE = re.compile(r"\[[^]]*gloo[/\\]transport|Application timeout caused pair closure")
 
 
 class Disconnected(RuntimeError):
     """Another process of the run has died or does not answer."""
+
+
+class StopRequested(SystemExit):
+    """Stands for the exception with which a script ends on purpose, for example in its own SIGTERM handler."""
 
 
 def is_local_fault(error: BaseException) -> bool:
@@ -48,4 +52,4 @@ def signal_of(error: BaseException) -> str | None:
 
 def is_external(error: BaseException) -> bool:
     """Whether ``error`` comes from outside the training script, and so is no sign of a problem with the model."""
-    return signal_of(error) is not None or is_disconnection(error)
+    return signal_of(error) is not None or isinstance(error, StopRequested) or is_disconnection(error)

@@ -63,6 +63,10 @@ class LatestValues:
             if (others := read(store, members)) is not None:
                 self._others, self.read_at = others, time.monotonic()
 
+    def close(self) -> None:
+        """Release the device's events, which a forked process must not collect."""
+        self._arriving.clear()
+
     def _read_all(self, store: Store, members: Sequence[int]) -> dict[str, list[float]] | None:
         columns = _read_columns(store, [rank for rank in members if rank != self._rank])
         return None if columns is None else {name: list(column.values()) for name, column in columns.items()}

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from lightning_gossip.coordination.elastic.members import LEFT
-from lightning_gossip.coordination.faults import TERMINATED, is_external, signal_of
+from lightning_gossip.coordination.faults import TERMINATED, StopRequested, is_external, signal_of
 from lightning_gossip.coordination.stop import RECEIVED, RunStopped
-from lightning_gossip.host.signals import Signals
+from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT
+from lightning_gossip.host.signals import Signals, is_from_sigterm_handler
 from lightning_gossip.membership.fixed import Membership
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ _KNOWN = ("torch.optim.", "lightning_gossip.", "lightning.", "pytorch_lightning.
 
 
 class Failure:
-    """The first stages of :meth:`~lightning_gossip.exchange.run.Run.abort`, which do not use the device.
+    """The first stages of :meth:`~lightning_gossip.exchange.run.Run.abort`, which work even if the device has failed.
 
     Args:
         membership: of this rank.
@@ -56,13 +57,22 @@ class Failure:
         """
         if self._is_reported:
             return
-        self.signals.shield()
+        is_requested = self._is_requested(error)  # before the shield replaces the script's handler
+        self.signals.shield(max(SHUTDOWN_TIMEOUT, self._membership.timeout.total_seconds()))
         if self.follows_sigterm(error):
             error = SystemExit(TERMINATED)
+        elif is_requested:
+            error = StopRequested(f"{type(error).__name__}: {error}").with_traceback(error.__traceback__)
         self._is_reported, self._own_doubt = True, _doubt_after(error)
         received = signal_of(error) if spreads_signals or self._membership.elastic else None
         with logging_errors("The other ranks could not be notified"):
             self.others_continue = self._membership.fail(error, received, launches and received == "SIGTERM")
+        with logging_errors("The collectives of this replica could not be ended"):
+            self._membership.release_device()
+
+    def _is_requested(self, error: BaseException) -> bool:
+        exits = isinstance(error, SystemExit) and (self.signals.received_sigterm or not error.code)
+        return not signal_of(error) and (exits or is_from_sigterm_handler(error))
 
     def note_checkpoint(self) -> None:
         """Note a regular checkpoint. Earlier exceptions of other ranks cast the same doubt on it as on this replica."""
@@ -76,6 +86,8 @@ class Failure:
         coordinator = self._membership.coordinator
         if self._own_doubt:
             return self._own_doubt
+        if self._membership.has_aborted_kernels:
+            return "the all-reduce of its last gradients was aborted"
         if (stop := coordinator.stopped) is not None and not stop.is_external:
             return str(stop)
         left = (change for change in coordinator.changes[self._saved_changes :] if change.kind == LEFT)
@@ -94,9 +106,9 @@ def logging_errors(consequence: str) -> Iterator[None]:
 def _doubt_after(error: BaseException) -> str:
     if not (is_external(error) or isinstance(error, RunStopped)):
         return f"this rank raised {type(error).__name__}"
-    # Ctrl-C raises at any line. The innermost frame decides, because optimizers call the forward pass as a closure.
-    known = [name for name in _modules(error) if name.startswith(_KNOWN)]
-    is_torn = signal_of(error) and known and known[-1].startswith(_UPDATING)
+    # A signal raises at any line. The innermost frame decides, since optimizers call the forward pass as a closure.
+    known = [name for name in _modules(error) if name.startswith(_KNOWN) and not name.endswith(".signal_connector")]
+    is_torn = isinstance(error, KeyboardInterrupt | SystemExit) and known and known[-1].startswith(_UPDATING)
     return "the signal interrupted an update of the weights" if is_torn else ""
 
 

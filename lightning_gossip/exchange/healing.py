@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from torch import Tensor
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from lightning_gossip.coordination.collectives import GatherBytes, gathered_bytes, group_size
@@ -33,7 +34,13 @@ from lightning_gossip.coordination.elastic.retry import Disagreement
 from lightning_gossip.exchange.interface import Exchange, Replica
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.membership.fixed import Membership
-from lightning_gossip.replica.checks.health import Damage, HealthCheck, nonfinite_among, restart_average
+from lightning_gossip.replica.checks.health import (
+    Damage,
+    HealthCheck,
+    certainly_broken,
+    nonfinite_among,
+    restart_average,
+)
 from lightning_gossip.replica.comparison import broadcast_unsharded, load_tensors
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.modes import Modes
@@ -230,12 +237,17 @@ class Healer:
         name = next(iter((left or damage).values()))[0]
         if not left:
             log.warning("%s.", self._error(f"'{name}' takes the values of the healthy replicas"))
-        elif left.keys() == {"buffers"} and "parameters" not in damage and not self._awaits_repair:
-            # nothing has diverged, so the module may use NaN to mark missing values
-            log.warning("Buffer '%s' contains NaN, and no replica can replace it. It is no longer checked.", name)
-            self._health.exempt(left["buffers"])
+        elif broken := certainly_broken(self.replica.module, left):
+            raise self._error(f"'{broken[0]}' has NaN or infinite values, and no healthy replica is left")
         else:
-            raise self._error(f"'{name}' has NaN or infinite values, and no healthy replica is left")
+            log.warning("Buffer '%s' contains NaN, and no replica can replace it. It is no longer checked.", name)
+            self._health.exempt([name for names in left.values() for name in names])
+
+
+def reset_loss_scale(scaler: GradScaler | None) -> None:
+    """Undo the backoff of a healed replica's ``scaler``, which has halved the scale in each step with NaN weights."""
+    if scaler is not None and (state := scaler.state_dict()):
+        scaler.load_state_dict(state | {"scale": max(state["scale"], 2.0**16)})  # torch's initial scale
 
 
 def _clear_nonfinite_state(optimizer: Optimizer) -> None:

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
+import math
 import os
 import signal
 import threading
+import traceback
 from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
+
+from lightning_gossip.host.helper_thread import HelperThread, end_threads, in_thread
+from lightning_gossip.host.hung_thread import exit_now
+from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT, forget_save
+from lightning_gossip.host.signal_counter import SignalCounter, is_main_thread
+
+log = logging.getLogger(__name__)
+
+_TICK = 0.1
+_SAME_INTERRUPT = 1.0
+"""Seconds within which two SIGINTs count as one Ctrl-C, because a terminal and a launcher may both send it."""
 
 
 class Signals:
@@ -23,7 +40,7 @@ class Signals:
     def __init__(self, on_sigterm: Callable[[], None]) -> None:
         self.on_sigterm = on_sigterm
         self.received_sigterm = self._is_deferred = self._is_closed = False
-        self._pid = os.getpid()
+        self._pid, self._interrupts = os.getpid(), 0
         self._installed = ExitStack()
 
     def handle_sigterm(self, *_: object) -> None:
@@ -40,11 +57,43 @@ class Signals:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             self._install(signal.SIGTERM, self._defer)
 
-    def shield(self) -> None:
-        """Keep signals from interrupting this process until :meth:`close`."""
+    def shield(self, seconds: float = SHUTDOWN_TIMEOUT) -> None:
+        """Keep signals from interrupting this process until :meth:`close`.
+
+        Saving may hang, so the process exits after ``seconds``, or after Ctrl-C is pressed twice.
+        """
         self._ignore_workers()
         self._install(signal.SIGTERM, self._defer)
-        self._install(signal.SIGINT, _ignore)  # a terminal and a launcher may both send it
+        self._install(signal.SIGINT, self._count_interrupt)
+        if is_main_thread() and not self._is_closed:
+            counter, closing = SignalCounter(), threading.Event()
+            self._installed.callback(counter.close)
+            thread = HelperThread(partial(self._limit_shield, seconds, counter, closing), "shield", closing.set)
+            self._installed.callback(end_threads, [thread])
+
+    def _count_interrupt(self, *_: object) -> None:
+        self._interrupts += 1
+
+    def _limit_shield(self, seconds: float, counter: SignalCounter, closing: threading.Event) -> None:
+        waited, interrupts, first_at = 0.0, 0, math.inf
+        while not closing.wait(_TICK):
+            waited += _TICK  # the time in which the whole process was suspended does not count
+            before, interrupts = interrupts, max(self._interrupts, counter.count(signal.SIGINT))
+            if interrupts and not before:
+                first_at = waited
+                log.warning("This rank is saving and shutting down. Press Ctrl-C again to end it at once.")
+            elif interrupts > before and waited - first_at >= _SAME_INTERRUPT:
+                self._exit("Ctrl-C was pressed again")
+            if waited >= seconds:
+                self._exit(f"it has not finished saving and shutting down within {seconds:g} s")
+
+    def _exit(self, why: str) -> None:
+        def clean_up() -> None:
+            log.error("This rank exits, because %s.", why)
+            forget_save(self._pid)
+
+        wait([in_thread(clean_up, "exit")], 1.0)  # the log may be on the file system that hangs
+        exit_now()
 
     def close(self) -> None:
         """Restore the previous handlers, and deliver a deferred SIGTERM."""
@@ -66,18 +115,25 @@ class Signals:
 
     def _install(self, number: int, handler: Callable[..., None]) -> None:
         # None stands for a handler of native code, which Python could not restore
-        if _is_main_thread() and not self._is_closed and signal.getsignal(number) not in (None, handler):
+        if is_main_thread() and not self._is_closed and signal.getsignal(number) not in (None, handler):
             self._installed.callback(_restore, number, handler, signal.signal(number, handler))
 
 
+def is_from_sigterm_handler(error: BaseException) -> bool:
+    """Whether the installed SIGTERM handler has raised ``error``."""
+    handler: Any = signal.getsignal(signal.SIGTERM)
+    while isinstance(handler, partial):
+        handler = handler.func
+    if not callable(handler):
+        return False
+    code = getattr(handler if inspect.isroutine(handler) else handler.__call__, "__code__", None)
+    return any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
 def _restore(number: int, handler: Callable[..., None], previous: Any) -> None:
-    if _is_main_thread() and signal.getsignal(number) == handler:
+    if is_main_thread() and signal.getsignal(number) == handler:
         signal.signal(number, previous)
 
 
 def _ignore(*_: object) -> None:
     """Do nothing. With ``SIG_IGN``, Python reports a pending signal as an error, and children lose their exit codes."""
-
-
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()

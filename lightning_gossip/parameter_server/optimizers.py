@@ -117,7 +117,12 @@ class ServerOptimizer:
 
     def build(self, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
         """Create the optimizer for ``parameters``."""
-        return ELEMENT_WISE[self.path](list(parameters), **_with_tuples(self.keywords))
+        optimizer = ELEMENT_WISE[self.path](list(parameters), **_with_tuples(self.keywords))
+        # Even on the CPU, each step would ask CUDA whether it captures a graph. That creates a context on the first
+        # GPU, and keeps forked ranks from using CUDA. The method's name depends on torch's version.
+        checks = ("_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check")
+        vars(optimizer).update(dict.fromkeys(checks, lambda: None))
+        return optimizer
 
     def state_tensors(self, dtype: torch.dtype, numel: int) -> dict[str, tuple[torch.dtype, tuple[int, ...]]]:
         """Return dtype and shape, by name, of the optimizer's state for a 1-D parameter after a step.

@@ -6,7 +6,8 @@ Every device but the CPU is treated as ``torch.cuda`` describes it, through ``to
 from __future__ import annotations
 
 import time
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 from typing import Any
 
@@ -20,6 +21,20 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
     page-lock memory. Without this selection each rank would take some hundred megabytes of the first GPU.
     """
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
+
+
+def busy_probe(device: torch.device) -> Callable[[], bool]:
+    """Return a function with which any thread asks, without waiting, whether this thread's stream has work left."""
+    if device.type == "cpu":
+        return lambda: False
+    stream = torch.get_device_module(device).current_stream(device)
+
+    def is_busy() -> bool:
+        with suppress(RuntimeError), selected(device):  # the training thread reports a device that has failed
+            return not stream.query()
+        return False
+
+    return is_busy
 
 
 class Stopwatch:

@@ -87,5 +87,7 @@ def fit(
         callbacks=[*callbacks, recorder or Recorder(folder)],
         **kwargs,
     )
-    trainer.fit(module, train if train is not None else DataLoader(regression(), 4), val, ckpt_path=ckpt_path)
+    if train is None and not getattr(module, "has_own_data", False):
+        train = DataLoader(regression(), 4)
+    trainer.fit(module, train, val, ckpt_path=ckpt_path)
     return [torch.load(folder / f"rank_{rank}.pt", "cpu", weights_only=False) for rank in range(devices)]

@@ -43,3 +43,20 @@ def test_a_waiting_rank_takes_part_in_later_rounds(kind, overlap):
         return loop.replicas.stats.exchanges
 
     assert run_loops(2, body, kind, period=2, overlap=overlap) == [4, 4]
+
+
+@pytest.mark.parametrize("swaps_back_first", [False, True])
+def test_weights_that_are_swapped_in_for_an_evaluation_enter_no_round(kind, overlap, swaps_back_first, caplog):
+    def body(loop):
+        loop.train(2 + 4 * loop.rank)
+        weight = loop.model.weight
+        trained, weight.data = weight.data, torch.full_like(weight, 1e6)
+        if swaps_back_first:
+            weight.data = trained
+        loop.replicas.gather(None)
+        assert swaps_back_first or (weight == 1e6).all()
+        weight.data = trained
+        return np.abs(loop.train(2)).max() < 100, loop.replicas.stats.exchanges
+
+    assert run_loops(2, body, kind, period=2, overlap=overlap) == [(True, 4 if swaps_back_first else 2)] * 2
+    assert caplog.text.count("Call `wait_for_all()` before") == (not swaps_back_first)

@@ -9,8 +9,10 @@ from datetime import timedelta
 
 import pytest
 import torch
+from helpers.failing_fits import at, fitting
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.forked_ranks import run_processes
+from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import SCHEMES, strategy_of
 from helpers.waiting import LIMIT, until
 from lightning.pytorch.loggers import CSVLogger
@@ -135,3 +137,16 @@ def test_a_custom_loop_continues_too(tmp_path, hangs):
     healthy, hung = run_processes(tmp_path, 2, body, expect_errors=True)
     assert healthy == ((0,), signal.SIG_DFL)
     assert "NoProgress: rank 1 has failed" in hung
+
+
+@pytest.mark.long
+def test_a_rank_that_waits_for_its_sibling_in_the_backward_pass_is_not_blamed(tmp_path):
+    def shorten(trainer):  # rank 2 reaches its limit first
+        trainer.strategy.running.membership._watchdog._limit = 1.0 + trainer.global_rank
+        if trainer.global_rank == 3:
+            forever()
+
+    options = {"replica_size": 2, "progress_timeout": TIMEOUT}
+    run_nodes(tmp_path, "aabb", fitting(at(2, shorten, "on_before_backward", (2, 3)), options=options))
+    for rank in range(3):
+        assert "rank 3 stopped at step 3: it has made no progress" in logs_of(tmp_path, rank)

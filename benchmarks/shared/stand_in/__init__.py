@@ -150,6 +150,12 @@ def _compile(target: Path) -> None:
         part.replace(target)
 
 
+def _check_graph_capture(optimizer: torch.optim.Optimizer) -> None:
+    """Stand in for the question to CUDA in each step of most optimizers. A parameter server has chosen no device."""
+    if (where := streams.where()).startswith("parameter_server/"):
+        streams.report(f"context on the first GPU: an optimizer asks for the current stream at {where}")
+
+
 def _load(built: Path) -> None:
     torch.utils.rename_privateuse1_backend(NAME)
     torch.ops.load_library(str(built))
@@ -170,7 +176,8 @@ def _load(built: Path) -> None:
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     torch.set_num_threads(1)
     torch.autograd.set_multithreading_enabled(False)  # autograd may have counted the devices before this one came
-    torch.optim.Optimizer._accelerator_graph_capture_health_check = lambda self: None
+    torch.optim.Optimizer._accelerator_graph_capture_health_check = _check_graph_capture
+    torch.optim.Optimizer._cuda_graph_capture_health_check = _check_graph_capture
     torch.accelerator.empty_cache = lambda: None
     torch.cuda._is_in_bad_fork = lambda: False  # Lightning would refuse to fork ranks, which use no CUDA
     nccl.install()

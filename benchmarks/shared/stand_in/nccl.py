@@ -130,6 +130,8 @@ def install() -> None:
     devices = dist.ProcessGroup._device_types
 
     def new_group(size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any) -> Any:
+        if "nccl" in backend and not dist.is_nccl_available():
+            raise RuntimeError("Distributed package doesn't have NCCL built in")
         group, store = create(size, rank, ranks, dist.Backend("gloo"), *args, **kwargs | {"device_id": None})
         if "nccl" in backend and store is not None:
             _streams[group.group_name] = streams.Stream()
@@ -144,6 +146,13 @@ def install() -> None:
         _without_gloo.discard(chosen.group_name)
         destroy(group)
 
+    def abort(group: dist.ProcessGroup) -> None:
+        _streams.pop(group.group_name, None)
+
+    def abort_all() -> None:
+        _streams.clear()
+        destroy_group()
+
     def barrier(group: dist.ProcessGroup | None = None, **_: Any) -> None:
         is_nccl = (group or dist.group.WORLD).group_name in _without_gloo
         reduce(torch.zeros(1, device=streams.device() if is_nccl else "cpu"), group=group)
@@ -155,10 +164,12 @@ def install() -> None:
         tensor.div_(dist.get_world_size(group), rounding_mode=None if tensor.is_floating_point() else "floor")
         return None
 
-    c10d._new_process_group_helper = new_group
+    vars(c10d).update(_new_process_group_helper=new_group, destroy_process_group=destroy_group)
+    c10d._abort_process_group = abort_all
+    dist.is_nccl_available = lambda: True
     vars(dist).update(destroy_process_group=destroy_group, barrier=barrier, all_reduce=all_reduce)
     dist.batch_isend_irecv = _batch_isend_irecv
-    dist.ProcessGroup.abort = lambda group: _streams.pop(group.group_name, None)
+    dist.ProcessGroup.abort = abort
     dist.ProcessGroup._device_types = property(
         lambda group: [torch.device(NAME)] if group.group_name in _without_gloo else devices.__get__(group)
     )

@@ -6,6 +6,7 @@ All threads of a process count as one host: after any of them has waited for a s
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import sys
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 
@@ -38,6 +40,7 @@ host: Clock = {}  # what the host has waited for
 after_waits: list[Callable[[], None]] = []
 findings = Path()  # a file, because all processes report
 _streams: list[Stream] = []
+_events: WeakSet[Event] = WeakSet()
 _numbers = itertools.count()
 
 
@@ -132,8 +135,15 @@ class Event:
     def __init__(self, *_: Any, **__: Any) -> None:
         self.clock: Clock = {}
         self.done_at = 0.0
+        self._origin: tuple[int, str] | None = None
+
+    def __del__(self) -> None:
+        if self._origin is not None and self._origin[0] != os.getpid():
+            report(f"abort: a forked process has destroyed an event that was recorded at {self._origin[1]}")
 
     def record(self, stream: Stream | None = None) -> None:
+        self._origin = os.getpid(), where()
+        _events.add(self)
         with lock:
             stream = stream or current_stream()
             self.clock, self.done_at = dict(stream.clock), max(stream.done_at, time.monotonic())
@@ -219,6 +229,7 @@ def needs_context(what: str) -> None:
 def install() -> dict[str, Any]:
     """Create the default stream, and return this module's part of the device's module."""
     default = Stream()
+    os.register_at_fork(after_in_child=lambda: _events and gc.collect())  # a DataLoader's worker may do so at any time
     set_device()
     calls = {each.__name__: each for each in (Stream, Event, stream, current_stream, set_device)}
     return calls | {"default_stream": lambda device=None: default, "synchronize": _synchronize, "device": _selecting}

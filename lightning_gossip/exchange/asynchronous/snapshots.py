@@ -152,6 +152,7 @@ class Buffers:
         """Release the memory, once no copy uses it."""
         if self._staging is not None:
             self._staging.settle()
+            self._staging.close()
         self._on_host, self._staging, self._on_device = {}, None, None
         self._spare.clear()
 

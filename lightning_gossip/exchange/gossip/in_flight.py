@@ -35,6 +35,7 @@ class InFlight:
         partner_step: the latest step of the partners' snapshots, if ranks have their own step counters.
         anchor: anchor of the snapshots (:mod:`~lightning_gossip.replica.snapshots.anchor`).
         staged: the copy of the snapshot to the host, which may also sum the differences; None without one.
+        has_arrived: whether ``posted`` has ended.
     """
 
     step: int
@@ -49,6 +50,7 @@ class InFlight:
     partner_step: int = 0
     anchor: Anchor = field(default_factory=Anchor)
     staged: StagedSnapshot | None = None
+    has_arrived: bool = False
 
     @property
     def device(self) -> torch.device:

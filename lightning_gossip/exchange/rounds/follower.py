@@ -32,6 +32,7 @@ class RoundFollower:
         shared: the replica, if several ranks train it with DDP.
         may_move: returns whether the current barrier may change the parameters. If not, all ranks skip the rounds that
             this rank has not posted.
+        holds_trained: returns whether the module holds the weights that training has left. If not, they skip them too.
     """
 
     exchange: Exchange
@@ -39,10 +40,11 @@ class RoundFollower:
     call: Callable[[Callable[[], None]], None]
     shared: SharedReplica | None
     may_move: Callable[[], bool]
+    holds_trained: Callable[[], bool]
 
     def __post_init__(self) -> None:
         self._paused_at = 0
-        self._has_followed = False
+        self._has_followed = self._has_warned = False
 
     def pause(self) -> None:
         """Complete the transfers in flight, and follow the others' rounds from now on."""
@@ -55,6 +57,8 @@ class RoundFollower:
         """Continue at the step of the rank that has trained the longest."""
         lags = barrier.clock > self._paused_at and self.may_move() and not self.membership.joining
         self.exchange.resume(barrier)
+        if lags:
+            lags = self.holds_trained() if self.shared is None else self.shared.decide(self.holds_trained())
         if isinstance(self.exchange, Rounds) and (lags or self._has_followed):
             self.call(self.exchange.apply_due)
         if lags and self.shared is not None:
@@ -70,14 +74,26 @@ class RoundFollower:
         posted = self.membership.coordinator.posted_rounds
         if step <= rounds.posted_at:
             return
-        if content == rounds.content():
+        if not self.holds_trained():
+            self._warn_of_swap(rounds.rank)
+        elif content == rounds.content():
             self._has_followed = True
             posted.note_found()
             self.call(partial(rounds.follow, first, step))
             return
-        log.warning(
-            "Rank %d has run out of data, and the other ranks have changed which parameters they train. The round of"
-            " step %d and later ones are skipped until this rank trains again.",
-            *(rounds.rank, step),
-        )
+        else:
+            log.warning(
+                "Rank %d has run out of data, and the other ranks have changed which parameters they train. The round"
+                " of step %d and later ones are skipped until this rank trains again.",
+                *(rounds.rank, step),
+            )
         posted.refuse(max(rounds.posted_at, first - 1))
+
+    def _warn_of_swap(self, rank: int) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "Rank %d has run out of data, and its weights were changed after its last step, so the rounds are"
+                " skipped until it trains again. Call `wait_for_all()` before you swap in other weights.",
+                rank,
+            )

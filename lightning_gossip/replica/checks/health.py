@@ -12,6 +12,7 @@ from typing import Literal
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 
 from lightning_gossip.replica.comparison import STATISTICS, averaged_buffers, shared_buffers, shared_parameters
 from lightning_gossip.replica.tensors import elements, has_mean
@@ -38,7 +39,7 @@ class HealthCheck:
         nonfinite = {name: tensors[name] for name in nonfinite_among(tensors)}
         with_nan = nonfinite_among(nonfinite, may_be_infinite=nonfinite)
         self._infinite = nonfinite.keys() - with_nan
-        self._exempt = {name for name in with_nan if not (tensors[name].requires_grad or name.endswith(STATISTICS))}
+        self._exempt = {name for name in with_nan if not tensors[name].requires_grad} - _norm_statistics(module)
 
     def damage(self) -> Damage:
         """Return the tensors of the module that are damaged now."""
@@ -58,6 +59,16 @@ class HealthCheck:
     def exempt(self, names: Collection[str]) -> None:
         """Stop checking the tensors of these names."""
         self._exempt.update(names)
+
+
+def certainly_broken(module: nn.Module, damage: Damage) -> list[str]:
+    """Return the damaged parameters and BatchNorm statistics. In other buffers, NaN may mark a missing value."""
+    return [*damage.get("parameters", ()), *sorted(_norm_statistics(module).intersection(damage.get("statistics", ())))]
+
+
+def _norm_statistics(module: nn.Module) -> set[str]:
+    layers = ((prefix, part) for prefix, part in module.named_modules() if isinstance(part, _NormBase))
+    return {name for prefix, layer in layers for name, _ in layer.named_buffers(prefix) if name.endswith(STATISTICS)}
 
 
 def tensors_by_kind(module: nn.Module) -> dict[Kind, dict[str, Tensor]]:

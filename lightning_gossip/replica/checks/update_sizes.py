@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 RATIO = 100
 """Size of a move, relative to the largest own update between two exchanges, above which a rank warns."""
 
+_OF_WEIGHTS = 0.1
+"""Smallest such move relative to the weights. In a warm-up from 0, even quantization noise dwarfs the updates."""
 _TENSORS = 8
 """Largest number of parameters that are sampled."""
 
@@ -81,11 +83,12 @@ class UpdateSizes:
             copied = host_copy(torch.stack(self._samples))
         samples = copied.double().view(len(self._moves), 3, -1)
         moves, self._moves, self._samples = self._moves, [], []
-        for (step, partner), (update, move) in zip(moves, samples.diff(dim=1).norm(dim=2).tolist(), strict=True):
+        sizes = torch.cat([samples[:, :1], samples.diff(dim=1)], dim=1).norm(dim=2).tolist()
+        for (step, partner), (weights, update, move) in zip(moves, sizes, strict=True):
             if not math.isfinite(update + move):
                 continue
             self._largest_update = max(self._largest_update, update)
-            if move > self._limit * self._largest_update > 0:
+            if move > self._limit * self._largest_update > 0 and move > _OF_WEIGHTS * weights:
                 self._warn(step, partner, move / self._largest_update)
                 self._limit = math.inf
 

@@ -53,6 +53,12 @@ class Staging:
         if self._last is not None:
             self._last.ready()
 
+    def close(self) -> None:
+        """Release the previous snapshot. It refers to this object, and a fork that collects its event would abort."""
+        if self._last is not None:
+            self._last.release()
+        self._last = None
+
     def stage(self, snapshot: FlatBuffer, buffer: Tensor, summed: int = 0) -> StagedSnapshot:
         """Start to copy ``snapshot``, which the training stream has packed, to ``buffer`` in host memory.
 
@@ -89,29 +95,35 @@ class StagedSnapshot(Staged):
 
     def __init__(self, staging: Staging, snapshot: FlatBuffer, copied: Any, summed: int) -> None:
         self.copied = copied
-        self._staging, self._snapshot, self._summed = staging, snapshot, summed
+        self._staging, self._summed = staging, summed
+        self._snapshot: FlatBuffer | None = snapshot
         self._received: dict[int, Tensor] = {}
         self._is_summed = False
         self._lock = threading.Lock()
 
     def ready(self) -> None:
         """See :meth:`Staged.ready`."""
-        with selected(self._staging.device):
-            self.copied.synchronize()
+        if (copied := self.copied) is not None:
+            with selected(self._staging.device):
+                copied.synchronize()
 
     def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
         """Note a payload, which stays on the host; after the last one, sum the differences in the partners' order."""
         with self._lock:
             self._received[number] = payload
-            if len(self._received) == self._summed:
+            if len(self._received) == self._summed and (snapshot := self._snapshot) is not None:
                 received, self._summed = [self._received[k] for k in sorted(self._received)], 0
-                self._is_summed = self._staging.sum_differences(self._snapshot, received)
+                self._is_summed = self._staging.sum_differences(snapshot, received)
         return payload
 
     def differences(self, count: int) -> FlatBuffer | None:
         """Return the sum of the differences, if it is finite and is that of ``count`` payloads."""
         with self._lock:
             return self._snapshot if self._is_summed and count == len(self._received) else None
+
+    def release(self) -> None:
+        """Free the event and the device's memory, whoever still refers to this object."""
+        self.copied = self._snapshot = None
 
     def abandon(self) -> None:
         """Keep a payload that arrives after its partner was skipped from overwriting the next snapshot."""

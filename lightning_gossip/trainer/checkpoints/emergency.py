@@ -20,9 +20,17 @@ from lightning_gossip.trainer.checkpoints.files import PluginDisk
 from lightning_gossip.trainer.epochs.samplers import ResumedBatches
 from lightning_gossip.trainer.epochs.shares import BatchDistribution
 from lightning_gossip.trainer.internals import interruptions, loaders
+from lightning_gossip.trainer.internals.missed_validation import (
+    find_missed,
+    loaded_loop_state,
+    make_up,
+    run_training_hooks,
+)
 from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, pl
 from lightning_gossip.trainer.internals.swapped_weights import SwappedWeights
 from lightning_gossip.trainer.run_strategy import RunStrategy
+
+_MISSED = "missed"
 
 
 class EmergencySaver:
@@ -41,6 +49,7 @@ class EmergencySaver:
         self._strategy, self._directory, self._entry = strategy, directory, entry
         self._files: EmergencyCheckpoints | None = None
         self._swapped: SwappedWeights | None = None
+        self._make_up: Callable[[], None] | None = None  # from loading an emergency checkpoint until training starts
 
     def begin_fit(self, trainer: pl.Trainer, path: str, entry: Mapping[str, Any]) -> None:
         """Prepare a ``fit`` that resumes from the checkpoint at ``path`` with this ``entry``, if they are not empty."""
@@ -58,9 +67,23 @@ class EmergencySaver:
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
         if EMERGENCY in entry and strategy.batches is not None:
             strategy.batches.skip_trained_batches(partial(_is_positioned, trainer, strategy.batches))
+            self._make_up = lambda: None
+            if missed := entry.get(_MISSED):
+                self._make_up = partial(make_up, trainer, missed, loaded_loop_state(trainer))
+
+    def make_up(self) -> None:
+        """Run the validation and save the checkpoint that the resumed run has missed, if any; a collective."""
+        pending, self._make_up = self._make_up, None
+        if pending is not None:
+            pending()
+
+    def end_resumed(self) -> None:
+        """Complete a ``fit`` that was interrupted after its last batch, for which Lightning has called no hook."""
+        if self._make_up is not None:
+            run_training_hooks(self._strategy.module.trainer)
 
     def _end_fit(self) -> None:
-        self._files = self._swapped = None
+        self._files = self._swapped = self._make_up = None
 
     def note_regular(self, path: str, disk: PluginDisk) -> None:
         """Note a regular checkpoint of the current step, from which training can resume."""
@@ -114,6 +137,8 @@ class EmergencySaver:
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
             position = {} if strategy.batches is None else strategy.batches.local_state()
+        if strategy.batches is not None and (parts := strategy.batches.parts) is not None:
+            position[_MISSED] = find_missed(trainer, parts.intervals.is_validated)
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)

@@ -50,6 +50,8 @@ class Parts:
     ) -> None:
         self.trainer, self.run, self.logged_values, self._dealing = trainer, run, logged_values, dealing
         self.gain, self.learning_rates = gain, learning_rates
+        if gain is not None:
+            run.closing.callback(gain.close)
         self.rests = run.scheme.has_rounds_at_rest and run.context is not None
         self.runs_ahead = logged_values.runs_ahead and trainer.world_size > 1
         self.ends_first = ends_first and trainer.world_size > 1

@@ -15,11 +15,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import astuple, replace
 from functools import partial
 from typing import Any
 
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.epochs.checkpoint_requests import BY_ALL
 from lightning_gossip.trainer.epochs.parts import Parts
 from lightning_gossip.trainer.epochs.step_collectives import StepCollectives
@@ -110,15 +111,17 @@ class UnequalShares(_Way):
         closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
         may_deal: whether the loader would go on demand with ``dealt=True``.
+        longest: the most batches that a rank has in an epoch.
     """
 
-    def __init__(self, parts: Parts, closing: ExitStack, together: bool, may_deal: bool) -> None:
+    def __init__(self, parts: Parts, closing: ExitStack, together: bool, may_deal: bool, longest: float) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
         super().__init__(parts, closing, together, remedy)
         self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_deal else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
+        self._longest = longest
         self._has_ended = False  # by `max_steps`, on all ranks
         self._began, self._waited = time.monotonic(), 0.0  # start of the epoch; seconds of waiting for other ranks
         for what in parts.intervals.acts:
@@ -132,13 +135,22 @@ class UnequalShares(_Way):
         if self._all_are_last:
             # a rank whose epoch ended early may have started this action at the same count
             again = done is not None and (done.batches, done.steps) == (here.batches, here.steps)
-            return self._ask(what, here if own() and not again else None) is not None
+            with changed(self._trainer, val_check_batch=1) if self._drops_validation(here.batches) else nullcontext():
+                is_due = own() and not again
+            return self._ask(what, here if is_due else None) is not None
         if self.together:
             return own() and self._ask(what, here) is not None
         is_first = done is None or (here.batches > done.batches if what == VALIDATION else here.steps > done.steps)
         if own() and is_first:
             self._wanted.setdefault(what, here)
         return False
+
+    def _drops_validation(self, batches: int) -> bool:
+        """Whether the first rank has ended the epoch after ``batches``, before the epoch's last validation."""
+        every = self._trainer.val_check_batch
+        if not (self._parts.ends_first and every and counts.validates_by_fraction(self._trainer)):
+            return False
+        return batches // every < self._longest // every
 
     def end_batch(self, end: Callable[[], None]) -> None:
         """Call Lightning's ``end``. With an own pace, start the actions that are due, and join those of others."""

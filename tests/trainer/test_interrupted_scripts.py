@@ -1,0 +1,121 @@
+"""Scripts that are preempted, killed or stuck at an awkward moment."""
+
+import ctypes
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+
+import pytest
+import torch
+from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, spike
+from helpers.own_nodes import logs_of, run_nodes
+from helpers.waiting import LIMIT, SOON
+from lightning.pytorch.callbacks import EMAWeightAveraging
+
+from lightning_gossip.host.signals import Signals
+
+pytestmark = [pytest.mark.forks, pytest.mark.faults]
+
+
+@pytest.mark.cases("exit 0-setup")
+@pytest.mark.parametrize("hook", ["setup", "on_train_start"])
+@pytest.mark.parametrize(
+    "handler", [lambda *_: sys.exit(0), lambda *_: sys.exit(1), spike], ids=["exit 0", "exit 1", "raise"]
+)
+def test_last_resumes_where_the_scripts_own_handler_has_ended_it(tmp_path, handler, hook):
+    install = at(0, lambda _: signal.signal(signal.SIGTERM, handler), hook)
+    run_nodes(tmp_path, "ab", fitting(install, at(STEPS + 3, preempt)))
+    assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
+    assert [rank["first"] for rank in run_nodes(tmp_path, "ab", fitting())] == [STEPS + 3] * 2
+
+
+class WithMissingValues(Normalized):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("running_mean", torch.full((2,), torch.nan))
+        self.register_buffer("recalls", torch.zeros(2))
+
+    def on_train_batch_end(self, *_):
+        self.running_mean[0] = 1.0
+        self.recalls.copy_(torch.tensor([1.0, 0.0]) / torch.tensor([2.0, 0.0]))
+
+
+def test_buffers_with_missing_values_train_and_are_saved(tmp_path):
+    run_nodes(tmp_path, "ab", fitting(at(3, preempt), module=WithMissingValues))
+    assert len(emergencies(tmp_path)) == 2
+    for rank in run_nodes(tmp_path, "ab", fitting(module=WithMissingValues)):
+        assert rank["first"] == 3
+        assert rank["state"]["running_mean"].isnan().tolist() == [False, True]
+
+
+@pytest.mark.cases("2-1.0-elastic")
+@pytest.mark.parametrize("scheme", ["elastic", "diloco, delay", "local sgd, auto", "downpour"])
+@pytest.mark.parametrize(("epochs", "interval"), [(1, 1.0), (2, 1.0), (1.5, 0.5), (2, 0.5)])
+def test_a_resumed_run_makes_up_for_the_interrupted_validation(tmp_path, scheme, epochs, interval):
+    def run(*faults):
+        options = {
+            "scheme": scheme,
+            "val_check_interval": interval,
+            "saving": {"monitor": "val_loss", "save_top_k": -1},
+        }
+        return run_nodes(tmp_path, "ab", fitting(EMAWeightAveraging(decay=0.5), *faults, **options))
+
+    def die(trainer):
+        trainer.strategy.running.membership.report_lost(1, "killed")  # as a launcher would
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    assert run(at(int(epochs * STEPS), die, "on_validation_batch_start", ranks=(1,))) == [None, None]
+    first, _ = run()
+    every, saved = int(interval * STEPS), tmp_path / "a" / "saved"
+    names = [f"epoch={(step - 1) // STEPS}-step={step}.ckpt" for step in range(every, 2 * STEPS + 1, every)]
+    assert {file.name for file in saved.glob("epoch*.ckpt")} == set(names)
+    assert first["first"] == epochs * STEPS
+    averaged = torch.load(saved / names[-1])["state_dict"]
+    torch.testing.assert_close(first["state"]["layer.1.weight"], averaged["layer.1.weight"])
+
+
+@pytest.mark.cases("limit")
+@pytest.mark.parametrize("end", ["Ctrl-C", "limit"])
+def test_a_rank_that_hangs_in_native_code_while_it_saves_can_be_ended(tmp_path, monkeypatch, end):
+    def press_twice():
+        for _ in range(2):
+            time.sleep(2)
+            (tmp_path / "alive").write_text(str(_))
+            os.kill(os.getpid(), signal.SIGINT)
+
+    def hang(_):
+        if end == "Ctrl-C":
+            threading.Thread(target=press_twice).start()
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        ctypes.CDLL(None).sleep(int(2 * LIMIT))
+
+    if end == "limit":
+        shield = Signals.shield
+        monkeypatch.setattr(Signals, "shield", lambda self, *limit: shield(self, *(0.5 for _ in limit)))
+    run_nodes(tmp_path, "ab", fitting(at(3, spike), at(3, hang, "on_save_checkpoint")))
+    assert ("pressed again" if end == "Ctrl-C" else "within 0.5 s") in logs_of(tmp_path, 0)
+    assert end == "limit" or (tmp_path / "alive").read_text() == "1"
+
+
+@pytest.mark.cases("2")
+@pytest.mark.parametrize("size", [2, 5])
+def test_the_ranks_of_a_preempted_replica_leave_ddps_all_reduce(tmp_path, size):
+    in_step, stopped = multiprocessing.Barrier(size), multiprocessing.Barrier(2 * size)
+
+    def preempt_later(_):
+        in_step.wait(LIMIT)
+        preempt()
+
+    waiting = at(3, lambda _: in_step.wait(LIMIT), "on_train_batch_start", range(size, 2 * size - 1))
+    train = fitting(waiting, at(3, preempt_later, ranks=(2 * size - 1,)), options={"replica_size": size})
+
+    def body(rank):
+        with pytest.raises(SystemExit):
+            train(rank)
+        return stopped.wait(2 * SOON)  # an exit would close gloo's connections, but not NCCL's
+
+    assert None not in run_nodes(tmp_path, "a" * size + "b" * size, body)
+    assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
