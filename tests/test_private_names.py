@@ -41,7 +41,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_model_train
-        _on_evaluation_start
+        _has_run _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
@@ -97,7 +97,7 @@ SINCE = {"_original_sigterm_handler": (5, 0)}
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
-    _backward_hooks _modules _post_accumulate_grad_hooks
+    _abort_process_group _backward_hooks _modules _post_accumulate_grad_hooks
     _defaults _sync_dist _update_count
     _getframe _make _replace
     _directory _is_shipping _membership _replaced _run _save_emergency_with

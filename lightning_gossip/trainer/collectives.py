@@ -56,12 +56,22 @@ def reduce(strategy: RunStrategy, group: Any | None, reduce_op: ReduceOp | str |
     over, trainer = partial(DDPStrategy.reduce, strategy), strategy.trainer
     if (run := strategy.current_run) is not None and group is None:
         if run.ranks is not None and strategy.options.evaluate == "replica" and trainer and trainer.evaluating:
-            return over(tensor.clone(), run.ranks.group, reduce_op)
+            in_replica = _reduce_on_gloo if run.membership.elastic else over
+            return in_replica(tensor.clone(), run.ranks.group, reduce_op)
         _note(strategy, "reduce")
         numbers = run.membership.plain_values(tensor.item() if is_number(tensor, reduce_op) else None, "reduce")
         if numbers and None not in numbers:
             return reduced(numbers, tensor, str(reduce_op))
     return strategy.collective("reduce", lambda: over(tensor.clone(), group, reduce_op))
+
+
+def _reduce_on_gloo(tensor: Tensor, group: dist.ProcessGroup, reduce_op: Any) -> Tensor:
+    """Reduce over a group that torch has not registered, whose backend Lightning would fail to look up."""
+    name = reduce_op.upper() if isinstance(reduce_op, str) else ""
+    is_mean = name in ("MEAN", "AVG")
+    op = dist.ReduceOp.SUM if is_mean or reduce_op is None else getattr(dist.ReduceOp, name) if name else reduce_op
+    dist.all_reduce(tensor, op, group)
+    return tensor.copy_(tensor / group.size()) if is_mean else tensor
 
 
 def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_grads: bool) -> Tensor:

@@ -64,12 +64,14 @@ class InFloat32(Linear):
 
 
 @pytest.mark.cases("50")
-@pytest.mark.parametrize("period", [50, 200])
-def test_a_healed_rank_has_gradients_again_in_fp16(tmp_path, period):
+@pytest.mark.parametrize(
+    ("period", "step"), [(50, 10), (200, 10), (50, 0)], ids=["50", "200", "before the first update"]
+)
+def test_a_healed_rank_has_gradients_again_in_fp16(tmp_path, period, step):
     def note(trainer, module, optimizer):
         weight = module.layer[0].weight
         recorded(module).setdefault("gradients", []).append(float(weight.grad.norm()))
-        if (trainer.global_rank, trainer.global_step) == (1, 2):
+        if (trainer.global_rank, trainer.global_step) == (1, step):
             weight.data[0, 0] = torch.nan
 
     strategy = strategy_of("local sgd", period=period, nonfinite="heal")

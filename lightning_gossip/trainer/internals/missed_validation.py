@@ -56,7 +56,9 @@ def make_up(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) 
     """Validate and save under the epoch and step of the interruption; called on all ranks before the first batch."""
     loop, back = trainer.fit_loop.epoch_loop, int(missed["epoch_end"])
     known = trainer._logger_connector._callback_metrics
-    known.update({name: torch.tensor(value) for name, value in missed["metrics"].items()})
+    known.update(
+        {name: torch.tensor(value, device=trainer.strategy.root_device) for name, value in missed["metrics"].items()}
+    )
     with (
         changed(trainer.fit_loop.epoch_progress.current, completed=trainer.current_epoch - back),
         changed(loop, _batches_that_stepped=loop._batches_that_stepped - back),
