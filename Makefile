@@ -9,6 +9,8 @@ PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
 IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 MINUTES ?= 60
+RELEASES ?= d54d8055 a7c8162e
+SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
 TABLE ?= mnist-short
@@ -24,7 +26,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis test test-quick test-long test-gpu test-wine soak test-oldest lint types docs build clean
+.PHONY: help demo demo-faults thesis test test-quick test-long test-compat test-gpu test-wine soak test-oldest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -47,6 +49,9 @@ test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 
 test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on 2 cores)
 	$(BIN)/python -m pytest --long $(IN_ORDER)
+
+test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between RELEASES and the checkout
+	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW))
 
 # The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
 test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs

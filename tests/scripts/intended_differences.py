@@ -1,0 +1,95 @@
+"""The differences between releases that `make test-compat` accepts."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Change:
+    """It counts between two releases if only the later one has the words ``changelog`` in its changelog.
+
+    ``lines`` matches the start of the differences that it causes in the scripts that it ``affects``. The fix of a
+    regression counts only against the releases from ``since`` on: it must restore what the earlier ones did.
+    """
+
+    changelog: str
+    affects: Callable
+    lines: str
+    since: str = "0.2.0"
+
+    def explains(self, script, line):
+        return bool(self.affects(script) and re.match(self.lines, line))
+
+
+def has_uneven_rounds(script):
+    return script["uneven_shards"] and script.is_synchronous and "Gossip" not in script.kind
+
+
+def swaps_while_others_train(script):
+    return has_uneven_rounds(script) and script.is_loop and script["ema"] and not script["waits_for_all"]
+
+
+RESULTS = r".(weights|exchanges)"
+RESUME = rf"{RESULTS}|.(first step|validation|file|emergency checkpoint|warning: (Resuming from|No checkpoint is))"
+FAILED_BEFORE = r"-|\+(?!error|learned: False|.* hangs)"
+
+INTENDED = [
+    # 0.6.0
+    Change("After an exception on any rank, pass its path", lambda s: s["interruption"] == "exception", RESUME),
+    Change(
+        "takes part in the remaining rounds of LocalSGD and DiLoCo",
+        lambda s: has_uneven_rounds(s) and not swaps_while_others_train(s),
+        rf"{RESULTS}|-warning: the all-reduce",
+    ),
+    Change("where it overshoots", lambda s: s["orthogonalize"], ".weights"),
+    Change(
+        "Emergency checkpoints keep the outer momentum",
+        lambda s: s["interruption"] and ("DiLoCo" in s.kind or s["outer_momentum"]),
+        ".weights",
+    ),
+    Change(
+        "no longer saves the weights and their `WeightAveraging` average swapped",
+        lambda s: s["interruption"] == "in validation" and s["ema"] and not s.is_loop,
+        ".weights",
+    ),
+    Change("A replica with NaN or infinite weights", lambda s: s["nan_buffer"] == "later", r"\+warning: Buffer"),
+    # after 0.6.0
+    Change(
+        "weights that were swapped in for an evaluation",
+        swaps_while_others_train,
+        rf"{RESULTS}|\+warning: the all-reduce",
+        since="0.6.0",
+    ),
+    Change("skipped as in 0.5.0, with a warning", swaps_while_others_train, r"\+warning: Rank N has run out of data"),
+    Change("an epoch that ends early is validated", lambda s: s["epoch_ends"] and s["uneven_shards"], FAILED_BEFORE),
+    Change(
+        "makes up for the interrupted validation",
+        lambda s: s["interruption"] == "in validation" and not s.is_loop,
+        rf"{RESULTS}|\+(first step|validation)|.file|\+warning: Buffer",
+    ),
+    Change(
+        "after the script's own SIGTERM handler", lambda s: s["interruption"] == "own handler", RESUME, since="0.6.0"
+    ),
+    Change(
+        "NaN in a buffer other than BatchNorm's",
+        lambda s: s["nan_buffer"] == "from the start",
+        FAILED_BEFORE,
+        since="0.6.0",
+    ),
+    Change(
+        "nor prevents its emergency checkpoint", lambda s: s["nan_buffer"] and s["interruption"], RESUME, since="0.6.0"
+    ),
+    Change(
+        "`replica_size` and `min_replicas` together",
+        lambda s: s["evaluate"] and s["replica_size"] and s["min_replicas"],
+        FAILED_BEFORE,
+    ),
+    Change(
+        "when all ranks call `sys.exit(0)`",
+        lambda s: s["start_method"] and s["interruption"] == "own handler",
+        FAILED_BEFORE,
+    ),
+    Change("Quantization noise in a warm-up", lambda s: s["warms_up"], "-warning: Another replica's update"),
+    Change("that `WeightAveraging` loads at the end", lambda s: s["orthogonalize"] and s["ema"], "-warning: Parameter"),
+]
