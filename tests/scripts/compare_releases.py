@@ -17,7 +17,7 @@ from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 
-from intended_differences import INTENDED
+from intended_differences import INTENDED, varies_between_runs
 from script_options import ARGUMENTS, draw
 
 HERE = Path(__file__).resolve().parent
@@ -84,7 +84,7 @@ def compare(old, new, seeds):
     between = [change for change in between if f"## [{change.since}]" in before]
     scripts, same, failed = [for_release(draw(seed), old) for seed in seeds], 0, 0
     for seed, script, *observed in zip(seeds, scripts, observe(old, scripts), observe(new, scripts), strict=True):
-        lines = differences(*observed)
+        lines = [line for line in differences(*observed) if not varies_between_runs(script, line)]
         same += not lines
         if unlisted := [line for line in lines if not any(change.explains(script, line) for change in between)]:
             failed += 1

@@ -22,6 +22,15 @@ class Change:
         return bool(self.affects(script) and re.match(self.lines, line))
 
 
+def varies_between_runs(script, line):
+    """Whether this difference also occurs between two runs of one release."""
+    # DDP does not average a layer that is unfrozen later, and either rank of a node may write its emergency checkpoint
+    siblings_differ = script["replica_size"] and script["unfreezes"] and not script.is_loop
+    if siblings_differ and script["interruption"] not in (None, "exception") and line[1:].startswith("weights"):
+        return True
+    return bool(re.match(r".file: [bc]/.*/metadata.json", line))  # all nodes have one host name here
+
+
 def has_uneven_rounds(script):
     return script["uneven_shards"] and script.is_synchronous and "Gossip" not in script.kind
 
@@ -31,7 +40,9 @@ def swaps_while_others_train(script):
 
 
 RESULTS = r".(weights|exchanges)"
-RESUME = rf"{RESULTS}|.(first step|validation|file|emergency checkpoint|warning: (Resuming from|No checkpoint is))"
+RESUME = (
+    rf"{RESULTS}|.(first step|validation|file|emergency checkpoint|warning: (Resuming from|No checkpoint is|Parameter))"
+)
 FAILED_BEFORE = r"-|\+(?!error|learned: False|.* hangs)"
 
 INTENDED = [
@@ -54,6 +65,7 @@ INTENDED = [
         ".weights",
     ),
     Change("A replica with NaN or infinite weights", lambda s: s["nan_buffer"] == "later", r"\+warning: Buffer"),
+    Change("only if it is consistent and ahead", lambda s: s["interruption"] and s["server_optimizer"], RESUME),
     # after 0.6.0
     Change(
         "weights that were swapped in for an evaluation",
@@ -90,6 +102,7 @@ INTENDED = [
         lambda s: s["start_method"] and s["interruption"] == "own handler",
         FAILED_BEFORE,
     ),
+    Change("no longer deadlocks", lambda s: s["epoch_ends"] and s["replica_size"], FAILED_BEFORE),
     Change("Quantization noise in a warm-up", lambda s: s["warms_up"], "-warning: Another replica's update"),
     Change("that `WeightAveraging` loads at the end", lambda s: s["orthogonalize"] and s["ema"], "-warning: Parameter"),
 ]

@@ -148,11 +148,14 @@ def check_checkpoints(script, outcome, folder):
 def check_resume(script, whole, stopped, resumed):
     if not stopped.of("interrupted"):
         pytest.fail(f"the script has ended before its interruption: {stopped.errors}")
-    check_training(script, resumed, ["has a newer checkpoint"])
+    is_rounded = script["precision"] == "64-true"  # Lightning loads the weights before it converts them, as in DDP
+    check_training(script, resumed, ["has a newer checkpoint", *["was changed between two steps"] * is_rounded])
     if script["interruption"] == "exception":
         assert any(SPIKE in text for text in stopped.errors + stopped.warnings), stopped.errors
         # with `val_check_interval` or `check_val_every_n_epoch`, Lightning saves before the end of the epoch
-        if script.is_deterministic and not (script["val_check_interval"] or script["check_val_every_n_epoch"]):
+        if script.is_deterministic and not (
+            is_rounded or script["val_check_interval"] or script["check_val_every_n_epoch"]
+        ):
             assert resumed.of("ended", 0)[0]["weights"] == whole.of("ended", 0)[0]["weights"]
     elif not (script["start_method"] or script["server_optimizer"]):  # these prefer the regular checkpoint
         assert any("last-emergency" in file for file in stopped.files), stopped.warnings
