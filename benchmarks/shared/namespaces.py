@@ -24,7 +24,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any
@@ -181,6 +182,14 @@ class Network:
         """Move this process, a fork of the network's owner, into the namespace of ``rank``."""
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
+        self._move_thread(rank)
+
+    def call(self, rank: int, function: Callable[[], Any]) -> Any:
+        """Call ``function`` in the namespace of ``rank``, where the threads and sockets that it creates stay."""
+        with ThreadPoolExecutor(1, initializer=lambda: self._move_thread(rank)) as thread:
+            return thread.submit(function).result()
+
+    def _move_thread(self, rank: int) -> None:
         with open(f"/run/netns/{self._of(rank)}") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
                 raise NetworkUnavailable(f"cannot enter a namespace: {os.strerror(ctypes.get_errno())}")

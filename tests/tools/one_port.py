@@ -23,11 +23,14 @@ from lightning_gossip import __version__
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.run import launcher, relay
 from lightning_gossip.tools.run.keys import context_of
+from lightning_gossip.tools.run.resume_protocol import StreamState
 
 JOIN, SECRET = "LIGHTNING_GOSSIP_JOIN", "5f1d7c0a9b3e4d6f8a2c1e0b7d9f3a64"
 PROGRAMS = Path(__file__).parents[1] / "programs"
 PLAIN, FIT = PROGRAMS / "plain_rank.py", PROGRAMS / "one_port_fit.py"
 STAGED, GATED = PROGRAMS / "staged_rank.py", PROGRAMS / "gated_fit.py"
+IMPATIENT = ("--timeout", 8)  # not a hang guard
+"""For tests that kill a launcher: the others take that for an outage, and wait for so long."""
 
 LOOP = """
 import torch, torch.distributed as dist
@@ -191,6 +194,20 @@ class Member:
 def send(line, *words):
     line.write(json.dumps(words).encode() + b"\n")
     line.flush()
+
+
+def exchange(line, data, count):
+    """Send ``data`` in a new session, and return ``count`` bytes of the answer, or all up to its end."""
+    (state := StreamState()).connect()
+    if data:
+        state.send(data)
+    answer = b""
+    with suppress(OSError):
+        line.write(state.take_outgoing())
+        line.flush()
+        while len(answer) < count and not state.peer_has_closed and (arrived := line.read1()):
+            answer += b"".join(state.receive(arrived))
+    return answer
 
 
 def runs(pid):

@@ -119,7 +119,7 @@ def readme_lines():
 
 def lose_node_0(first, second, lead, join):
     """Train until halfway, then kill node 0 and delete its disk. Return the step and the path that node 1 prints."""
-    first.start(lead)
+    first.start(lead.replace(" run ", " run --timeout 20 ", 1))  # for so long, node 1 takes the kill for an outage
     secret, port = first.wait_for(lambda: re.search(r"JOIN=(\w+)@HOST:(\d+) ", first.output())).groups()
     second.start(join.replace("SECRET@HOST:29500", f"{secret}@127.0.0.1:{port}"), PAUSE_AT=str(HALFWAY))
     second.wait_for(lambda: (second.folder / "paused").exists() and (first.folder / "seen.json").exists())

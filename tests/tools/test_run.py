@@ -16,7 +16,7 @@ import pytest
 import torch
 from helpers.ports import free_port
 from helpers.waiting import LIMIT, until
-from one_port import FIT, JOIN, LOOP, PLAIN, SECRET, Member, launchers, runs, send
+from one_port import FIT, IMPATIENT, JOIN, LOOP, PLAIN, SECRET, Member, exchange, launchers, runs, send
 
 from lightning_gossip import __main__, __version__
 from lightning_gossip.host import addresses, forwarding, systems
@@ -107,12 +107,8 @@ def test_a_member_reaches_the_ports_of_the_run_and_no_other(run):
     (rank,) = run.ranks(1)
 
     def echo(port, data):
-        send(line := member.connect("call"), 0, port)
-        with suppress(ConnectionError, ssl.SSLError):
-            line.write(data)
-            line.flush()
-            return line.read(len(data))
-        return b""
+        send(line := member.connect("call"), 0, port, 1, str(port), 0, True)
+        return exchange(line, data, len(data))
 
     assert echo(rank["port"], data := os.urandom(300_000)) == data
     with socket.create_server(("127.0.0.1", 0)) as service:
@@ -132,8 +128,8 @@ def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
     offer, data = member.connect("offer"), os.urandom(300_000)
     with socket.create_connection(place, 15) as rank:
         rank.sendall(data)
-    assert json.loads(offer.readline()) == [port]
-    assert offer.read() == data, "also the last bytes before the end"
+    assert json.loads(offer.readline())[0] == port
+    assert exchange(offer, b"", len(data) + 1) == data, "also the last bytes before the end"
     member.publish([])
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(place, 15)
@@ -144,7 +140,8 @@ def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
 @pytest.mark.parametrize("machine", [0, 1])
 @pytest.mark.parametrize("ending", ["SIGINT", "SIGTERM", "SIGKILL", "failure"])
 def test_every_ending_ends_all_with_its_cause(run, machine, ending):
-    commands = [run.lead(PLAIN), run.join(PLAIN)]
+    program = (*IMPATIENT * (ending == "SIGKILL"), PLAIN)
+    commands = [run.lead(*program), run.join(*program)]
     pids = [pid for rank in run.ranks(2) for pid in rank["pids"]]
     if ending == "failure":
         (run.folder / f"fail_{machine}").touch()

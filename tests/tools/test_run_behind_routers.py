@@ -198,8 +198,7 @@ def test_with_min_replicas_a_machine_rejoins_after_each_fault(tmp_path):
             until(lambda: not homes.machines.processes(1), look=0.2)
             commands.append(homes.start(1, *program))
 
-        faults = [partial(homes.reconnect, 1, *how) for how in ((2, True), (9, False))]
-        faults += [partial(homes.cut, 1, 20), start_again]
+        faults = [partial(homes.cut, 1, 20), start_again]
         for count, fault in enumerate(faults, start=1):
             homes.await_steps(commands)
             fault()
@@ -227,16 +226,14 @@ def test_with_min_replicas_the_others_continue_until_ctrl_c(tmp_path):
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["reset", "silence"])
-def test_without_min_replicas_a_forgotten_connection_ends_all_with_one_line(tmp_path, is_silent):
+def test_without_min_replicas_a_run_continues_from_a_new_address(tmp_path, is_silent):
     with homes_of(2, tmp_path) as homes:
-        # not a hang guard
-        commands = homes.start_all(*["--timeout", 10] * is_silent, FIT, tmp_path, "LocalSGDStrategy(period='auto')")
+        commands = homes.start_all(FIT, tmp_path, "LocalSGDStrategy(period='auto')")
         homes.await_steps(commands)
         homes.reconnect(1, 9, is_silent)
-        for command in commands:
-            assert command.wait(LIMIT) == 1
-            assert re.match("the connection to machine . was lost", command.last_line())
-        assert commands[0].last_line().endswith("Set `min_replicas` to continue training after such a failure")
+        commands[1].await_text("the connections have resumed")
+        homes.await_steps(commands)
+        assert len(homes.results(commands)) == 2
         homes.await_no_process()
 
 

@@ -14,7 +14,7 @@ import torch
 from helpers.environments import LEAN
 from helpers.ports import free_port
 from helpers.waiting import LIMIT, until
-from one_port import GATED, JOIN, SECRET, STAGED, fork_here, launchers, runs
+from one_port import GATED, IMPATIENT, JOIN, SECRET, STAGED, fork_here, launchers, runs
 
 from lightning_gossip.__main__ import main
 from lightning_gossip.tools.run import ranks
@@ -75,7 +75,7 @@ def test_a_trainers_export_outlasts_the_failure_of_another_node(run):
 
 @pytest.mark.long
 def test_a_trainer_learns_of_a_lost_node_without_an_exchange(run):
-    program = (GATED, "lg.LocalSGDStrategy(period=5000)")
+    program = (*IMPATIENT, GATED, "lg.LocalSGDStrategy(period=5000)")
     leader, member = run.lead(*program), run.join(*program)
     run.await_files("train_0", "train_1")
     member.send(signal.SIGKILL)
@@ -127,7 +127,7 @@ def test_a_user_signal_reaches_the_ranks(run):
 
 def test_a_rank_finishes_saving_after_node_0_and_its_neighbour_are_gone(run):
     run.touch("hold_save_1")
-    leader, member = run.lead(STAGED), run.join("--ranks", 2, STAGED)
+    leader, member = run.lead(*IMPATIENT, STAGED), run.join("--ranks", 2, STAGED)
     run.await_files("train_1", "train_2")
     leader.send(signal.SIGKILL)
     until(lambda: not os.path.exists(f"/proc/{(run.folder / 'load_2').read_text()}"), look=0.05)

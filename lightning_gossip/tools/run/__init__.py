@@ -10,6 +10,9 @@ A launcher forwards ports with ``tunnels``, on a ``direct`` path if it has one. 
 in ``bootstrap`` with torchrun's ``environment``. The relay holds them at the ``startup`` barrier until all are ready.
 ``messages`` has what both send.
 
+The two launchers at the ends of a connection keep it in one of their ``sessions``, which resumes after a break.
+The relay only copies, so a session can move between a direct path and the relay.
+
 One TLS connection for each lets the system share the line as it does without a launcher: a heartbeat never waits behind
 a snapshot. SSH channels share one connection, and with asyncssh a byte costs twice the processor time.
 """

@@ -109,7 +109,7 @@ async def _attempt(job: Namespace, listener: socket.socket, tls: SSLContext, res
     """Run node 0 once. Each attempt has its own relay and store, so that ranks find nothing of the previous one."""
     relay = Relay(job, restart_count)
     spawn(relay.serve(listener, tls))
-    return await Launcher(job, partial(dial_within, relay.greet)).run()
+    return await Launcher(job, partial(dial_within, relay.greet), sessions=relay.sessions).run()
 
 
 def _join(job: Namespace, secret: str) -> Launcher:

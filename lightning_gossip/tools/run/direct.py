@@ -6,7 +6,7 @@ answers, it keeps a spare connection to it. A direct connection carries these me
 * ``direct`` with the names of both launchers, which the callee has ``accepted``. Private addresses repeat between
   sites, so an address may lead to another node of the run.
 * ``ready``, in both directions, when a rank needs the connection. Without an answer the caller uses the relay.
-* the port that the rank wants.
+* the port that the rank wants, and the opening of its session.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ class DirectPaths:
     Args:
         job: the arguments of this node.
         control: the connection to the relay. All direct connections are aborted with it.
+        own: the address from which this node reaches the relay.
         serve: reads a port from a connection, and carries the connection there.
 
     Raises:
         OSError: if it cannot listen.
     """
 
-    def __init__(self, job: Namespace, control: Stream, serve: Handler) -> None:
+    def __init__(self, job: Namespace, control: Stream, own: str, serve: Handler) -> None:
         self._job, self._control, self._serve = job, control, serve
         self._name = secrets.token_hex(4)
         self._peers: dict[int, _Peer] = {}
-        own = control.writer.get_extra_info("sockname")[0]
         listener = _listen(job.host or own, job.port, is_mapped=job.advertise is not None)
         host, port = listener.getsockname()[:2]
         spawn(admit(listener, self._greet, job.timeout, job.server_tls)).add_done_callback(lambda _: listener.close())
@@ -98,8 +98,16 @@ class DirectPaths:
         await until(lambda: all(peer.is_direct is not None for peer in self._peers.values()), 2 * HANDSHAKE)
         return [node for node, peer in self._peers.items() if peer.is_direct]
 
-    async def connect(self, node: int) -> Stream | None:
+    async def connect(self, node: int, resumes: bool = False) -> Stream | None:
         """Return a connection on which to name a port of ``node``; None if the relay must carry it."""
+        if resumes and (peer := self._peers.get(node)) is not None and peer.is_direct:
+            # the spare connection has probably broken too, and so may the whole path
+            _discard(peer.spare)
+            peer.spare = spawn(self._open(peer))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PATIENCE):
+                    return await self.connect(node)
+            return None
         if (peer := self._peers.get(node)) is None:
             return None
         await until(lambda: peer.is_direct is not None, peer.tried_at + _PATIENCE - time.monotonic())
@@ -169,6 +177,11 @@ class DirectPaths:
     def _attach(self, line: Stream, peer: _Peer) -> None:
         peer.streams.add(line)
         self._control.dependents.add(line)
+
+
+def _discard(opening: asyncio.Task[Stream | None]) -> None:
+    if not opening.cancel() and not opening.cancelled() and (line := opening.result()):
+        line.abort()
 
 
 def _listen(host: str, port: int, is_mapped: bool) -> socket.socket:

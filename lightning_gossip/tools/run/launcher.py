@@ -17,7 +17,8 @@ from lightning_gossip.host import forwarding
 from lightning_gossip.tools.run.direct import DirectPaths
 from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, tell
 from lightning_gossip.tools.run.ranks import GRACE, LocalRanks, Rank
-from lightning_gossip.tools.run.streams import Stream, is_refusal, spawn, until
+from lightning_gossip.tools.run.sessions import RETRY, Opening, Session, Sessions
+from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, is_refusal, spawn, stream_pair, until
 from lightning_gossip.tools.run.tunnels import Tunnels, nodes_on_this_host, ports_at
 
 LOST = "the connection to machine 0 was lost"
@@ -39,17 +40,26 @@ class Launcher:
         job: the arguments of this node.
         connect: returns a new connection to the relay.
         before: this node's previous launcher, if the node rejoins.
+        sessions: on node 0, those of the relay. The connection to a relay in the same process cannot break.
 
     Attributes:
         cause: why the run has ended for this node; empty while it has not, and after a success.
         signal: the first one that this process has received; else 0.
     """
 
-    def __init__(self, job: Namespace, connect: Callable[[], Awaitable[Stream]], before: Launcher | None = None):
+    def __init__(
+        self,
+        job: Namespace,
+        connect: Callable[[], Awaitable[Stream]],
+        before: Launcher | None = None,
+        sessions: Sessions | None = None,
+    ):
         self._job, self._dial, self._is_back = job, connect, before is not None
         self._token: str = before._token if before else secrets.token_hex(8)
         self.cause, self.signal = "", 0
         self._state, self._ranks = State(), LocalRanks(job)
+        self._sessions, self._is_remote = sessions or Sessions(job.timeout), sessions is None
+        self._session: Session | None = None  # carries the control connection
         self._tunnels: Tunnels | None = None
         self._ports: dict[int, list[int]] = {}  # by node
         self._opened = -math.inf  # the last request for ports that all nodes have fulfilled
@@ -76,7 +86,8 @@ class Launcher:
         return self
 
     async def _take_part(self) -> None:
-        self._control = await self._reach()
+        line = await self._reach()
+        self._control = await self._open_session(line) if self._is_remote else line
         self._ask_to_join(self._control)
         following, has_succeeded = spawn(self._follow()), False
         await until(lambda: self._state.sizes or self.cause)  # the relay limits this wait
@@ -125,6 +136,26 @@ class Launcher:
                 has_told = True
             await asyncio.sleep(1)
 
+    async def _open_session(self, first: Stream) -> Stream:
+        """Return a control connection that begins on the line ``first``, and resumes after a break."""
+
+        async def dial(opening: Opening) -> Stream:
+            line = await self._dial() if opening.attempt else first
+            line.say("join", self._job.version, opening, socket.gethostname())
+            match await line.hear(HANDSHAKE):
+                case ["accepted"]:
+                    return line
+                case ["end", cause]:
+                    carried.say("end", cause)
+            line.abort()
+            raise ConnectionError
+
+        self._own_address = first.writer.get_extra_info("sockname")[0]
+        control, carried = await stream_pair()
+        self._session = self._sessions.open(carried, 0, dial)
+        self._session.is_dispensable = lambda: self.cause or (self._tunnels and self._state.tolerates_failures)
+        return control
+
     def _ask_to_join(self, stream: Stream) -> None:
         stream.say("join", self._job.version, self._token, self._job.ranks, socket.gethostname())
 
@@ -147,6 +178,8 @@ class Launcher:
                         await self._adopt(State(*fields))
                     case ["opened", request]:
                         self._opened = max(self._opened, request)
+                    case ["dial", ticket] if self._tunnels is not None:
+                        spawn(self._tunnels.offer_once(ticket))
                     case ["end", last]:
                         break
                     case _:
@@ -155,7 +188,10 @@ class Launcher:
         finally:
             self._end(last)
             self._control.abort()
+            if self._session is not None:
+                self._session.end()
             if self._tunnels is not None:
+                self._tunnels.disconnect(range(len(self._state.sizes)))
                 await self._tunnels.mirror({})
 
     async def _adopt(self, state: State) -> None:
@@ -164,11 +200,14 @@ class Launcher:
             loop, name = asyncio.get_running_loop(), forwarding.launcher_at(state.address)
             server = await loop.create_unix_server(lambda: Stream(self._answer).protocol, name)
             spawn(server.serve_forever())  # so that it closes with the event loop
-            self._tunnels = Tunnels(state, self._control, lambda kind: self._connect(kind, state.node), self._publish)
+            self._tunnels = Tunnels(state, self._sessions, lambda kind: self._connect(kind, state.node), self._publish)
+            if self._session is not None:
+                self._session.on_resume = self._tunnels.renew_spares
             if self._job.direct and state.node:  # connections to node 0 end at the relay anyway
-                self._tunnels.direct = DirectPaths(self._job, self._control, self._tunnels.answer)
+                self._tunnels.direct = DirectPaths(self._job, self._control, self._own_address, self._tunnels.answer)
         if self._tunnels.direct is not None:
             self._tunnels.direct.update(dict(state.listeners))
+        self._tunnels.disconnect(dict(state.departures))
         self._ports.update(state.ports)
         await self._tunnels.mirror(self._ports)
         self._control.say("seen", state.sent)
@@ -182,12 +221,14 @@ class Launcher:
     async def _connect(self, kind: str, node: int) -> Stream:
         """Return a further connection that the relay has accepted."""
         while not self._control.is_closed():
-            with suppress(OSError):
-                self._control.dependents.add(stream := await self._dial())
-                stream.say(kind, node, self._token)
-                if await stream.hear():
-                    return stream
-            await asyncio.sleep(1)
+            if self._session is None or self._session.is_connected:  # in an outage, only that one keeps dialing
+                with suppress(OSError):
+                    self._control.dependents.add(stream := await self._dial())
+                    stream.say(kind, node, self._token)
+                    if await stream.hear(HANDSHAKE):
+                        return stream
+                    stream.abort()
+            await asyncio.sleep(RETRY)
         raise asyncio.CancelledError
 
     async def _publish(self, lost_after: float = 0) -> None:

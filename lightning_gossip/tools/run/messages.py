@@ -49,6 +49,7 @@ class State(NamedTuple):
         restarts_all: whether all nodes start again after a failure.
         cause: why the run has ended early; else empty.
         listeners: pairs of a node and its launcher's name and addresses for ``--direct``; likewise only changes.
+        departures: pairs of a node and how many launchers have left its place; likewise only changes.
     """
 
     network: str = ""
@@ -68,6 +69,7 @@ class State(NamedTuple):
     restarts_all: bool = False
     cause: str = ""
     listeners: Sequence[tuple[int, list[Any]]] = ()
+    departures: Sequence[tuple[int, int]] = ()
 
     @property
     def address(self) -> str:

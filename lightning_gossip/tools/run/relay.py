@@ -6,8 +6,11 @@ A launcher begins each connection with one of these messages:
   the launcher confirms as ``seen``. The launcher sends its ``ports``, which are ``opened`` when all have seen them; the
   status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; and that
   it has ``left``. It may also send its addresses for ``direct`` connections. The relay's last word is ``end``.
-* ``call``: a connection on which it will name a machine and a port.
-* ``offer``: a connection on which the relay will name one of its ports.
+  Launchers of other nodes send all this within a session, for which ``join`` has an opening in place of the token.
+* ``call``: a connection on which it will name a machine, and then say what the relay passes on to that machine.
+* ``offer``: a connection on which the relay will pass on a call.
+* ``recall``: a call that resumes a session. The waiting offers may have broken unnoticed too, so the relay asks that
+  machine to ``dial`` a new connection, which begins with the ticket of that request.
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ import asyncio
 import secrets
 import time
 from argparse import Namespace
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from socket import socket
@@ -25,8 +29,9 @@ from typing import Any
 
 from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, ranks_of, tell
+from lightning_gossip.tools.run.sessions import Opening, Session, Sessions
 from lightning_gossip.tools.run.startup import StartBarrier, StartFailed
-from lightning_gossip.tools.run.streams import Stream, admit, spawn, splice, until
+from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, admit, dial_within, spawn, splice, until
 
 
 @dataclass
@@ -36,6 +41,8 @@ class _Machine:
     token: str
     host: str
     control: Stream
+    session: Session | None = None  # carries `control`
+    address: str = ""  # from which it has connected
     offers: deque[Stream] = field(default_factory=deque)
     seen: float = 0  # when the last state that it has confirmed was sent
     known: dict[str, dict[int, Any]] = field(default_factory=dict)
@@ -44,6 +51,11 @@ class _Machine:
         """Return the entries that have changed since the last call. Whole tables would take quadratic traffic."""
         known, self.known[name] = self.known.get(name, {}), dict(table)
         return [(node, entry) for node, entry in table.items() if known.get(node) != entry]
+
+    def drop_offers(self) -> None:
+        """Close the waiting offers, which may have broken together with the control connection."""
+        while self.offers:
+            self.offers.pop().abort()
 
     def has_offer(self) -> bool:
         """Whether the first of the offers is usable; a proxy may have closed idle connections."""
@@ -61,6 +73,10 @@ class Relay:
         self._machines: dict[int, _Machine] = {}
         self._sizes, self._ports = [0] * job.machines, {0: [self._store.port]}
         self._listeners: dict[int, list[Any]] = {}
+        self._departures: Counter[int] = Counter()
+        self._tickets: dict[str, asyncio.Future[Stream]] = {}
+        self.sessions = Sessions(job.timeout)
+        self._leaving: list[Session] = []
         self._has_begun = self._has_own_left = False
         self._cause, self._lost_after = "", 0.0  # the strategy's, once a rank has said that it has `min_replicas`
         self._admitting: asyncio.Task[None] | None = None
@@ -79,16 +95,19 @@ class Relay:
                     late = f"only {len(self._machines)} of {job.machines} machines have joined within {job.wait:g} s"
                     self._stop(f"{late}. Check that the others reach TCP port {job.port} here, or raise `--wait`")
                 self._update()
+            await until(lambda: all(session.task.done() for session in self._leaving), PATIENCE)
             self._dismiss(0)
         finally:
             for machine in self._machines.values():  # this process may live on, for a restart
                 machine.control.abort()
 
-    async def greet(self, stream: Stream) -> None:
-        """Serve a connection whose other end has proved the secret."""
+    async def greet(self, stream: Stream, session: Session | None = None, address: str = "") -> None:
+        """Serve a connection whose other end has proved the secret, or one that ``session`` carries."""
         match await stream.hear(self._job.timeout):
+            case ["join", self._job.version, [name, attempt, is_new], _]:
+                return self._accept_session(stream, Opening(name, attempt, is_new))
             case ["join", self._job.version, token, ranks, host]:
-                await self._follow(_Machine(token, host, stream), ranks)
+                await self._follow(_Machine(token, host, stream, session, address), ranks)
             case ["join", version, *_, host]:
                 tell(text := f"{host} has lightning-gossip {version}, machine 0 {self._job.version}. Install the same")
                 stream.say("end", text)
@@ -97,12 +116,37 @@ class Relay:
                 stream.say("accepted")
                 if kind == "offer":
                     return machine.offers.append(stream)
-                if (call := await stream.hear()) and (callee := self._machines.get(call[0])):
-                    await until(lambda: callee.has_offer() or callee.control.is_closed(), self._job.timeout, 0.005)
-                    if callee.offers:
-                        (offer := callee.offers.popleft()).say(call[1])
-                        await splice(stream, offer)
+                if (ticket := self._tickets.pop(kind, None)) is not None:
+                    return ticket.set_result(stream)
+                if kind in ("call", "recall"):
+                    await self._pass_on(stream, self._waiting_offer if kind == "call" else self._new_offer)
         return stream.close()
+
+    def _accept_session(self, line: Stream, opening: Opening) -> None:
+        address = (line.writer.get_extra_info("peername") or [""])[0].removeprefix("::ffff:")
+
+        async def greet(control: Stream) -> None:
+            await self.greet(control, session, address)
+
+        line.say("accepted")
+        session = self.sessions.accept(line, opening, lambda: dial_within(greet))
+
+    async def _pass_on(self, caller: Stream, offer_of: Callable[[_Machine], Awaitable[Stream | None]]) -> None:
+        call = await caller.hear()
+        if call and (callee := self._machines.get(call[0])) and (offer := await offer_of(callee)):
+            offer.say(*call[1:])
+            await splice(caller, offer)
+
+    async def _waiting_offer(self, callee: _Machine) -> Stream | None:
+        await until(lambda: callee.has_offer() or callee.control.is_closed(), HANDSHAKE, 0.005)
+        return callee.offers.popleft() if callee.offers else None
+
+    async def _new_offer(self, callee: _Machine) -> Stream | None:
+        callee.control.say("dial", ticket := secrets.token_hex(8))
+        offer = self._tickets[ticket] = asyncio.get_running_loop().create_future()
+        await asyncio.wait([offer], timeout=HANDSHAKE)
+        self._tickets.pop(ticket, None)
+        return offer.result() if offer.done() else None
 
     async def _follow(self, machine: _Machine, ranks: int) -> None:
         """Give a machine a place, and answer it until it leaves."""
@@ -112,6 +156,9 @@ class Relay:
         if self._cause or number is None:
             return control.say("end", self._cause or self._why_no_place(ranks))
         self._machines[number], self._sizes[number] = machine, ranks
+        if (session := machine.session) is not None:
+            session.node, session.on_resume = number, machine.drop_offers
+            session.is_dispensable = lambda: self._cause or self._spares_machines()
         count = f"{len(self._machines)} of {len(self._sizes)}"
         news = f"machine {number} ({machine.host}, {ranks} rank(s)) has joined, {count}"
         if not self._has_begun and len(self._machines) >= (self._job.min_machines or self._job.machines):
@@ -129,7 +176,7 @@ class Relay:
                     self._ports[number], self._lost_after = ports, max(self._lost_after, lost_after)
                     spawn(self._confirm(machine, request))
                 case ["direct", name, addresses]:
-                    seen_as = control.writer.get_extra_info("peername")[0].removeprefix("::ffff:")
+                    seen_as = machine.address
                     self._listeners[number] = [name, sorted({(host or seen_as, port) for host, port in addresses})]
                     self._send_state()
                 case ["ranks", statuses]:
@@ -151,6 +198,11 @@ class Relay:
             if machine.token == token:
                 self._dismiss(number, is_lost=True)
                 return number
+        if len(self._machines) == len(self._sizes) and (self._restarts_all or self._spares_machines()):
+            for number, machine in self._machines.items():
+                if machine.session is not None and machine.session.was_reset:  # the new launcher replaces a killed one
+                    self._dismiss(number, is_lost=True)
+                    break
         fitting = (number for number, size in enumerate(self._sizes) if size == ranks or not self._has_begun)
         return next((number for number in fitting if number not in self._machines and self._spares_machines()), None)
 
@@ -196,7 +248,7 @@ class Relay:
         for number, machine in self._machines.items():
             ports, listeners = machine.news("ports", self._ports), machine.news("listeners", self._listeners)
             own = state._replace(node=number, silence=self._silence(number), ports=ports, listeners=listeners)
-            machine.control.say("state", *own)
+            machine.control.say("state", *own._replace(departures=machine.news("departures", self._departures)))
         return state.sent
 
     async def _confirm(self, asker: _Machine, request: float) -> None:
@@ -213,15 +265,23 @@ class Relay:
 
     def _dismiss(self, number: int, is_lost: bool = False) -> None:
         """Free the place of a machine, and close its connections and ports."""
-        control, self._ports[number] = self._machines.pop(number).control, []
-        self._listeners[number] = []
+        machine = self._machines.pop(number)
+        control, self._ports[number], self._listeners[number] = machine.control, [], []
+        self._departures[number] += 1
         ranks = self._statuses.keys() & ranks_of(number, self._sizes)
         if is_lost:
             was_training = any(self._statuses[rank].is_training for rank in ranks)
             self._lose(f"the connection to machine {number} was lost", was_training)
         else:
             control.say("end", self._cause)
-        control.abort()
+            self._send_state()
+        if machine.session is None or is_lost:
+            control.abort()
+            if machine.session is not None:
+                machine.session.end()
+        else:  # the launcher closes the session when it has read the last word
+            self._leaving = [*(session for session in self._leaving if not session.task.done()), machine.session]
+            machine.session.task.add_done_callback(lambda _: control.abort())
         if self._spares_machines():
             self._statuses = {rank: status for rank, status in self._statuses.items() if rank not in ranks}
 

@@ -14,7 +14,6 @@ from typing import Any
 from weakref import WeakSet
 
 from lightning_gossip.host.keepalive import keep_alive
-from lightning_gossip.tools.run.messages import tell
 
 Handler = Callable[["Stream"], Coroutine[Any, Any, Any]]
 
@@ -30,7 +29,7 @@ _NEXT_ADDRESS = 0.25
 _LAST_BYTES = 24 * 3600
 """Seconds that a paused receiver has to read the end of a closed connection. asyncio discards it afterwards."""
 
-_PIECE = 1 << 18
+CHUNK = 1 << 18
 
 _DATA_AFTER_CLOSE = "APPLICATION_DATA_AFTER_CLOSE_NOTIFY"
 
@@ -62,7 +61,7 @@ class Stream(asyncio.StreamReader):
     """
 
     def __init__(self, handle: Handler | None = None) -> None:
-        super().__init__(_PIECE)
+        super().__init__(CHUNK)
         self._handle = handle
         self.error: object = None
         self.dependents: WeakSet[Stream] = WeakSet()
@@ -98,13 +97,11 @@ class Stream(asyncio.StreamReader):
 
     async def copy_to(self, other: Stream) -> None:
         """Pass on all bytes, and close ``other`` after the last. Read on if it has closed: TLS cannot end otherwise."""
-        while data := await self.read(_PIECE):
+        while data := await self.read(CHUNK):
             if not other.is_closed():
                 other.writer.write(data)
                 with suppress(OSError):
                     await other.writer.drain()
-        if self.error is not None:
-            tell(f"a connection between two ranks has failed: {self.error}")
         other.close()
         with suppress(OSError):
             await other.writer.wait_closed()
@@ -139,7 +136,7 @@ async def dial(host: str, port: int, timeout: float | None = None, tls: SSLConte
             happy_eyeballs_delay=_NEXT_ADDRESS if tls else None,
         )
     if timeout:
-        # a node that fails during a transfer is detected by the silence of its control connection
+        # for the connections that wait to be used; sessions notice silence by themselves
         keep_alive(stream.socket, timeout, _PROBE)
     return stream
 
@@ -155,13 +152,23 @@ async def serve(handle: Handler, host: str, port: int) -> asyncio.Server:
     return await asyncio.get_running_loop().create_server(lambda: Stream(handle).protocol, host, port, reuse_port=True)
 
 
+async def stream_pair() -> tuple[Stream, Stream]:
+    """Return both ends of a connection within this process."""
+
+    async def stream_of(end: socket.socket) -> Stream:
+        stream = Stream()
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: stream.protocol, end)
+        return stream
+
+    near, far = socket.socketpair()
+    return await stream_of(near), await stream_of(far)
+
+
 async def dial_within(handle: Handler) -> Stream:
     """Return a connection within this process, and call ``handle`` with its other end."""
-    near, far = socket.socketpair()
-    loop, stream = asyncio.get_running_loop(), Stream()
-    await loop.connect_accepted_socket(lambda: Stream(handle).protocol, far)
-    await loop.connect_accepted_socket(lambda: stream.protocol, near)
-    return stream
+    near, far = await stream_pair()
+    spawn(handle(far))
+    return near
 
 
 async def admit(listener: socket.socket, handle: Handler, timeout: float, tls: SSLContext) -> None:

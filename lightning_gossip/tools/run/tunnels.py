@@ -6,7 +6,7 @@ import asyncio
 import socket
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,8 @@ from weakref import WeakSet
 from lightning_gossip.host import forwarding
 from lightning_gossip.tools.run.direct import DirectPaths
 from lightning_gossip.tools.run.messages import State
-from lightning_gossip.tools.run.streams import Stream, dial, serve, spawn, splice
+from lightning_gossip.tools.run.sessions import Opening, Session, Sessions
+from lightning_gossip.tools.run.streams import Stream, dial, serve, spawn
 
 _SPARE = 6
 """Connections for each direction that are opened in advance, so that ranks wait for no handshake."""
@@ -40,7 +41,7 @@ class Tunnels:
 
     Args:
         state: the first one that the relay has sent.
-        control: the control connection. All others are aborted with it.
+        sessions: of this process.
         connect: returns a further connection of the given kind that the relay has accepted.
         publish: sends this node's current ports to all nodes.
 
@@ -51,15 +52,16 @@ class Tunnels:
     def __init__(
         self,
         state: State,
-        control: Stream,
+        sessions: Sessions,
         connect: Callable[[str], Awaitable[Stream]],
         publish: Callable[[], Awaitable[None]],
     ) -> None:
-        self._network, self._address = state.network, state.address
-        self._control, self._connect, self._publish = control, connect, publish
+        self._network, self._address, self._node = state.network, state.address, state.node
+        self._sessions, self._connect, self._publish = sessions, connect, publish
         self.direct: DirectPaths | None = None
         self._mirrors: dict[tuple[int, int], asyncio.Server] = {}
-        self._carrying: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._carrying: WeakSet[Session] = WeakSet()
+        self._offers: set[Stream] = set()
         self._calls = deque(asyncio.ensure_future(connect("call")) for _ in range(_SPARE))
         for _ in range(_SPARE):
             spawn(self._offer())
@@ -67,7 +69,22 @@ class Tunnels:
     @property
     def is_idle(self) -> bool:
         """Whether all forwarded connections have closed."""
-        return all(task.done() for task in self._carrying)
+        return all(session.task.done() for session in self._carrying)
+
+    def disconnect(self, nodes: Container[int | None]) -> None:
+        """End the connections to and from ``nodes``, which have left the run."""
+        for session in self._carrying:
+            if session.node in nodes:
+                session.end()
+
+    def renew_spares(self) -> None:
+        """Replace the connections that wait to be used, because an outage may have broken them unnoticed."""
+        for line in self._offers:
+            line.abort()
+        for index, call in enumerate(list(self._calls)):
+            if call.done() and not call.cancelled():
+                call.result().abort()
+                self._calls[index] = asyncio.ensure_future(self._connect("call"))
 
     async def mirror(self, ports: Mapping[int, list[int]]) -> None:
         """Listen at the ports of other nodes, and only there: a refusal tells ranks that a process has ended.
@@ -83,12 +100,16 @@ class Tunnels:
 
     async def _call(self, node: int, port: int, rank: Stream) -> None:
         """Carry the connection of a rank to a port of another node."""
-        self._control.dependents.add(rank)
-        if self.direct is not None and (line := await self.direct.connect(node)):
-            line.say(port)
+        self._carrying.add(self._sessions.open(rank, node, partial(self._dial, node, port)))
+
+    async def _dial(self, node: int, port: int, opening: Opening) -> Stream:
+        call = (port, self._node, *opening)
+        if self.direct is not None and (line := await self.direct.connect(node, resumes=opening.attempt > 0)):
+            line.say(*call)
         else:
-            (line := await self._call_relay()).say(node, port)
-        self._carrying.add(spawn(splice(rank, line)))
+            line = await (self._connect("recall") if opening.attempt else self._call_relay())
+            line.say(node, *call)
+        return line
 
     async def _call_relay(self) -> Stream:
         while True:
@@ -98,19 +119,33 @@ class Tunnels:
 
     async def _offer(self) -> None:
         """Wait with a connection until another node wants a port."""
-        line = await self._connect("offer")
+        self._offers.add(line := await self._connect("offer"))
         call = await line.hear()
+        self._offers.remove(line)
         spawn(self._offer())
-        await self._carry(line, call)
+        self._carry(line, call)
+
+    async def offer_once(self, ticket: str) -> None:
+        """Open the connection that the relay has asked for with ``ticket``."""
+        await self.answer(await self._connect(ticket))
 
     async def answer(self, line: Stream) -> None:
-        """Serve a direct connection, on which another node is about to name a port."""
-        await self._carry(line, await line.hear())
+        """Serve a connection on which another node is about to name a port."""
+        self._carry(line, await line.hear(self._sessions.timeout))
 
-    async def _carry(self, line: Stream, call: list[Any]) -> None:
-        """Connect ``line`` to the port in ``call``. Only the run's own ports are reached."""
-        if call and call[0] in ports_at(self._address):
+    def _carry(self, line: Stream, call: list[Any]) -> None:
+        match call:
+            case [port, node, name, attempt, is_new]:
+                opening = Opening(name, attempt, is_new)
+                if session := self._sessions.accept(line, opening, partial(self._reach, port), node):
+                    self._carrying.add(session)
+            case _:
+                line.abort()
+
+    async def _reach(self, port: int) -> Stream:
+        """Return a connection to ``port``. Only the run's own ports are reached."""
+        if port in ports_at(self._address):
             with suppress(OSError):
-                return self._carrying.add(spawn(splice(line, await dial(self._address, call[0]))))
+                return await dial(self._address, port)
         await self._publish()  # so that the next attempt is refused where it starts
-        return line.close()
+        raise ConnectionRefusedError

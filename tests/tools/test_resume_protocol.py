@@ -1,0 +1,62 @@
+"""The resumable stream, without sockets."""
+
+import random
+
+import pytest
+
+from lightning_gossip.tools.run.resume_protocol import ACK, DATA, HEADER, RESUME, ProtocolError, StreamState
+
+WINDOW, CHUNK = 100, 40
+
+
+class End:
+    def __init__(self, rng):
+        self.state, self.data = StreamState(WINDOW), rng.randbytes(rng.choice([0, 1, 50, 700]))
+        self.unsent, self.got, self.wire = self.data, b"", b""
+
+    def act(self, rng, other):
+        state, count = self.state, rng.randint(1, CHUNK)
+        match rng.randrange(5):
+            case 0 if state.room and not state.has_closed:
+                count = min(count, state.room)
+                state.send(self.unsent[:count])
+                self.unsent = self.unsent[count:]
+            case 1:
+                state.acknowledge(rng.randint(state.acknowledged, state.received))
+            case _:
+                self.got += b"".join(state.receive(other.wire[:count]))
+                other.wire = other.wire[count:]
+        self.wire += state.take_outgoing()
+        assert other.data.startswith(self.got)
+        assert not state.peer_has_closed or self.got == other.data
+        assert sum(len(data) for _, data in state._kept) < WINDOW + CHUNK
+        assert state.received - state.acknowledged <= WINDOW
+
+
+def test_cuts_at_any_byte_deliver_each_byte_once_and_in_order():
+    for seed in range(300):
+        rng = random.Random(seed)
+        ends, cuts = [End(rng), End(rng)], rng.choice([0.005, 0.05, 0.15])
+        for step in range(100_000):
+            if not step or rng.random() < cuts:
+                for end in ends:
+                    for _ in range(rng.choice([1, 1, 2])):  # the other end does not see every attempt
+                        end.state.connect()
+                    end.wire = b""
+            one, other = rng.sample(ends, 2)
+            one.act(rng, other)
+            if all(end.state.is_delivered for end in ends):
+                break
+        assert [(end.got, len(end.state._kept)) for end in ends] == [(end.data, 0) for end in ends[::-1]], seed
+
+
+@pytest.mark.parametrize(
+    "frame", [(RESUME, 11, 0), (RESUME, 3, 0), (ACK, 11, 0), (DATA, 1, 1), (DATA, 0, WINDOW + 1), (9, 0, 0)], ids=str
+)
+def test_an_impossible_frame_is_an_error(frame):
+    (state := StreamState(WINDOW)).connect()
+    state.send(bytes(10))
+    state.receive(HEADER.pack(ACK, 4, 0))
+    state.connect()
+    with pytest.raises(ProtocolError):
+        state.receive(HEADER.pack(*frame))

@@ -1,0 +1,181 @@
+"""``lightning-gossip run`` through a proxy that resets and forgets its connections."""
+
+import os
+import signal
+import socket
+import time
+from contextlib import closing
+from functools import partial
+from itertools import count
+
+import pytest
+import torch
+from helpers.network_nodes import Machines
+from helpers.ports import free_port
+from helpers.waiting import LIMIT, until
+from one_port import GATED, PLAIN, PROGRAMS, SECRET, Command, launchers
+
+from benchmarks.shared.proxy import FaultyProxy
+from lightning_gossip.tools.run import direct, launcher, sessions
+
+pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.faults]
+
+run = pytest.fixture(launchers, name="run")
+
+
+def proxy_to(run, port):
+    return run.stack.enter_context(closing(FaultyProxy(port)))
+
+
+def join_apart(run, port, *arguments):
+    """Join with other loopback addresses than the run's, because launchers that share them bypass the relay."""
+    state = launcher.State
+
+    class Apart(state):
+        def __new__(cls, *fields):
+            return state(f"127.1.{fields[0].rpartition('.')[2]}", *fields[1:]) if fields else state()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(launcher, "State", Apart)
+        return run.start(*arguments, join=f"{SECRET}@127.0.0.1:{port}")
+
+
+def connect(run, ranks, caller, callee):
+    network = ranks[caller]["environment"]["LIGHTNING_GOSSIP_ADDRESS"].rpartition(".")[0]
+    return run.stack.enter_context(socket.create_connection((f"{network}.{callee}", ranks[callee]["port"]), LIMIT))
+
+
+def echo(connection):
+    connection.sendall(data := os.urandom(100_000))
+    with connection.makefile("rb") as answer:
+        assert answer.read(len(data)) == data
+
+
+@pytest.mark.cases("reset")
+@pytest.mark.parametrize("fault", ["reset", "forget", "tunnel"])
+def test_the_connections_of_ranks_survive_and_each_node_logs_two_lines(run, fault):
+    proxy = proxy_to(run, run.port)
+    commands = run.lead(PLAIN), join_apart(run, proxy.port, PLAIN)
+    connections = [connect(run, run.ranks(2), *pair) for pair in ((0, 1), (1, 0))]
+    list(map(echo, connections))
+    assert proxy.forwarded > 400_000
+    proxy.outage = "reset" if fault == "tunnel" else None
+    (proxy.forget if fault == "forget" else proxy.reset)()
+    if proxy.outage:
+        time.sleep(2 * sessions.BRIEFLY)
+        proxy.outage = None
+    list(map(echo, [*connections, connect(run, run.ranks(2), 0, 1), connect(run, run.ranks(2), 1, 0)]))
+    for command in commands:
+        command.await_text("have resumed")
+    run.finish(*commands)
+    for command in commands:
+        assert [command.output().count(text) for text in ("interrupted", "have resumed", "Traceback")] == [1, 1, 0]
+
+
+@pytest.mark.long
+def test_queued_data_and_a_low_bandwidth_cause_no_reconnect(run):
+    proxy = proxy_to(run, run.port)
+    commands = run.lead(PLAIN), join_apart(run, proxy.port, PLAIN)
+    connection = connect(run, run.ranks(2), 1, 0)
+    proxy.delay, proxy.rate, began = 2.0, 50_000, time.monotonic()
+    while time.monotonic() - began < 1.5 * sessions.SILENCE:
+        echo(connection)
+    run.finish(*commands)
+    assert not any("interrupted" in command.output() for command in commands)
+
+
+@pytest.mark.long
+def test_a_connection_moves_to_the_relay_when_its_direct_path_dies(run, monkeypatch):
+    proxy, dial = proxy_to(run, port := free_port()), direct.dial
+    commands = [run.lead(PLAIN, machines=3), run.join("--direct", "--port", port, PLAIN)]
+    commands[1].await_text("joined as machine 1")
+    monkeypatch.setattr(direct, "dial", lambda host, _, *rest: dial(host, proxy.port, *rest))
+    commands.append(join_apart(run, run.port, "--direct", "--port", free_port(), PLAIN))
+    commands[2].await_text("machine 1 are direct")
+    echo(connection := connect(run, run.ranks(3), 2, 1))
+    proxy.reset()
+    echo(connection)
+    assert proxy.forwarded > 400_000
+    proxy.outage = "silence"
+    proxy.forget()
+    echo(connection)
+    run.finish(*commands)
+
+
+@pytest.mark.long
+def test_a_new_launcher_replaces_a_killed_one_without_waiting_for_the_timeout(run):
+    leader, killed = run.lead("--max-restarts", 1, "--timeout", 4 * LIMIT, PLAIN), run.join(PLAIN)
+    run.ranks(2)
+    killed.send(signal.SIGKILL)
+    leader.await_text("is interrupted")
+    (again := run.join(PLAIN)).await_text("joined as machine 1")
+    run.finish(leader, again)
+
+
+# -- trainings, on nodes in network namespaces ------------------------------------------------------------------------
+
+
+def two_nodes(run, folder, *program):
+    """Start a program on two nodes, with a proxy in front of node 0; return the proxy and the launchers."""
+    folder.mkdir(exist_ok=True)
+    machines = run.stack.enter_context(Machines(2, folder))
+    proxy = run.stack.enter_context(closing(machines.call(0, partial(FaultyProxy, 29500, machines.address(0)))))
+    join, leads = f"{SECRET}@{machines.address(0)}:{proxy.port}", ("--machines", 2, "--host", "127.0.0.1")
+    commands = [Command(folder, (*leads * (k == 0), *program), join, partial(machines.fork, k)) for k in range(2)]
+    for command in commands:
+        run.stack.callback(command.close)
+    return proxy, commands
+
+
+def train(run, name, strategy, outages=None):
+    """Return both ranks' results. With ``outages``, by the number of the point, the other points have resets."""
+    proxy, commands = two_nodes(run, folder := run.folder / name, PROGRAMS / "cut_fit.py", f"lg.{strategy}")
+    for point in count():
+        request = folder / f"fault_{point}"
+        until(lambda request=request: request.exists() or not commands[1].process.is_alive(), look=0.01)
+        if not request.exists():
+            break
+        if outages is not None:
+            proxy.outage = outages.get(point)
+            (proxy.forget if proxy.outage == "silence" else proxy.reset)()
+        request.unlink()
+        if proxy.outage:
+            time.sleep(60)
+            proxy.outage = None
+    assert [command.wait() for command in commands] == [0, 0]
+    assert point >= 22
+    models = 6 if "Downpour" in strategy else 2 * 12  # a worker merges the pushes that wait
+    assert proxy.forwarded > models * 2**20, "the weights have crossed the proxy"
+    assert ("is interrupted" in commands[1].output()) == (outages is not None)
+    assert not any("Traceback" in command.output() for command in commands)
+    run.stack.close()  # a process can have only one network
+    return [torch.load(folder / f"result_{rank}.pt") for rank in range(2)]
+
+
+OUTAGES = {6: "reset", 15: "silence"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["ElasticGossipStrategy(period=2)", "LocalSGDStrategy(period=2)"])
+def test_twenty_resets_and_two_outages_of_a_minute_change_no_bit(run, strategy):
+    torch.testing.assert_close(train(run, "cut", strategy, OUTAGES), train(run, "whole", strategy), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_downpour_finishes_under_the_same_faults(run):
+    first, second = train(run, "cut", "DownpourStrategy(n_push=1, n_pull=1, dealt=False)", OUTAGES)
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert first[1] < 0.5  # from 1.3
+
+
+@pytest.mark.long
+def test_ctrl_c_saves_during_an_outage(run):
+    proxy, commands = two_nodes(run, run.folder, "--timeout", 4 * LIMIT, GATED, "lg.LocalSGDStrategy(period=2)")
+    until((run.folder / "train_1").exists, look=0.1)
+    proxy.outage = "reset"
+    proxy.reset()
+    for command in commands:
+        command.await_text("is interrupted")
+        command.send(signal.SIGINT)
+    assert [command.wait() for command in commands] == [128 + signal.SIGINT] * 2
+    assert list(run.folder.glob("checkpoints/last-emergency-*"))
