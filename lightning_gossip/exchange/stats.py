@@ -15,6 +15,8 @@ from lightning_gossip.replica.tensors import wide
 
 NonFinite = Literal["heal", "error"]
 NONFINITE: tuple[NonFinite, ...] = get_args(NonFinite)
+STALLED_AFTER = 3
+"""Failed exchanges in a row after which a replica counts as no longer exchanging."""
 
 
 class NotFinite(RuntimeError):
@@ -48,6 +50,8 @@ class ExchangeStats:
         partner_distance: ‖s_i − s_k‖ / ‖s_i‖ of the exchange applied in the last step, mean over its partners; None
             without an exchange, or if ``Exchange.measure`` is False.
         healed: how often this replica was not finite and took healthy parameters.
+        skipped: partners that synchronous gossip has skipped, or rounds that were discarded, for any reason.
+        failed_in_a_row: exchanges lost to a broken link, or discarded rounds, since the last successful one.
     """
 
     exchanges: int = 0
@@ -57,6 +61,8 @@ class ExchangeStats:
     partner: int | None = -1
     partner_distance: float | None = None
     healed: int = 0
+    skipped: int = 0
+    failed_in_a_row: int = 0
 
     @classmethod
     def of(cls, saved: Mapping[str, Any]) -> Self:

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.trainer import gain
+from lightning_gossip.trainer.gain import KINDS, metrics_of, summary, with_misses
 
 
 def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
@@ -82,3 +83,12 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
     assert logged["seconds_waiting"] > logged["seconds_steps"] > 0
     assert min(logged["seconds_validations"], logged["seconds_checkpoints"], logged["seconds_round_trips"]) > 0
     assert 20 < logged["round_trips"] < 60
+
+
+@pytest.mark.parametrize("in_a_row", [0, 3])
+def test_the_summary_names_skipped_exchanges_and_has_no_speedup_if_they_stopped(in_a_row):
+    sheet = dict.fromkeys(("samples", "round_trips", "seconds_round_trips", *KINDS), 1.0)
+    sheets = [sheet | {"machine": k, "skipped": 5 * k, "failed_in_a_row": in_a_row * k} for k in range(2)]
+    text = summary(with_misses(metrics_of(sheets), sheets))
+    assert "Skipped exchanges: up to 5" in text
+    assert ("times the" in text, "no speedup" in text) == (not in_a_row, bool(in_a_row))

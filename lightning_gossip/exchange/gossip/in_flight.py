@@ -36,6 +36,7 @@ class InFlight:
         anchor: anchor of the snapshots (:mod:`~lightning_gossip.replica.snapshots.anchor`).
         staged: the copy of the snapshot to the host, which may also sum the differences; None without one.
         has_arrived: whether ``posted`` has ended.
+        drawn: the partners that the topology has drawn.
     """
 
     step: int
@@ -51,6 +52,7 @@ class InFlight:
     anchor: Anchor = field(default_factory=Anchor)
     staged: StagedSnapshot | None = None
     has_arrived: bool = False
+    drawn: frozenset[int] = frozenset()
 
     @property
     def device(self) -> torch.device:

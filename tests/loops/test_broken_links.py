@@ -1,0 +1,67 @@
+"""With ``min_replicas``, a link to a live partner breaks."""
+
+import pytest
+from helpers.thread_replicas import run_loops
+
+from lightning_gossip import Gossip, LocalSGD
+from lightning_gossip.transport.pairwise.channels import Channel
+
+pytestmark = [pytest.mark.slow, pytest.mark.faults]
+
+OVER_LINKS = {"period": 4, "shared_memory": False}
+
+
+def break_links(loop):
+    exchange = loop.replicas._run.exchange
+    for link in (getattr(exchange, "transport", None) or exchange.reducer).links._links.values():
+        link._give_up()
+
+
+@pytest.mark.cases("elastic")
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [(2, {}), (2, {"variant": "pull"}), (2, {"variant": "push", "delay": 2}), (4, {"overlap": False})],
+    ids=["elastic", "pull", "push", "four ranks"],
+)
+def test_gossip_goes_on_without_a_barrier_of_the_script(ranks, options):
+    def body(loop):
+        loop.train(19)
+        if loop.rank == 1:
+            break_links(loop)
+        while not loop.replicas._membership.actions.number and loop.replicas.steps < 2000:
+            loop.train(1)
+        before = loop.replicas.stats.exchanges
+        loop.train(40)
+        return loop.replicas.stats.exchanges - before, loop.replicas.stats
+
+    later, stats = zip(*run_loops(ranks, body, Gossip, **OVER_LINKS, **options), strict=True)
+    assert min(later) >= 9
+    assert stats[1].skipped > 0 == stats[1].failed_in_a_row
+
+
+@pytest.mark.long
+def test_a_discarded_round_is_counted():
+    def body(loop):
+        loop.train(10)
+        loop.replicas.wait_for_all()
+        if loop.rank == 1:
+            break_links(loop)
+        loop.train(30)
+        return loop.replicas.stats.exchanges, loop.replicas.stats.skipped, loop.replicas.stats.failed_in_a_row
+
+    assert run_loops(2, body, LocalSGD, period=4) == [(9, 1, 0)] * 2
+
+
+@pytest.mark.long
+def test_partners_that_cannot_reconnect_warn_once_with_the_cause(monkeypatch, caplog):
+    def unreachable(*_):
+        raise RuntimeError("no route to host")
+
+    def body(loop):
+        while not all(loop.replicas.gather(f"Rank {loop.rank} has missed 3" in caplog.text)):
+            loop.train(16)
+        return loop.replicas.stats.failed_in_a_row
+
+    monkeypatch.setattr(Channel, "trade", unreachable)
+    assert min(run_loops(2, body, Gossip, **OVER_LINKS)) >= 3
+    assert caplog.text.count("which is alive: no route to host") == 2
