@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 
 from intended_differences import INTENDED, varies_between_runs
-from script_options import ARGUMENTS, draw
+from script_options import ARGUMENTS, FOUND, draw
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -77,19 +77,19 @@ def differences(old, new):
     return [*(f"-{line}" for line in old if line not in new), *(f"+{line}" for line in new if line not in old)]
 
 
-def compare(old, new, seeds):
+def compare(old, new, named):
     """Print the unlisted differences between two trees, and return the number of scripts that have some."""
     before, after = ((tree / "CHANGELOG.md").read_text(encoding="utf-8") for tree in (old, new))
     between = [change for change in INTENDED if change.changelog in after and change.changelog not in before]
     between = [change for change in between if f"## [{change.since}]" in before]
-    scripts, same, failed = [for_release(draw(seed), old) for seed in seeds], 0, 0
-    for seed, script, *observed in zip(seeds, scripts, observe(old, scripts), observe(new, scripts), strict=True):
+    scripts, same, failed = [for_release(script, old) for script in named.values()], 0, 0
+    for name, script, *observed in zip(named, scripts, observe(old, scripts), observe(new, scripts), strict=True):
         lines = [line for line in differences(*observed) if not varies_between_runs(script, line)]
         same += not lines
         if unlisted := [line for line in lines if not any(change.explains(script, line) for change in between)]:
             failed += 1
-            print(f"seed {seed}: {script}", *unlisted, sep="\n    ")
-    print(f"{old.name}: {same} scripts are the same, {len(seeds) - same - failed} differ as listed, {failed} otherwise")
+            print(f"{name}: {script}", *unlisted, sep="\n    ")
+    print(f"{old.name}: {same} scripts are the same, {len(named) - same - failed} differ as listed, {failed} otherwise")
     return failed
 
 
@@ -99,7 +99,8 @@ def main():
     parser.add_argument("--new", help="a commit to test in place of the checkout")
     parser.add_argument("--seeds", type=int, default=100, help="number of scripts")
     args = parser.parse_args()
-    return any([compare(tree_of(release), tree_of(args.new), range(args.seeds)) for release in args.releases])  # noqa: C419
+    named = FOUND | {f"seed {seed}": draw(seed) for seed in range(args.seeds)}
+    return sum(compare(tree_of(release), tree_of(args.new), named) for release in args.releases) > 0
 
 
 if __name__ == "__main__":

@@ -185,6 +185,24 @@ def completed(kind, options):
     return Script(kind, dict(sorted((needed | options).items())))
 
 
+_UNEVEN = {"uneven_shards": True, "unfreezes": True, "epoch_ends": "first", "period": 2}
+FOUND = {
+    "own SIGTERM handler": Script("ElasticGossipStrategy", {"interruption": "own handler"}),
+    "EMA weights while others train": Script("LocalSGD", {"period": 2, "uneven_shards": True, "ema": True}),
+    "NaN from the start": Script("ElasticGossipStrategy", {"nan_buffer": "from the start"}),
+    "NaN before a stop": Script("LocalSGD", {"period": 2, "nan_buffer": "later", "interruption": "sigterm"}),
+    "early ends with replica_size": Script("DiLoCoStrategy", _UNEVEN | {"replica_size": 2, "val_check_interval": 4}),
+    "early ends, resumed": Script(
+        "ElasticGossipStrategy",
+        _UNEVEN | {"delay": 1, "replica_size": 2, "val_check_interval": 4, "interruption": "exception"},
+    ),
+    "orthogonalize and EMA": Script("ElasticGossipStrategy", {"orthogonalize": True, "ema": True}),
+    "metrics in a replica": Script("GossipStrategy", {"evaluate": "replica", "replica_size": 2, "min_replicas": 1}),
+    "forked ranks exit with 0": Script("GossipStrategy", {"start_method": "fork", "interruption": "own handler"}),
+}
+"""Small scripts that have shown faults. A new option changes what the seeds draw, and one fault can hide another."""
+
+
 def _candidate(rng, kind, conflicts):
     options = options_of(kind)
     while True:

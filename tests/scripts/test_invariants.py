@@ -8,7 +8,7 @@ import pytest
 import torch
 from helpers.on_device import Accelerator, needs_stand_in, on_device
 from script_bodies import BATCHES, CLASSES, EPOCHS, SPIKE
-from script_options import ARGUMENTS, SEEDS, completed, draw, options_of
+from script_options import ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
 from script_runner import run
 
 from lightning_gossip.loops.replicas import LoopOptions
@@ -56,19 +56,11 @@ def test_a_script_keeps_the_rules_of_the_mock_gpu(tmp_path, seed):
     check(tmp_path, script, lambda *given: on_device(lambda: run(*given, Accelerator)))
 
 
-FOUND = {
-    "orthogonalize and EMA": {"orthogonalize": True, "ema": True},
-    "metrics within an elastic replica": {"evaluate": "replica", "replica_size": 2, "min_replicas": 1},
-    "forked ranks exit with 0": {"start_method": "fork", "interruption": "own handler"},
-}
-"""Faults that seeds have found, because a new option changes what each seed draws."""
-
-
 @pytest.mark.long
 @pytest.mark.forks
 @pytest.mark.parametrize("name", FOUND)
 def test_a_script_that_has_failed_before(tmp_path, name):
-    check(tmp_path, completed("ElasticGossipStrategy", FOUND[name]), run)
+    check(tmp_path, FOUND[name], run)
 
 
 def check(folder, script, run):
