@@ -60,4 +60,8 @@ class BrokenLinks:
             self._heartbeats[partner] = coordinator.heartbeats_of(partner)
             deadline = time.monotonic() + 1.2 * HEARTBEAT
         before = self._heartbeats[partner]
-        return bool(coordinator.poll(lambda: coordinator.heartbeats_of(partner) > before or None, deadline, 0.05))
+
+        def verdict() -> bool | None:
+            return partner in coordinator.members and (coordinator.heartbeats_of(partner) > before or None)
+
+        return bool(coordinator.poll(verdict, deadline, 0.05))
