@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal, Self, get_args
@@ -12,6 +14,8 @@ from torch import Tensor
 
 from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, ranges
 from lightning_gossip.replica.tensors import wide
+
+log = logging.getLogger(__name__)
 
 NonFinite = Literal["heal", "error"]
 NONFINITE: tuple[NonFinite, ...] = get_args(NonFinite)
@@ -50,7 +54,7 @@ class ExchangeStats:
         partner_distance: ‖s_i − s_k‖ / ‖s_i‖ of the exchange applied in the last step, mean over its partners; None
             without an exchange, or if ``Exchange.measure`` is False.
         healed: how often this replica was not finite and took healthy parameters.
-        skipped: partners that synchronous gossip has skipped, or rounds that were discarded, for any reason.
+        skipped: partners that gossip has skipped, or rounds that were discarded, for any reason.
         failed_in_a_row: exchanges lost to a broken link, or discarded rounds, since the last successful one.
     """
 
@@ -69,6 +73,28 @@ class ExchangeStats:
         """Create statistics from saved ones, also from another class of exchanges; unknown fields are ignored."""
         names = {field.name for field in fields(cls)}
         return cls(**{name: value for name, value in saved.items() if name in names})
+
+
+class Misses:
+    """Counts the exchanges in a row that ``rank`` has missed with each live partner, and warns when they add up."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank, self._counts = rank, Counter[int]()
+
+    def add(self, partner: int, cause: str) -> int:
+        """Count a missed exchange, and return how many there have been in a row."""
+        self._counts[partner] += 1
+        if self._counts[partner] == STALLED_AFTER:
+            log.warning(
+                "Rank %d has missed %d exchanges in a row with rank %d, which is alive: %s. It keeps reconnecting."
+                " Check the network between their nodes.",
+                *(self._rank, STALLED_AFTER, partner, cause),
+            )
+        return self._counts[partner]
+
+    def clear(self, partner: int) -> None:
+        """Note a successful exchange."""
+        del self._counts[partner]
 
 
 def mean_distance(own: Sequence[Tensor], received: Sequence[Sequence[Tensor]], device: torch.device = HOST) -> float:

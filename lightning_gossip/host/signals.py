@@ -81,7 +81,8 @@ class Signals:
             before, interrupts = interrupts, max(self._interrupts, counter.count(signal.SIGINT))
             if interrupts and not before:
                 first_at = waited
-                log.warning("This rank is saving and shutting down. Press Ctrl-C again to end it at once.")
+                hint = "This rank is saving and shutting down. Press Ctrl-C again to end it at once."
+                in_thread(partial(log.warning, hint), "hint")  # the log may be on a file system that hangs
             elif interrupts > before and waited - first_at >= _SAME_INTERRUPT:
                 self._exit("Ctrl-C was pressed again")
             if waited >= seconds:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import sys
 from collections.abc import Iterable
 from typing import Any
@@ -50,7 +51,16 @@ def socket_descriptors() -> Iterable[int]:
 
     psutil names none on Windows. There they are handles: multiples of 4, of which the system reuses the free ones.
     """
+    if LINUX:  # psutil would read the connections of all processes
+        return filter(_is_socket, map(int, os.listdir("/proc/self/fd")))
     return _HANDLES if WINDOWS else [each.fd for each in psutil.Process().net_connections("tcp")]
+
+
+def _is_socket(descriptor: int) -> bool:
+    try:
+        return stat.S_ISSOCK(os.fstat(descriptor).st_mode)
+    except OSError:
+        return False
 
 
 def check_folder(argument: str, folder: str) -> None:

@@ -16,6 +16,8 @@ event                               action of the shard
 ==================================  ===================================================================================
 HELLO of an initial process         accepts it; rejects it if a later process of this rank is known
 HELLO of a later process of a rank  accepts it, and drops the earlier process even if no DROP has arrived
+HELLO that resumes an earlier link  closes that link, and answers in ``extra`` how many of its requests were carried
+                                    out, so that none is repeated. Rejects it if one of them was invalid
 HELLO of a dropped number           rejects it with the reason
 DROP                                ignores this number and earlier ones of its rank from now on. Their pushes stay.
                                     Later processes of the rank are not affected, even if the message arrives late

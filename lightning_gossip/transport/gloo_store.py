@@ -30,14 +30,22 @@ class RendezvousStore(Store):
         pause: called between two looks with the seconds to wait; raises to end the wait.
         late: error message for a timeout, without the time.
         timeout: of every wait, instead of gloo's own, which is the timeout of a single connection attempt.
+        is_excused: returns whether to keep waiting after the timeout.
     """
 
-    def __init__(self, store: Store, pause: Callable[[float], None], late: str, timeout: timedelta) -> None:
+    def __init__(
+        self,
+        store: Store,
+        pause: Callable[[float], None],
+        late: str,
+        timeout: timedelta,
+        is_excused: Callable[[], bool] = lambda: False,
+    ) -> None:
         super().__init__()
         self._store = store
         self._pause = pause
         self._late = late
-        self._timeout = timeout
+        self._timeout, self._is_excused = timeout, is_excused
         self.read: set[str] = set()
         """Keys whose values were read."""
 
@@ -84,7 +92,7 @@ class RendezvousStore(Store):
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         start, pause = time.monotonic(), 0.0005
         while not condition():
-            if (waited := time.monotonic() - start) > self._timeout.total_seconds():
+            if (waited := time.monotonic() - start) > self._timeout.total_seconds() and not self._is_excused():
                 raise LinkError(f"{self._late} within {self._timeout.total_seconds():g} s")
             self._pause(pause)
             pause = min(2 * pause, max(0.02, waited / 4), POLL)

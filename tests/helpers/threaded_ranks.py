@@ -81,7 +81,7 @@ def run_ranks(
 
     def run(rank: int) -> None:
         coordinator = Coordinator(lambda: store, rank, world_size, timeout, clock=lambda: me.clock())
-        links = Links(store, f"rank{rank}", timeout, coordinator.threads)
+        links = Links(store, f"rank{rank}", timeout, coordinator.threads, coordinator.link_monitor)
         me = Rank(rank, world_size, coordinator, links, store=store)
         try:
             results[rank] = body(me)

@@ -1,7 +1,13 @@
 """With ``min_replicas``, a link to a live partner breaks."""
 
+from datetime import timedelta
+
 import pytest
+import torch
+from helpers.forked_ranks import run_processes
+from helpers.proxied_links import ProxiedLinks
 from helpers.thread_replicas import run_loops
+from helpers.waiting import TIMEOUT
 
 from lightning_gossip import Gossip, LocalSGD
 from lightning_gossip.transport.pairwise.channels import Channel
@@ -65,3 +71,19 @@ def test_partners_that_cannot_reconnect_warn_once_with_the_cause(monkeypatch, ca
     monkeypatch.setattr(Channel, "trade", unreachable)
     assert min(run_loops(2, body, Gossip, **OVER_LINKS)) >= 3
     assert caplog.text.count("which is alive: no route to host") == 2
+
+
+@pytest.mark.long
+@pytest.mark.forks
+@pytest.mark.parametrize("fault", ["reset", "forget"])
+def test_the_process_group_is_replaced_too(tmp_path, fault):
+    def body(rank):
+        proxy, model = ProxiedLinks("group") if rank else None, torch.nn.Linear(64, 64)
+        lost_after = timedelta(seconds=8)  # not a hang guard
+        with Gossip(model, min_replicas=1, timeout=TIMEOUT, lost_after=lost_after) as replicas:
+            replicas.gather(torch.ones(1))
+            if proxy:
+                proxy.inject(fault)
+            return [int(each) for each in replicas.gather(torch.tensor(rank))]
+
+    assert run_processes(tmp_path, 2, body) == [[0, 1]] * 2

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import threading
 import tracemalloc
+from contextlib import closing
+from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
+from helpers.forked_ranks import run_processes
+from helpers.proxied_links import ProxiedLinks
 from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 
+from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.header import LinkError
 from lightning_gossip.transport.link import Link, link_device
@@ -70,6 +75,27 @@ def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.Monkey
     with pytest.raises(RuntimeError):
         sent.result(LIMIT)
     until(lambda: donors.has_ended and joining.has_ended)
+
+
+@pytest.mark.long
+@pytest.mark.forks
+def test_a_state_may_take_longer_than_the_timeout_while_it_arrives(tmp_path):
+    timeout, state = timedelta(seconds=6), {"theta": torch.randn(400_000)}  # not a hang guard
+
+    def body(rank):
+        store = torch.distributed.distributed_c10d._get_default_store()
+        with closing(Coordinator(store.clone, rank, 2, timeout)) as coordinator:
+            if rank == 0:
+                state_transfer.StateTransfer(coordinator, store).serve((1, 0), 7, state)
+            else:
+                proxy = ProxiedLinks(rate=100_000)
+                torch.testing.assert_close(
+                    state_transfer.state_of(coordinator.process_of(0), coordinator, store), state
+                )
+                assert proxy.forwarded > 2 * 100_000 * timeout.total_seconds()
+            coordinator.barrier("the end")
+
+    run_processes(tmp_path, 2, body)
 
 
 def _links() -> set[threading.Thread]:

@@ -79,7 +79,7 @@ class Worker:
         return out["theta"].numpy()
 
     def links(self) -> list[Any]:
-        return self.client._links._links if self.client._links is not None else []
+        return [each.link for each in self.client._links._connections] if self.client._links is not None else []
 
     def die(self) -> None:
         """Leave what the kernel leaves after SIGKILL: closed connections, no heartbeat, and no message."""

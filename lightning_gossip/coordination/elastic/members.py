@@ -72,7 +72,7 @@ a process has ended                 a rank that sees it appends the loss. The he
                                     a broken link or shared buffer triggers a look at once
 no heartbeat for ``lost_after``     the same; its three predecessors among the members watch it, and so does every rank
                                     that waits for it
-a link breaks for no known reason   wait a moment for an entry in the log; then skip the partner until the next barrier
+a link breaks for no known reason   wait a moment for an entry in the log; then skip the partner, and ask for new links
 fewer than ``min_replicas`` left    every rank that reads this entry ends, and names the missing ranks
 the log declares this rank lost     join again, or end with a message; never continue beside the others
 the store is gone                   end

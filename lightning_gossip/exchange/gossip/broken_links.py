@@ -6,16 +6,12 @@ ranks therefore meet at a barrier, after which every skipped link is new.
 
 from __future__ import annotations
 
-import logging
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from lightning_gossip.coordination.heartbeat import HEARTBEAT
-from lightning_gossip.exchange.stats import STALLED_AFTER
+from lightning_gossip.exchange.stats import Misses
 from lightning_gossip.membership.fixed import Membership
-
-log = logging.getLogger(__name__)
 
 RECONNECT = "new connections between gossip partners"
 """The reason of the barrier, and of the requested action."""
@@ -32,24 +28,18 @@ class BrokenLinks:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._misses: Counter[int] = Counter()  # in a row, by partner, since it was seen alive
+        self._misses = Misses(membership.place.rank)
         self._heartbeats: dict[int, int] = {}  # of each partner, when its link broke
 
     def after_exchange(self, reached: Iterable[int], broken: Mapping[int, str]) -> None:
         """Note the partners that an exchange has ``reached``, and why the links to others are ``broken``."""
         for partner in reached:
-            self._misses.pop(partner, None)
+            self._misses.clear(partner)
             self._heartbeats.pop(partner, None)
         coordinator, actions = self._membership.coordinator, self._membership.actions
         for partner in filter(self._is_alive, broken):
-            self._misses[partner] += 1
-            if self._misses[partner] == STALLED_AFTER:
-                log.warning(
-                    "Rank %d has missed %d exchanges in a row with rank %d, which is alive: %s. It keeps reconnecting."
-                    " Check the network between their nodes.",
-                    *(coordinator.rank, STALLED_AFTER, partner, broken[partner]),
-                )
-            if self._misses[partner].bit_count() == 1 and not actions.called:  # ever more rarely, since all ranks pause
+            misses = self._misses.add(partner, broken[partner])
+            if misses.bit_count() == 1 and not actions.called:  # ever more rarely, since all ranks pause
                 actions.request(RECONNECT)
                 coordinator.poll(lambda: actions.called, time.monotonic() + HEARTBEAT)  # else fast steps would pass
 

@@ -13,9 +13,10 @@ from typing import Any
 
 from torch.distributed import DistError, Store
 
+from lightning_gossip.coordination.link_monitor import LinkMonitor
 from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner
 from lightning_gossip.parameter_server.protocol import ARRIVALS, SHARD, arrival_key
-from lightning_gossip.parameter_server.server.session import Session
+from lightning_gossip.parameter_server.server.session import History, Session
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
 from lightning_gossip.transport.header import LinkError
 from lightning_gossip.transport.link import Link, reason_of
@@ -51,6 +52,9 @@ class ShardServer:
         self._closing = threading.Event()
         self._links: dict[Link, Future[None]] = {}
         self._threads = ThreadOwner(name)
+        # it has to answer within a tenth of any worker's `lost_after`
+        self._monitor = LinkMonitor(store, timeout, self._threads, interval=0.2)
+        self._histories: dict[str, History] = {}
         HelperThread(self._accept, f"accept-{name}", self._closing.set, self._threads)
 
     def close(self) -> None:
@@ -88,8 +92,8 @@ class ShardServer:
         if not _NAME.fullmatch(peer) or peer == SHARD:
             log.warning("%s: rejected a connection with the invalid name %r", self.name, peer[:100])
             return
-        link = Link(self._connect(), self._device, SHARD, peer, self._timeout, self._threads)
-        session = Session(link, self.registry, self._timeout)
+        link = Link(self._connect(), self._device, SHARD, peer, self._timeout, self._threads, self._monitor)
+        session = Session(link, self.registry, self._timeout, self._histories)
         future = link.submit(session.serve)
         future.add_done_callback(partial(self._report, session, peer))
         self._links[link] = future

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import asdict
+import threading
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from typing import Any
 
@@ -11,10 +12,26 @@ from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receiv
 from lightning_gossip.parameter_server.protocol import Answer, Message, ProtocolError, Setup, fields, require
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
-from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.header import Header, LinkError
 from lightning_gossip.transport.link import Link
 
 log = logging.getLogger(__name__)
+
+
+@dataclass
+class History:
+    """What a worker has asked for on one link, and on those that have replaced it.
+
+    Attributes:
+        link: the only one whose requests count.
+        carried_out: the number of requests.
+        rejection: why a request has failed, which a new link would not change.
+    """
+
+    link: Link
+    carried_out: int = 0
+    rejection: str = ""
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class Session:
@@ -24,14 +41,16 @@ class Session:
         link: link to the worker.
         registry: worker registry of the shard.
         timeout: time after which a silent worker is lost.
+        histories: of the shard, by the name of a worker's first link.
     """
 
-    def __init__(self, link: Link, registry: WorkerRegistry, timeout: timedelta) -> None:
+    def __init__(self, link: Link, registry: WorkerRegistry, timeout: timedelta, histories: dict[str, History]) -> None:
         self.worker = -1
         self.name = ""  # name of the worker in messages, known after its HELLO
         self._link = link
         self._registry = registry
         self._timeout = timeout
+        self._histories, self._history = histories, History(link)
 
     def serve(self) -> None:
         """Answer requests until the worker disconnects.
@@ -40,9 +59,11 @@ class Session:
             ProtocolError: if it sent an invalid message.
             RuntimeError: if the link broke, or the worker was silent for longer than the timeout.
         """
-        shard = self._welcome()
+        shard, step = self._welcome()
         setup, goodbye = shard.setup, False
         try:
+            limit = int(self._timeout.total_seconds() * 1000)
+            self._reply(Header(Message.HELLO, step, 0, number=limit, extra=self._history.carried_out))
             buffer = setup.allocate()  # a request and its answer use it one after the other
             while not goodbye:
                 header = self._next_header()
@@ -51,12 +72,27 @@ class Session:
                 into = setup.allocate() if header.kind == Message.INITIALISE else buffer
                 value = receive(self._link, header, takes, into, setup, self._timeout)
                 goodbye = header.kind == Message.BYE
-                position, value = self._act(shard, header, value)
+                position, value = self._act_once(shard, header, value)
                 answer = Header(header.kind, header.step, 0, 0, position.version, position.others)
                 self._reply(answer, gives, value, setup.fingerprint)
                 del into, value  # not kept while this thread waits: it may be a copy of the whole state
+        except ProtocolError as error:
+            self._history.rejection = str(error)
+            raise
         finally:
             self._registry.leave(self.worker, goodbye)
+
+    def _act_once(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
+        with (history := self._history).lock:
+            if history.link is not self._link:
+                raise LinkError("the worker has reconnected")
+            try:
+                result = self._act(shard, header, value)
+            except Exception as error:
+                history.rejection = str(error) or type(error).__name__
+                raise
+            history.carried_out += 1
+        return result
 
     def _act(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
         """Carry out a request with its payload; return the shard's position and the payload of the answer."""
@@ -83,19 +119,30 @@ class Session:
                     log.warning("dropped %s, which the run has lost; its pushes stay", shard.setup.name_of(number))
         return shard.position(worker), value
 
-    def _welcome(self) -> Shard:
+    def _welcome(self) -> tuple[Shard, int]:
+        """Register the worker; return the shard, and the step in its HELLO."""
         header = self._next_header()
         require(header.kind == Message.HELLO, f"expected HELLO, got {header}")
         try:
-            hello = fields(receive_json(self._link, header), {"worker": int, "setup": dict})
+            hello = receive_json(self._link, header)
+            first_link = hello.pop("resumes", self._link.peer) if isinstance(hello, dict) else ""
+            hello = fields(hello, {"worker": int, "setup": dict})
+            self._take_over(f"{hello['worker']} {first_link}")
             shard = self._registry.join(hello["worker"], Setup.from_json(hello["setup"]))
         except ProtocolError as error:
             self._reply(Header(Message.REFUSED, header.step, 0), "json", str(error)[:4096])
             raise
         self.worker = hello["worker"]
         self.name = shard.setup.name_of(self.worker)
-        self._reply(Header(Message.HELLO, header.step, 0, number=int(self._timeout.total_seconds() * 1000)))
-        return shard
+        return shard, header.step
+
+    def _take_over(self, name: str) -> None:
+        history = self._history = self._histories.setdefault(name, self._history)
+        with history.lock:
+            require(not history.rejection, history.rejection)
+            earlier, history.link = history.link, self._link
+        if earlier is not self._link:
+            earlier.abort()
 
     def _next_header(self) -> Header:
         header = self._link.receive_header(self._timeout)

@@ -112,7 +112,7 @@ class Session:
             self._state = StreamState()  # frees the data
         self._local.close()
         with suppress(OSError):
-            await self._local.writer.wait_closed()
+            await asyncio.wait_for(self._local.writer.wait_closed(), self._owner.timeout)
 
     # -- lines --------------------------------------------------------------------------------------------------------
 

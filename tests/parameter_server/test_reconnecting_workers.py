@@ -1,0 +1,63 @@
+"""A worker's link breaks at each point of a request, while the shard lives."""
+
+from contextlib import closing
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+import torch
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+
+from lightning_gossip.coordination.store.server import listen
+from lightning_gossip.host.helper_thread import ThreadOwner
+from lightning_gossip.parameter_server.messages import Refused
+from lightning_gossip.parameter_server.protocol import Message, Setup
+from lightning_gossip.parameter_server.server.accept import ShardServer
+from lightning_gossip.parameter_server.server.session import Session
+from lightning_gossip.parameter_server.shard_connection import ShardConnection
+from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.link import link_device
+
+pytestmark = pytest.mark.faults
+
+SIZE = 20_000
+SETUP = Setup(1, 0, 1, ("float32",), (SIZE,), 0, survives=True)
+HELLO = Header(Message.HELLO, 0, 0), lambda: {"worker": 0, "setup": SETUP.to_json()}
+
+
+@pytest.fixture
+def connection():
+    store = listen("127.0.0.1", 0, TIMEOUT)
+    server = ShardServer(store, store.clone, link_device("127.0.0.1"), TIMEOUT)
+    with closing(server), closing(ThreadOwner("worker")) as threads:
+        coordinator = SimpleNamespace(rank=0, timeout=TIMEOUT, lost_after=LOST_AFTER, threads=threads)
+        with closing(ShardConnection(store, 0, coordinator)) as connection:
+            connection.setup = SETUP
+            yield connection
+
+
+@pytest.mark.parametrize("calls", [{0}, {1}, {2}, {3}, {4}, {2, 3, 5}], ids=str)
+@pytest.mark.parametrize("point", ["_act_once", "_reply"], ids=["request lost", "answer lost"])
+def test_each_request_is_carried_out_once(connection, monkeypatch, point, calls):
+    method, numbers = getattr(Session, point), count()
+
+    def breaking(*arguments):
+        if next(numbers) in calls:
+            raise RuntimeError("Connection reset by peer")
+        return method(*arguments)
+
+    monkeypatch.setattr(Session, point, breaking)
+    kinds = Message.INITIALISE, Message.PUSH, Message.PUSH_PULL, Message.PULL, Message.PUSH_PULL
+    buffers = [torch.full((SIZE,), 10.0**power) for power in range(len(kinds))]
+    answers = [connection.submit(*HELLO)]
+    for kind, buffer in zip(kinds, buffers, strict=True):
+        answers.append(connection.submit(Header(kind, 0, 0, number=1), [[buffer]].pop))
+    assert [answer.result(LIMIT).version for answer in answers][1:] == [0, 1, 2, 2, 3]
+    assert [buffer.unique().item() for buffer in buffers[2:]] == [111, 111, 10_111]
+    assert connection.link.own != "worker0.1"
+
+
+def test_an_invalid_request_is_not_repeated(connection):
+    connection.submit(*HELLO)
+    with pytest.raises(Refused, match="not initialised"):
+        connection.submit(Header(Message.PUSH, 0, 0, number=1), lambda: [torch.ones(SIZE)]).result(LIMIT)
