@@ -46,7 +46,8 @@ else:
 
 @pytest.mark.long
 @pytest.mark.faults
-def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_a_trainer_resumes_or_rejoins_after_its_ssh_tunnel_was_down(run, min_replicas):
     folder = run.folder
     machines = run.stack.enter_context(Machines(2, folder, needs=("ssh", "sshd", "ssh-keygen", "unshare")))
     host = machines.address(0)
@@ -65,15 +66,15 @@ def test_a_trainer_rejoins_after_its_ssh_tunnel_was_down(run):
     ssh += f" -o UserKnownHostsFile={folder}/known -NL 29500:127.0.0.1:29500 {host}"
     tunnel = machines.start(1, ssh.split(), os.environ)
 
-    program = (GATED, "lg.LocalSGDStrategy(period='auto', min_replicas=1)")
+    program = (GATED, f"lg.LocalSGDStrategy(period='auto', {min_replicas=})")
     leader = run.start("--machines", 2, "--host", "127.0.0.1", *program, join=SECRET, fork=partial(machines.fork, 0))
     member = run.start(*program, join=f"{SECRET}@127.0.0.1:29500", fork=partial(machines.fork, 1))
     member.await_text("joined as machine 1")
     run.await_files("train_0", "train_1")
     tunnel.kill()
-    member.await_text("tunnel to it is down")
+    member.await_text("tunnel to it is down" if min_replicas else "is interrupted")
     machines.start(1, ssh.split(), os.environ)
-    leader.await_text("rank 1 joined")
+    leader.await_text("rank 1 joined" if min_replicas else "have resumed")
     run.finish(leader, member)
     assert torch.load(folder / "exported_0") == torch.load(folder / "exported_1")
 

@@ -1,22 +1,28 @@
 """``lightning-gossip run`` through a proxy that resets and forgets its connections."""
 
+import json
 import os
+import re
 import signal
 import socket
+import ssl
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 
+import psutil
 import pytest
 import torch
 from helpers.network_nodes import Machines
 from helpers.ports import free_port
+from helpers.tiny_language import tiny_model
 from helpers.waiting import LIMIT, until
-from one_port import GATED, PLAIN, PROGRAMS, SECRET, Command, launchers
+from one_port import GATED, PLAIN, PROGRAMS, SECRET, Command, Member, exchange, launchers, send
 
 from benchmarks.shared.proxy import FaultyProxy
 from lightning_gossip.tools.run import direct, launcher, sessions
+from lightning_gossip.tools.run.keys import context_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.faults]
 
@@ -112,6 +118,21 @@ def test_a_new_launcher_replaces_a_killed_one_without_waiting_for_the_timeout(ru
     run.finish(leader, again)
 
 
+def test_a_client_without_the_secret_resumes_nothing_even_with_a_sessions_id(run):
+    leader, member = run.lead(PLAIN), Member(run)
+    (rank,) = run.ranks(1)
+    call = 0, rank["port"], 1, "session"
+    send(line := member.connect("call"), *call, 0, True)
+    for context in (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), context_of(SECRET[::-1], False)):
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with suppress(ConnectionError, ssl.SSLError):
+            stranger = run.connect(context)
+            stranger.sendall(f"{json.dumps(['call', 1, 'token'])}\n{json.dumps([*call, 1, False])}\n".encode())
+            assert stranger.recv(1) == b""
+    assert exchange(line, b"weights", 7) == b"weights"
+    assert "interrupted" not in leader.output()
+
+
 # -- trainings, on nodes in network namespaces ------------------------------------------------------------------------
 
 
@@ -127,9 +148,8 @@ def two_nodes(run, folder, *program):
     return proxy, commands
 
 
-def train(run, name, strategy, outages=None):
-    """Return both ranks' results. With ``outages``, by the number of the point, the other points have resets."""
-    proxy, commands = two_nodes(run, folder := run.folder / name, PROGRAMS / "cut_fit.py", f"lg.{strategy}")
+def inject_faults(folder, proxy, commands, outages):
+    """Answer requests for faults until the run ends. With ``outages``, by their numbers, all others are resets."""
     for point in count():
         request = folder / f"fault_{point}"
         until(lambda request=request: request.exists() or not commands[1].process.is_alive(), look=0.01)
@@ -144,6 +164,12 @@ def train(run, name, strategy, outages=None):
             proxy.outage = None
     assert [command.wait() for command in commands] == [0, 0]
     assert point >= 22
+
+
+def train(run, name, strategy, outages=None):
+    """Return both ranks' results."""
+    proxy, commands = two_nodes(run, folder := run.folder / name, PROGRAMS / "cut_fit.py", f"lg.{strategy}")
+    inject_faults(folder, proxy, commands, outages)
     models = 6 if "Downpour" in strategy else 2 * 12  # a worker merges the pushes that wait
     assert proxy.forwarded > models * 2**20, "the weights have crossed the proxy"
     assert ("is interrupted" in commands[1].output()) == (outages is not None)
@@ -179,3 +205,37 @@ def test_ctrl_c_saves_during_an_outage(run):
         command.send(signal.SIGINT)
     assert [command.wait() for command in commands] == [128 + signal.SIGINT] * 2
     assert list(run.folder.glob("checkpoints/last-emergency-*"))
+
+
+@pytest.mark.long
+def test_the_readmes_commands_finish_under_the_same_faults(run):
+    transformers, root = pytest.importorskip("transformers"), PROGRAMS.parents[1]
+    (model := run.folder / "distilbert/distilgpt2").mkdir(parents=True)  # the name of the example's default
+    config = transformers.GPT2Config.from_pretrained(tiny_model(model), n_positions=128, n_embd=16)
+    transformers.GPT2LMHeadModel(config).save_pretrained(model)
+    script, *arguments = re.search(r"gossip run (examples/.*)", (root / "README.md").read_text())[1].split()
+    proxy, commands = two_nodes(run, run.folder, PROGRAMS / "cut_example.py", root / script, *arguments)
+    inject_faults(run.folder, proxy, commands, OUTAGES)
+    before, after = map(float, re.findall(r"\d\.\d{4}", commands[0].output())[-2:])
+    assert after < before
+    assert list(run.folder.glob("logs/**/model/adapter_model.safetensors"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("elastic", ["", "min_replicas=1, lost_after=timedelta(seconds=8)"], ids=["fixed", "elastic"])
+def test_a_node_sleeps_for_longer_than_the_timeout(run, elastic):
+    strategy = f"lg.LocalSGDStrategy(period=2, timeout=timedelta(seconds=20), {elastic})"  # not a hang guard
+    _, (leader, sleeper) = two_nodes(run, run.folder, "--timeout", 20, GATED, strategy)  # not a hang guard
+    until((run.folder / "train_1").exists, look=0.1)
+    processes = [parent := psutil.Process(sleeper.process.pid), *parent.children(recursive=True)]
+    list(map(psutil.Process.suspend, processes))
+    time.sleep(30)
+    list(map(psutil.Process.resume, processes))
+    if elastic:
+        leader.await_text("rank 1 joined")
+        run.finish(leader, sleeper)
+        assert torch.load(run.folder / "exported_0") == torch.load(run.folder / "exported_1")
+    else:
+        assert 0 not in (leader.wait(), sleeper.wait())
+        assert all("Saved an emergency checkpoint" in command.output() for command in (leader, sleeper))
+        assert re.search("stayed silent for 20 s|connection to machine 1 was lost", leader.output())
