@@ -22,7 +22,7 @@ from lightning_gossip import (
     GossipStrategy,
     LocalSGDStrategy,
 )
-from lightning_gossip.rules.schedule import SELECTORS
+from lightning_gossip.rules.topologies import SELECTORS
 from lightning_gossip.strategies.base import TIMEOUT
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")

@@ -26,7 +26,7 @@ from lightning_gossip.exchange.diloco import WARMUP as OUTER_WARMUP
 from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.mixing import ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 METHODS = ("ddp", "local-sgd", "diloco", "gossip", "muon")
 MUON_LR = 5e-3

@@ -3,7 +3,7 @@
     python -m benchmarks.memory --results-dir logs/results  # needs Linux and a C++ compiler; run only one at a time
     python -m benchmarks.memory --table  # print existing results
 
-The device is a stand-in (``benchmarks/shared/stand_in``). A figure is the slope between two sizes of the model, so
+The device is a stand-in (``benchmarks/shared/mock_gpu``). A figure is the slope between two sizes of the model, so
 memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
 are those of rank 0's process without the device, and without Downpour's server. A donor's transfer buffers keep their
 size, and distort its host's figure for training. The host's figure for a validation is too low by the gradients, which
@@ -22,7 +22,7 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.memory.training import PHASES, Layers, peaks
-from benchmarks.shared import stand_in
+from benchmarks.shared import mock_gpu
 from benchmarks.shared.options import at_least, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
@@ -58,10 +58,10 @@ def measure(setup: str, dtype: torch.dtype, layers: int) -> dict[str, float]:
     def train(count: int) -> dict[str, tuple[float, float]]:
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**16)  # freed tensors go back to the system
         np._core.multiarray._set_madvise_hugepage(False)  # one such page is a large part of these models
-        stand_in.use_pieces_of(_WIDTH**2)
+        mock_gpu.use_pieces_of(_WIDTH**2)
         return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype))
 
-    small, large = (stand_in.run(partial(train, count), timeout=600, traced=False) for count in (layers, 2 * layers))
+    small, large = (mock_gpu.run(partial(train, count), timeout=600, traced=False) for count in (layers, 2 * layers))
     trained = layers * _WIDTH**2 * dtype.itemsize
     slopes = {phase: [(b - a) / trained for a, b in zip(small[phase], large[phase], strict=True)] for phase in PHASES}
     host = {f"host_{phase}": round(slopes[phase][1] - slopes[phase][0], 2) for phase in PHASES[1:4]}

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import lightning_gossip
-from benchmarks.shared import stand_in
+from benchmarks.shared import mock_gpu
 from benchmarks.shared.meters import peak_gb
 from benchmarks.shared.trainer import make_trainer, quieten
 from lightning_gossip.exchange.rounds.exchange import Rounds
@@ -57,7 +57,7 @@ class Peaks(pl.Callback):
 
     def _end(self, phase: str) -> None:
         device, process = self._peaks.get(phase, (0, 0))
-        self._peaks[phase] = max(device, stand_in.take_peak()), max(process, 1e9 * peak_gb())
+        self._peaks[phase] = max(device, mock_gpu.take_peak()), max(process, 1e9 * peak_gb())
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         self._end("start")
@@ -88,18 +88,18 @@ class Peaks(pl.Callback):
 
 
 def peaks(scheme: str, arguments: dict[str, Any], module: Layers) -> dict[str, tuple[float, float]]:
-    """Train within :func:`stand_in.run`, and return what :class:`Peaks` has found; the scheme "alone" has one rank."""
+    """Train within :func:`mock_gpu.run`, and return what :class:`Peaks` has found; the scheme "alone" has one rank."""
     quieten()
     alone, rejoins = scheme == "alone", "restarts" in arguments
     if alone:
-        strategy = pl.strategies.SingleDeviceStrategy(stand_in.device())
+        strategy = pl.strategies.SingleDeviceStrategy(mock_gpu.device())
     else:
         strategy = getattr(lightning_gossip, f"{scheme}Strategy")(start_method="fork", **arguments)
     steps, weight = 100 if rejoins else 20 if arguments.get("period") == "auto" else _STEPS, next(module.parameters())
     data = torch.randn((1 if alone else 2) * steps, len(weight), dtype=weight.dtype)
     with tempfile.TemporaryDirectory() as folder:
         make_trainer(
-            accelerator=stand_in.Accelerator(),
+            accelerator=mock_gpu.Accelerator(),
             devices=1 if alone else 2,
             strategy=strategy,
             callbacks=[Peaks(Path(folder), rejoins)],

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from benchmarks.non_iid.training import SETUPS, Case, accuracy, batches_of, make_model, make_optimizer
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 
 class Exchanges:

@@ -29,11 +29,11 @@ from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.exchange.outer_state import Cut, OuterState
 from lightning_gossip.exchange.rounds.aggregation import BackgroundStep
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
+from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.flat import FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST
-from lightning_gossip.rules.clock import PARTS
 from lightning_gossip.rules.fragments import rows_of
 from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.sync_interval import PARTS
 
 FILE = RESULTS / "second_machine_coding.csv"
 _LAYER = [(576, 576)] * 2 + [(192, 576)] * 2 + [(1536, 576)] * 2 + [(576, 1536), (576,), (576,)]

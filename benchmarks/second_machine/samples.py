@@ -38,8 +38,8 @@ from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read, write
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
-from lightning_gossip.tools.plan.gain import Training, gains
 from lightning_gossip.tools.plan.predict import Workload
+from lightning_gossip.tools.plan.speedup import Training, gains
 
 
 @dataclass(frozen=True)

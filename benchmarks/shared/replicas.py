@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import Sampler
 
 from benchmarks.shared.rounds import AllReduced, Pairs, Run, round_steps
-from lightning_gossip.rules.schedule import SELECTORS
+from lightning_gossip.rules.topologies import SELECTORS
 
 Batch = tuple[Tensor, Tensor]
 

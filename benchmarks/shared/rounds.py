@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 
 @dataclass(frozen=True)

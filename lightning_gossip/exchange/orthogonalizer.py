@@ -33,8 +33,8 @@ from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import local, whole
+from lightning_gossip.replica.snapshots.chunks import Pieces, batches, copy_all, host_copy, piece_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
-from lightning_gossip.replica.snapshots.pieces import Pieces, batches, copy_all, host_copy, piece_size
 from lightning_gossip.replica.tensors import digests, wide
 from lightning_gossip.replica.updates import moving
 from lightning_gossip.rules import orthogonal

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.chunks import Batch, Pieces, host_copy, host_empty
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import Batch, Pieces, host_copy, host_empty
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.fragments import Rows
 from lightning_gossip.rules.outer import OuterStep

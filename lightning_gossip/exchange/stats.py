@@ -12,7 +12,7 @@ from typing import Any, Literal, Self, get_args
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, ranges
+from lightning_gossip.replica.snapshots.chunks import HOST, Pieces, ranges
 from lightning_gossip.replica.tensors import wide
 
 log = logging.getLogger(__name__)

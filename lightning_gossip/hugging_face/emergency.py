@@ -1,4 +1,4 @@
-"""The emergency checkpoint (:mod:`lightning_gossip.saves.emergency`) of Hugging Face's ``Trainer``.
+"""The emergency checkpoint (:mod:`lightning_gossip.checkpointing.emergency`) of Hugging Face's ``Trainer``.
 
 It is a folder with the files of ``checkpoint-N``, under a name that ``save_total_limit`` does not rotate away.
 """
@@ -19,10 +19,10 @@ from transformers import Trainer, TrainerControl, TrainerState
 from transformers.trainer import OPTIMIZER_NAME, SCALER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
+from lightning_gossip.checkpointing.disk import KEY
+from lightning_gossip.checkpointing.emergency import EmergencyCheckpoints
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.hugging_face.settings import ALONE, changed_process_state
-from lightning_gossip.saves.disk import KEY
-from lightning_gossip.saves.emergency import EmergencyCheckpoints
 
 log = logging.getLogger(__name__)
 

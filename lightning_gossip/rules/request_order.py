@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from lightning_gossip.rules.schedule import (
+from lightning_gossip.rules.topologies import (
     ExponentialPeers,
     Peers,
     RingPeers,
@@ -65,7 +65,7 @@ def first(schedule: Schedule, step: int, rank: int, members: Sequence[int], worl
         world_size: number of ranks. If the schedule does not support ``len(members)`` ranks, it draws among all.
 
     Raises:
-        ValueError: if a custom :class:`~lightning_gossip.rules.schedule.Chooser` returns an invalid value.
+        ValueError: if a custom :class:`~lightning_gossip.rules.topologies.Chooser` returns an invalid value.
     """
     if len(members) == world_size or not schedule.serves(len(members)):
         chosen = _chosen(schedule, step, world_size, rank)

@@ -13,7 +13,7 @@ from lightning_gossip.exchange.stats import NonFinite
 from lightning_gossip.membership.replica_group import ReplicaSize
 from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Chooser, Peers
+from lightning_gossip.rules.topologies import Chooser, Peers
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.trainer.internals.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_gossip.trainer.options import LOST_AFTER, TIMEOUT, CommonOptions, EpochEnds, Evaluate, StartMethod
@@ -31,7 +31,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
 
     Args:
         alpha: mixing weight α, in (0, 1]. With 0.5, two partners average their weights, which is stable on all built-in
-            topologies. A value above the topology's :func:`~lightning_gossip.rules.schedule.stability_limit` causes a
+            topologies. A value above the topology's :func:`~lightning_gossip.rules.topologies.stability_limit` causes a
             warning.
         mixing: a :class:`~lightning_gossip.MixingRule` that replaces the constant ``alpha``.
         period: number of optimizer steps between gossip rounds.

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from lightning_gossip.replica.checks.refusals import sharding_refusal
+from lightning_gossip.replica.checks.unsupported import sharding_refusal
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer import materialize
 from lightning_gossip.trainer.internals.names import MisconfigurationException

@@ -22,13 +22,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from lightning_gossip.trainer.data.evaluation_batches import aligning_batches
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
-from lightning_gossip.trainer.epochs.evaluation_batches import aligning_batches
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation
 from lightning_gossip.trainer.failover.evaluations import RepeatedValidation
-from lightning_gossip.trainer.gain import CHECKPOINTS, VALIDATIONS
 from lightning_gossip.trainer.internals import counters, loaders, methods
 from lightning_gossip.trainer.run_strategy import RunStrategy
+from lightning_gossip.trainer.speedup import CHECKPOINTS, VALIDATIONS
 
 
 def setup_evaluation_data(

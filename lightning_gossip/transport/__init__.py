@@ -8,8 +8,8 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.inbox`: how the many links of a large run connect at once
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
-* :mod:`.loan`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
-* :mod:`.locked_memory`: host memory that a GPU copies in the background
+* :mod:`.borrowed_buffer`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
+* :mod:`.pinned_memory`: host memory that a GPU copies in the background
 
 The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
 ``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.

@@ -78,8 +78,10 @@ def test_earlier_import_paths_work(module: str, name: str) -> None:
     assert found is getattr(lightning_gossip, name.replace("SeatLost", "DeclaredLost"), found)
 
 
-def test_every_moved_module_is_listed_and_has_no_file() -> None:
-    assert set(MOVED) <= {module for module, _ in PATHS}
+def test_every_moved_module_imports_and_has_no_file() -> None:
+    pytest.importorskip("transformers")
+    for old in MOVED:
+        assert [name for name in vars(import_module(f"lightning_gossip.{old}")) if not name.startswith("_")]
     places = [Path(lightning_gossip.__file__).parent.joinpath(*old.split(".")) for old in MOVED]
     assert [place for place in places if place.with_suffix(".py").exists() or (place / "__init__.py").exists()] == []
 

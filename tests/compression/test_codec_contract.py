@@ -11,7 +11,7 @@ from helpers.on_device import device, on_device
 from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.compression.codec import check_codec
 from lightning_gossip.compression.select import CODECS, SIGN_LEVELS, codec_at
-from lightning_gossip.replica.snapshots import pieces
+from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 
 ALL = CODECS | {f"signs of {m}": codec_at(m) for m in SIGN_LEVELS} | {"top-k": TopK(5), "halves": Halves()}
@@ -48,7 +48,7 @@ def test_zeros_stay_and_the_residual_is_smaller_in_chunks_of_any_size(codec, see
         assert not decoded[exact == 0].any()
         assert (exact - decoded).norm() < exact.norm() or not exact.any()
         assert torch.equal(decoded, codec.round_trip(tensors[name]).double() if codec.applies_to(dtype) else exact)
-    monkeypatch.setattr(pieces, "CPU_PIECE", 2**11)
+    monkeypatch.setattr(chunks, "CPU_PIECE", 2**11)
     assert torch.equal(packed(tensors, codec).storage, buffer.storage)
     torch.testing.assert_close(tensors, drawn(codec, seed, dtype), rtol=0, atol=0)
 
@@ -91,7 +91,7 @@ def test_another_device_computes_the_same_bits():
             found[name] = {key: value.clone() for key, value in decoded.items()} | {"payload": payload}
         return found
 
-    torch.testing.assert_close(on_device(lambda: results(device())), results(pieces.HOST), rtol=0, atol=0)
+    torch.testing.assert_close(on_device(lambda: results(device())), results(chunks.HOST), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
 from lightning_gossip.exchange.rounds.timer import Timer
-from lightning_gossip.rules import clock
+from lightning_gossip.rules import sync_interval
 
 AUTO = {"period": "auto", "wire_dtype": "auto"}
 CASES = {
@@ -27,8 +27,8 @@ CASES = {
 
 @pytest.fixture(autouse=True)
 def _a_small_model_is_compressed(monkeypatch):
-    monkeypatch.setattr(clock, "LEAST_PART", 64)
-    monkeypatch.setattr(clock, "OWN_WORK", float("inf"))
+    monkeypatch.setattr(sync_interval, "LEAST_PART", 64)
+    monkeypatch.setattr(sync_interval, "OWN_WORK", float("inf"))
 
 
 class OddRows(Linear):
@@ -67,7 +67,7 @@ def train(folder, kind, arguments):
 @pytest.mark.parametrize(("kind", "arguments", "m"), CASES.values(), ids=CASES)
 def test_unused_rows_keep_their_exact_values(tmp_path, monkeypatch, kind, arguments, m):
     if m:
-        monkeypatch.setattr(clock, "code_for", lambda *_: m)
+        monkeypatch.setattr(sync_interval, "code_for", lambda *_: m)
     ranks, start = train(tmp_path, kind, arguments), OddRows().layer.weight
     assert not m or m in ranks[0]["codes"]
     saved = torch.load(tmp_path / "saved.ckpt")["state_dict"]["layer.weight"]
@@ -86,9 +86,9 @@ def missing_share(model, replicas):
 @pytest.mark.forks
 @pytest.mark.long
 def test_the_end_of_fit_sends_what_the_last_validation_left_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(clock, "code_for", lambda *_: 31)
-    monkeypatch.setattr(clock, "FINAL_SHARE", 1e6)
-    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.weight_of", lambda samples: 1.0)
+    monkeypatch.setattr(sync_interval, "code_for", lambda *_: 31)
+    monkeypatch.setattr(sync_interval, "FINAL_SHARE", 1e6)
+    monkeypatch.setattr("lightning_gossip.exchange.rounds.adaptive.weight_of", lambda samples: 1.0)
     first, second = train(tmp_path, LocalSGDStrategy, AUTO)
     replicas, final = [first["replica"], second["replica"]], first["state"]["layer.weight"]
     assert torch.equal(final, second["state"]["layer.weight"])
@@ -98,9 +98,9 @@ def test_the_end_of_fit_sends_what_the_last_validation_left_out(tmp_path, monkey
 @pytest.mark.forks
 @pytest.mark.parametrize("has_time", [True, False])
 def test_adopting_the_consensus_sends_the_residuals_or_warns(tmp_path, monkeypatch, caplog, has_time):
-    monkeypatch.setattr(clock, "code_for", lambda *_: 31)
-    monkeypatch.setattr(clock, "FINAL_SHARE", 1e6 if has_time else 0)
-    monkeypatch.setattr("lightning_gossip.exchange.rounds.clock.weight_of", lambda samples: 1.0)
+    monkeypatch.setattr(sync_interval, "code_for", lambda *_: 31)
+    monkeypatch.setattr(sync_interval, "FINAL_SHARE", 1e6 if has_time else 0)
+    monkeypatch.setattr("lightning_gossip.exchange.rounds.adaptive.weight_of", lambda samples: 1.0)
 
     def body(rank):
         layer = OddRows().layer

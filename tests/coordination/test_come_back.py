@@ -23,7 +23,7 @@ from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank

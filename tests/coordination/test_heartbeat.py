@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 import torch
-from helpers.on_device import busy, counts, device, needs_stand_in, on_device
+from helpers.on_device import busy, counts, device, needs_mock_gpu, on_device
 from helpers.waiting import LIMIT, TIMEOUT, until
 from torch.distributed import HashStore
 
@@ -32,7 +32,7 @@ def test_an_error_of_that_thread_ends_the_rank():
 
 
 @pytest.mark.device
-@needs_stand_in
+@needs_mock_gpu
 def test_logged_values_are_passed_on_without_waiting_for_the_device():
     def log_twenty():
         store = HashStore()

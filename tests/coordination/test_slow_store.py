@@ -19,7 +19,7 @@ from lightning_gossip.coordination import actions, heartbeat, poller
 from lightning_gossip.coordination.elastic import member_log
 from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport import listener
 
 pytestmark = pytest.mark.faults

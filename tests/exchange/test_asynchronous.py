@@ -24,7 +24,7 @@ from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.exchange.asynchronous.exchange import Applied, AsynchronousStats
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header
 
 STEPS, RANKS, SIZE = 300, 5, 6

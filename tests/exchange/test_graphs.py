@@ -10,7 +10,7 @@ from helpers.extensions import SOURCES, run_example
 from helpers.thread_replicas import SHAPE, run_loops, updates
 
 from lightning_gossip import ElasticGossipStrategy, Gossip
-from lightning_gossip.rules.schedule import Schedule, stability_limit
+from lightning_gossip.rules.topologies import Schedule, stability_limit
 
 [Metropolis] = (run_example(source)["Metropolis"] for source in SOURCES if "class Metropolis" in source)
 KITE = nx.Graph([(0, 1), (0, 2), (0, 3), (1, 2), (3, 4)])

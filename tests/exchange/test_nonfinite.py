@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.rules.mixing import CHUNK, ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 pytestmark = pytest.mark.faults
 

@@ -21,7 +21,7 @@ from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.all_reduce import AllReduce
 
 RANKS, SIZE, STEPS = 5, 6, 60

@@ -11,7 +11,7 @@ import pytest
 from helpers.gossip_failures import AT_A_BARRIER, IN_A_STEP, Run, break_link, check
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

@@ -12,7 +12,7 @@ from helpers.waiting import TIMEOUT
 from torch import nn
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 
 @pytest.mark.parametrize("delay", [0, 1])

@@ -16,7 +16,7 @@ from torch import nn
 
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 STEPS, RANKS, SIZE = 50, 5, 6
 

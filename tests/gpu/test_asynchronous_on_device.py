@@ -15,7 +15,7 @@ from helpers.threaded_ranks import run_ranks
 from torch import nn
 
 from lightning_gossip.rules.mixing import ElasticMixing, PullMixing, PushMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 pytestmark = pytest.mark.device
 

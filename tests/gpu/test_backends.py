@@ -9,13 +9,13 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpu_fits import Counts, Network, loader, started, states, train
-from helpers.on_device import Accelerator, needs_nccl, needs_stand_in, on_device
+from helpers.on_device import Accelerator, needs_mock_gpu, needs_nccl, on_device
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import LambdaCallback
 from torch.distributed.fsdp import fully_shard
 
-from benchmarks.shared.stand_in import nccl
+from benchmarks.shared.mock_gpu import nccl
 from benchmarks.shared.trainer import make_trainer
 
 pytestmark = pytest.mark.device
@@ -81,7 +81,7 @@ def test_under_downpour_a_faster_rank_trains_more_batches(tmp_path):
 
 
 @pytest.mark.long
-@needs_stand_in
+@needs_mock_gpu
 def test_the_programs_own_collectives_use_nccl(tmp_path):
     own = LambdaCallback(on_train_epoch_end=lambda _, module: dist.all_reduce(torch.ones(1, device=module.device)))
     assert [rank["nccl"] for rank in gossip(tmp_path, None, callbacks=[own])] == [2, 2]
@@ -144,7 +144,7 @@ def test_forked_ranks_return_a_sharded_module(tmp_path, backend):
 
 
 @pytest.mark.long
-@needs_stand_in
+@needs_mock_gpu
 @pytest.mark.parametrize("kind", [Network, Sharded])
 def test_nccl_stays_within_a_replica(tmp_path, kind):
     def body():

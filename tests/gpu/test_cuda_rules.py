@@ -10,7 +10,7 @@ import torch.distributed as dist
 from gpu_fits import Network, loader, started, train
 from helpers.failing_fits import at, emergencies, fitting, preempt
 from helpers.forked_fit import recorded, regression
-from helpers.on_device import Accelerator, busy, needs_stand_in, on_device, take_peak
+from helpers.on_device import Accelerator, busy, needs_mock_gpu, on_device, take_peak
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, TIMEOUT
@@ -18,12 +18,12 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
-from benchmarks.shared.stand_in import streams
+from benchmarks.shared.mock_gpu import streams
 from benchmarks.shared.trainer import make_trainer
 from lightning_gossip import DownpourStrategy
 from lightning_gossip.membership import fixed
 
-pytestmark = [pytest.mark.device, needs_stand_in]
+pytestmark = [pytest.mark.device, needs_mock_gpu]
 
 MODEL_BYTES = 8 * 64 * 64
 

@@ -3,14 +3,14 @@
 import pytest
 import torch
 from helpers.failing_fits import STEPS, at, fitting
-from helpers.on_device import Accelerator, needs_stand_in, on_device
+from helpers.on_device import Accelerator, needs_mock_gpu, on_device
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.waiting import SOON, until
 
-from benchmarks.shared.stand_in import tracer
+from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip.replica.consensus.averaging import Averaging
 
-pytestmark = [pytest.mark.device, pytest.mark.faults, needs_stand_in]
+pytestmark = [pytest.mark.device, pytest.mark.faults, needs_mock_gpu]
 
 
 def break_device(error):

@@ -8,17 +8,17 @@ import pytest
 import torch
 from gpu_fits import Network, started, states, train
 from helpers.forked_fit import Linear, recorded
-from helpers.on_device import REAL, Accelerator, busy, device, needs_nccl, needs_stand_in, on_device
+from helpers.on_device import REAL, Accelerator, busy, device, needs_mock_gpu, needs_nccl, on_device
 from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins import MixedPrecision
 from torch.utils.data import DataLoader
 
-from benchmarks.shared import stand_in
+from benchmarks.shared import mock_gpu
 from benchmarks.shared.trainer import make_trainer
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.rules.clock import LEAST_STEPS
-from lightning_gossip.trainer import gain
+from lightning_gossip.rules.sync_interval import LEAST_STEPS
+from lightning_gossip.trainer import speedup
 from lightning_gossip.transport.gpu import Stopwatch
 
 pytestmark = pytest.mark.device
@@ -42,7 +42,7 @@ def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, b
         restart(run, why)
 
     def with_scaler():
-        kind = "cuda" if REAL else stand_in.NAME
+        kind = "cuda" if REAL else mock_gpu.NAME
         plugin = MixedPrecision("16-mixed", kind, torch.amp.GradScaler(kind))
         strategy = strategy_of("elastic", process_group_backend=backend)
         return train(tmp_path, strategy, Overflows().float(), plugins=[plugin], val=None, max_epochs=1)
@@ -51,7 +51,7 @@ def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, b
     assert [rank.get("restarted") for rank in on_device(with_scaler)] == [None, None]
 
 
-@needs_stand_in
+@needs_mock_gpu
 def test_a_stopwatch_leaves_out_the_work_that_was_queued():
     def measure():
         runtime = torch.get_device_module(device())
@@ -84,12 +84,12 @@ class Queued(Linear):
 
 
 @pytest.mark.long
-@needs_stand_in
+@needs_mock_gpu
 @pytest.mark.parametrize("name", ["elastic", "local sgd", "local sgd, auto"])
 def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name):
     def body():
         module, strategy, metrics = Queued(), strategy_of(name, start_method="popen"), {}
-        monkeypatch.setattr(gain, "summary", lambda found: str(metrics.update(found)))
+        monkeypatch.setattr(speedup, "summary", lambda found: str(metrics.update(found)))
         options = {"devices": 1, "num_nodes": 2, "max_epochs": 1, "use_distributed_sampler": True}
         make_trainer(accelerator=Accelerator(), strategy=strategy, **options).fit(module, DataLoader(torch.zeros(60)))
         return metrics, module.exchanges
@@ -103,7 +103,7 @@ def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name
 
 
 @pytest.mark.long
-@needs_stand_in
+@needs_mock_gpu
 def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path):
     """Rounds become rare if they seem to take long. The first one here waits for a step of five seconds."""
 
@@ -117,7 +117,7 @@ def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path):
 
 
 @pytest.mark.long
-@needs_stand_in
+@needs_mock_gpu
 @pytest.mark.parametrize("name", ["elastic, 4 bits", "pull, links", "outer step", "diloco", "downpour"])
 def test_a_training_works_with_the_device_as_default(tmp_path, name):
     def with_default():

@@ -8,21 +8,21 @@ import pytest
 import torch
 from gpu_fits import Network, train
 from helpers.forked_fit import Recorder
-from helpers.on_device import counts, device, needs_stand_in, on_device
+from helpers.on_device import counts, device, needs_mock_gpu, on_device
 from helpers.schemes import strategy_of
 from helpers.threaded_ranks import run_ranks
 from torch import nn
 
-from benchmarks.shared.stand_in.memory import locked_bytes
+from benchmarks.shared.mock_gpu.memory import locked_bytes
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.host_memory import footprint
 from lightning_gossip.replica.snapshots import host_copies
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 from lightning_gossip.transport.pairwise.shared_memory import RemoteBuffer
 
-pytestmark = [pytest.mark.device, needs_stand_in]
+pytestmark = [pytest.mark.device, needs_mock_gpu]
 
 BUFFER = 2**14
 """Bytes of a buffer for pieces; two threads have two each."""

@@ -36,7 +36,7 @@ class Peak(Recorder):
     [("local sgd", 0), ("signs", 0), ("diloco", 0), ("diloco, fragments", 0), ("downpour", 0), ("elastic", 1)],
 )
 def test_only_gossip_needs_room_for_another_model(tmp_path, monkeypatch, name, copies):
-    monkeypatch.setattr("lightning_gossip.rules.clock.code_for", lambda *_: 16)
+    monkeypatch.setattr("lightning_gossip.rules.sync_interval.code_for", lambda *_: 16)
 
     def peak(strategy, ranks):
         data, saves = DataLoader(torch.ones(8 * ranks, WIDTH)), ModelCheckpoint(tmp_path, enable_version_counter=False)

@@ -11,7 +11,7 @@ from helpers.environments import LEAN
 from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
-from benchmarks.shared import stand_in
+from benchmarks.shared import mock_gpu
 
 COPIES = "replica/snapshots/host_copies.py"
 STAGING, PAIRWISE = "replica/snapshots/staging.py", "transport/pairwise"
@@ -86,7 +86,7 @@ def test_an_error_has_one_place_in_the_package(error):
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.skipif(stand_in.COMPILER is None, reason="the stand-in device needs a C++ compiler")
+@pytest.mark.skipif(mock_gpu.COMPILER is None, reason="the stand-in device needs a C++ compiler")
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.linux
 def test_a_planted_error_is_found(tmp_path, error):
@@ -94,7 +94,7 @@ def test_a_planted_error_is_found(tmp_path, error):
     for folder in ("lightning_gossip", "benchmarks", "examples", "tests"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("stored", "results", "data"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
-    (tmp_path / "build").symlink_to(stand_in.library().parent)
+    (tmp_path / "build").symlink_to(mock_gpu.library().parent)
     file = tmp_path / "lightning_gossip" / path
     file.write_text(file.read_text().replace(old, new))
     command = sys.executable, "-m", "pytest", test

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 from gpu_fits import states, train
-from helpers.on_device import LIKE_THE_CPU, device, needs_nccl, needs_stand_in, on_device
+from helpers.on_device import LIKE_THE_CPU, device, needs_mock_gpu, needs_nccl, on_device
 from helpers.schemes import strategy_of
 
-from benchmarks.shared.stand_in import Findings
+from benchmarks.shared.mock_gpu import Findings
 
 pytestmark = pytest.mark.device
 
@@ -45,8 +45,8 @@ def test_a_training_at_each_ranks_pace_has_no_race(tmp_path, name, options):
     assert all(value.isfinite().all() and torch.equal(value, second[key]) for key, value in first.items())
 
 
-@needs_stand_in
-def test_the_stand_in_reports_a_read_before_the_copy_is_complete():
+@needs_mock_gpu
+def test_the_mock_gpu_reports_a_read_before_the_copy_is_complete():
     def read_early():
         target = torch.zeros(4, pin_memory=True)
         return target.copy_(torch.ones(4, device=device()), non_blocking=True).sum()

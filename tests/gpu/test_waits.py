@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit
-from helpers.on_device import Accelerator, counts, needs_stand_in, on_device
+from helpers.on_device import Accelerator, counts, needs_mock_gpu, on_device
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT
 from torch import nn
@@ -18,10 +18,10 @@ from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica import tensors
 from lightning_gossip.replica.checks import update_sizes
 from lightning_gossip.replica.consensus import mean
-from lightning_gossip.replica.snapshots import pieces
-from lightning_gossip.rules import clock
+from lightning_gossip.replica.snapshots import chunks
+from lightning_gossip.rules import sync_interval
 
-pytestmark = [pytest.mark.device, needs_stand_in]
+pytestmark = [pytest.mark.device, needs_mock_gpu]
 
 SCALE = 32
 """Tensors, pieces, messages and buffers are this many times smaller, which keeps the numbers of calls."""
@@ -102,13 +102,13 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2, timeout=LIM
     more = {"accelerator": Accelerator(), "recorder": Phases(folder), "num_sanity_val_steps": 0, "devices": ranks}
 
     def to_scale():
-        clock.LEAST_PART, clock.code_for = 64, lambda *_: 16
+        sync_interval.LEAST_PART, sync_interval.code_for = 64, lambda *_: 16
         update_sizes._STEPS = 1  # else only a round that ends late would include this check
         mean.MESSAGE, tensors._WORDS = message // SCALE, tensors._WORDS // SCALE
         return fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more)
 
     message = mean.MESSAGE
-    found = on_device(to_scale, pieces.DEVICE_PIECE // SCALE, timeout)
+    found = on_device(to_scale, chunks.DEVICE_PIECE // SCALE, timeout)
     assert any(seen["round"] for seen in found)
     for seen in found:
         assert seen["round"].get("waits", 0) <= in_a_round, seen

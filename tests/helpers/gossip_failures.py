@@ -22,7 +22,7 @@ from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, Fa
 from lightning_gossip.coordination.elastic.retry import collective_with_retry
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import MixingRule
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.gloo_store import RendezvousStore
 from lightning_gossip.transport.interface import Posted, Transferred
 from lightning_gossip.transport.link import Link, Links, ProcessGroupGloo, give_up, gloo_device

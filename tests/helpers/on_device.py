@@ -2,7 +2,7 @@
 
     ranks = on_device(lambda: fit(folder, module, strategy, accelerator=Accelerator()))
 
-The device is the stand-in (`benchmarks/shared/stand_in`), on which a race or a hang in NCCL fails the test. Under
+The device is the stand-in (`benchmarks/shared/mock_gpu`), on which a race or a hang in NCCL fails the test. Under
 `make test-gpu` it is the machine's GPUs, which the ranks take in turn.
 """
 
@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 from lightning.pytorch.accelerators import CUDAAccelerator
 
-from benchmarks.shared import stand_in
-from benchmarks.shared.stand_in import streams
+from benchmarks.shared import mock_gpu
+from benchmarks.shared.mock_gpu import streams
 from helpers.waiting import LIMIT
 
 REAL = os.environ.get("TEST_DEVICE") == "cuda"
@@ -26,9 +26,9 @@ LIKE_THE_CPU = {"rtol": 1e-5, "atol": 1e-6} if REAL else {"rtol": 0, "atol": 0}
 """For `assert_close`: a GPU rounds in other places than the CPU."""
 
 counts = streams.counts
-"""Kernels, waits and bytes of this process, for tests with `needs_stand_in`."""
+"""Kernels, waits and bytes of this process, for tests with `needs_mock_gpu`."""
 
-needs_stand_in = pytest.mark.skipif(REAL, reason="only the stand-in counts this")
+needs_mock_gpu = pytest.mark.skipif(REAL, reason="only the stand-in counts this")
 
 
 def needs_nccl(ranks=2):
@@ -46,12 +46,12 @@ class _InTurn(CUDAAccelerator):
         return [torch.device("cuda", rank % GPUS) for rank in range(devices)]
 
 
-Accelerator = _InTurn if REAL else stand_in.Accelerator
+Accelerator = _InTurn if REAL else mock_gpu.Accelerator
 
 
 def device():
     """Return the device of this process, and select it: a thread that is a rank calls this first."""
-    chosen = torch.device("cuda", torch.cuda.current_device()) if REAL else stand_in.device()
+    chosen = torch.device("cuda", torch.cuda.current_device()) if REAL else mock_gpu.device()
     torch.get_device_module(chosen).set_device(chosen)
     return chosen
 
@@ -59,7 +59,7 @@ def device():
 def take_peak():
     """Return the most bytes that this process had on the device since the last call."""
     if not REAL:
-        return stand_in.take_peak()
+        return mock_gpu.take_peak()
     most = torch.cuda.max_memory_allocated()
     torch.cuda.reset_peak_memory_stats()
     return most
@@ -75,14 +75,14 @@ def busy(seconds, kernels=1):
 
 def on_device(function, piece=2**11, timeout=LIMIT, traced=True):
     """Return the result of `function`, called in a fork that has the device; its pieces suit small models."""
-    if not REAL and stand_in.COMPILER is None:
+    if not REAL and mock_gpu.COMPILER is None:
         pytest.skip("the stand-in device needs a C++ compiler")
 
     def with_small_pieces():
         if piece is not None:
-            stand_in.use_pieces_of(piece)
+            mock_gpu.use_pieces_of(piece)
         if GPUS == 1:  # NCCL refuses two ranks on one GPU
             dist.Backend.default_device_backend_map["cuda"] = "gloo"
         return function()
 
-    return stand_in.in_fork(with_small_pieces, timeout) if REAL else stand_in.run(with_small_pieces, timeout, traced)
+    return mock_gpu.in_fork(with_small_pieces, timeout) if REAL else mock_gpu.run(with_small_pieces, timeout, traced)

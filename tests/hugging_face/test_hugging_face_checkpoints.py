@@ -13,7 +13,7 @@ from helpers.forked_ranks import fork
 from helpers.hugging_face_trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of, transformers
 
 from lightning_gossip import DiLoCo, LocalSGD, ReplicaCallback
-from lightning_gossip.saves.disk import KEY
+from lightning_gossip.checkpointing.disk import KEY
 
 pytestmark = pytest.mark.forks
 

@@ -6,15 +6,15 @@ import pytest
 from helpers.hugging_face_trainers import assert_equal, loss_of, made, on, run_ranks, state_of, trainer_of
 
 from lightning_gossip import LocalSGD, ReplicaCallback
-from lightning_gossip.rules import clock
+from lightning_gossip.rules import sync_interval
 
 
 @pytest.mark.forks
 @pytest.mark.long
 def test_the_callback_sends_signs_and_ends_with_one_trained_model(tmp_path, monkeypatch):
-    monkeypatch.setattr(clock, "LEAST_PART", 8)
-    monkeypatch.setattr(clock, "OWN_WORK", float("inf"))
-    monkeypatch.setattr(clock, "code_for", lambda *_: 7)
+    monkeypatch.setattr(sync_interval, "LEAST_PART", 8)
+    monkeypatch.setattr(sync_interval, "OWN_WORK", float("inf"))
+    monkeypatch.setattr(sync_interval, "code_for", lambda *_: 7)
 
     def body(rank):
         callback, codes = ReplicaCallback(LocalSGD, period="auto", wire_dtype="auto", independent=True), set()

@@ -19,8 +19,8 @@ from helpers.schemes import SCHEMES
 from torch import nn
 
 from lightning_gossip import DiLoCo, LocalSGD
-from lightning_gossip.saves import disk
-from lightning_gossip.saves.trees import arrays
+from lightning_gossip.checkpointing import disk
+from lightning_gossip.checkpointing.trees import arrays
 
 pytestmark = pytest.mark.forks
 

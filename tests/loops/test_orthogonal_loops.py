@@ -6,14 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from helpers.on_device import device, needs_stand_in, on_device, take_peak
+from helpers.on_device import device, needs_mock_gpu, on_device, take_peak
 from helpers.orthogonal_reference import LR, correction, initial, replay, target
 from helpers.waiting import LIMIT, TIMEOUT
 from torch import nn
 from torch.distributed import HashStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from benchmarks.shared.stand_in import tracer
+from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
@@ -272,7 +272,7 @@ def test_heavy_momentum_weakens_the_rule_with_a_warning(caplog):
 
 @pytest.mark.long
 @pytest.mark.device
-@needs_stand_in
+@needs_mock_gpu
 def test_the_copy_crosses_to_or_from_the_device_six_times_in_two_periods():
     def copies(orthogonalize):
         model, sizes, transfer = nn.ParameterDict({"weight": torch.zeros(64, 4096).to(device())}), [], tracer.transfer

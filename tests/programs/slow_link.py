@@ -14,7 +14,7 @@ from torch.distributed import PrefixStore, TCPStore
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.link import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 

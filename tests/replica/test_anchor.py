@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from lightning_gossip.replica.snapshots import anchor
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 SIZE = 2000
 

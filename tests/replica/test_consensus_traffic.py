@@ -15,7 +15,7 @@ from torch import nn
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.coordination.collectives import over
-from lightning_gossip.replica.consensus import mean, narrow
+from lightning_gossip.replica.consensus import compressed_mean, mean
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.tensors import digest
@@ -26,7 +26,7 @@ SHAPES = {"wide": (200, 501), "turned": (300, 100), "bias": (100,)}
 @pytest.fixture(autouse=True)
 def counting(monkeypatch):
     """Count the bytes that a rank gives to collectives, in messages that are smaller than the tensors."""
-    monkeypatch.setattr(narrow, "MESSAGE", 3 * 2**13)
+    monkeypatch.setattr(compressed_mean, "MESSAGE", 3 * 2**13)
     monkeypatch.setattr(mean, "MESSAGE", 2**15)
     count_collectives(monkeypatch)
 

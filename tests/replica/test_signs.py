@@ -14,9 +14,9 @@ from lightning_gossip.compression.sparse_sign import SparseSign
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.aggregation import BackgroundStep
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
-from lightning_gossip.replica.snapshots import pieces
+from lightning_gossip.replica.snapshots import chunks
+from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
-from lightning_gossip.replica.snapshots.pieces import HOST
 from lightning_gossip.rules.outer import OuterStep
 
 DTYPES = torch.float32, torch.float64, torch.bfloat16, torch.float16
@@ -43,7 +43,7 @@ def sent(values, m):
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("m", SIGN_LEVELS)
 def test_values_equal_the_definition_and_leave_a_shorter_rest(m, seed, monkeypatch):
-    monkeypatch.setattr(pieces, "CPU_PIECE", 2**12 if seed % 2 else 2**19)
+    monkeypatch.setattr(chunks, "CPU_PIECE", 2**12 if seed % 2 else 2**19)
     values = tensors(100 * m + seed, m)
     for name, read in sent(values, m)[1].items():
         exact, read = values[name].double().numpy(), read.double().numpy()

@@ -16,7 +16,7 @@ from lightning_gossip.exchange.gossip import pairwise
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.interface import Staged
 from lightning_gossip.transport.pairwise import shared_memory
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 
 ALPHA, SIZE, SPRING, NOISE = 0.5, 24, 0.05, 1.0
 BOUND = 1e6

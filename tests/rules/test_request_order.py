@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from lightning_gossip.rules.request_order import OwnRounds, another, first, neighbours
-from lightning_gossip.rules.schedule import MatchingPeers, Schedule
+from lightning_gossip.rules.topologies import MatchingPeers, Schedule
 
 ALL = tuple(range(8))
 

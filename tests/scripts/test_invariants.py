@@ -6,7 +6,7 @@ from itertools import combinations, product
 
 import pytest
 import torch
-from helpers.on_device import Accelerator, needs_stand_in, on_device
+from helpers.on_device import Accelerator, needs_mock_gpu, on_device
 from script_bodies import BATCHES, CLASSES, EPOCHS, SPIKE
 from script_options import ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
 from script_runner import run
@@ -48,7 +48,7 @@ def test_a_script_is_refused_by_name_or_does_what_its_arguments_say(tmp_path, se
 
 
 @pytest.mark.device
-@needs_stand_in
+@needs_mock_gpu
 @pytest.mark.parametrize("seed", list(seeds(50, (), long=8)))
 def test_a_script_keeps_the_rules_of_the_mock_gpu(tmp_path, seed):
     # Lightning takes these for the CPU's, and the mock GPU has no autocast

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, GossipStrategy
-from lightning_gossip.trainer.epochs import pace
+from lightning_gossip.trainer.epochs import throttle
 
 pytestmark = pytest.mark.forks
 
@@ -96,7 +96,7 @@ def check_access(ranks: list[dict[str, Any]], every_batch_is_a_step: bool = True
 @pytest.fixture
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let fast ranks run ahead: with fixed shares they would pause, once they know the slow one's pace."""
-    monkeypatch.setattr(pace, "FASTER", 0)
+    monkeypatch.setattr(throttle, "FASTER", 0)
 
 
 @pytest.mark.usefixtures("_no_pauses")

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip.coordination.collectives import gathered_tensors
-from lightning_gossip.trainer.epochs.ways import LAST_BATCHES
+from lightning_gossip.trainer.epochs.modes import LAST_BATCHES
 
 pytestmark = pytest.mark.forks
 

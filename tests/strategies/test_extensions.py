@@ -24,7 +24,7 @@ from lightning_gossip import (
     LocalSGDStrategy,
     MixingRule,
 )
-from lightning_gossip.rules.schedule import RingPeers, Schedule
+from lightning_gossip.rules.topologies import RingPeers, Schedule
 
 SIZE, STEPS = 300, 8
 

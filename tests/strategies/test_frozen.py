@@ -73,7 +73,7 @@ def load_files(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
 
 @pytest.fixture(autouse=True)
 def small_tensors_count(monkeypatch: Any) -> None:
-    monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 16)
+    monkeypatch.setattr("lightning_gossip.checkpointing.references.SMALLEST", 16)
 
 
 BASE = {"base.weight", "base.bias"}

@@ -17,7 +17,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
-from lightning_gossip.rules import clock
+from lightning_gossip.rules import sync_interval
 
 LR, SHAPES = 0.02, {"layer.weight": (64, 128), "layer.bias": (64,)}
 OPTIONS = {"period": "auto", "wire_dtype": "auto", "start_method": "fork", "timeout": TIMEOUT}
@@ -25,16 +25,16 @@ OPTIONS = {"period": "auto", "wire_dtype": "auto", "start_method": "fork", "time
 
 @pytest.fixture(autouse=True)
 def _a_small_model_has_parts(monkeypatch):
-    monkeypatch.setattr(clock, "LEAST_PART", 64)
-    monkeypatch.setattr(clock, "OWN_WORK", float("inf"))
+    monkeypatch.setattr(sync_interval, "LEAST_PART", 64)
+    monkeypatch.setattr(sync_interval, "OWN_WORK", float("inf"))
 
 
 @pytest.fixture
 def slow(monkeypatch):
     """Let the code change as on a slow link whose rate changes."""
-    monkeypatch.setattr(clock, "FINAL_SHARE", 0)
+    monkeypatch.setattr(sync_interval, "FINAL_SHARE", 0)
     requests = cycle([7] * 5 + [15] * 5)
-    monkeypatch.setattr(clock, "code_for", lambda *_: next(requests))
+    monkeypatch.setattr(sync_interval, "code_for", lambda *_: next(requests))
 
 
 def target(batch, name):
@@ -146,7 +146,7 @@ def test_a_fit_equals_its_replay_and_returns_what_it_has_validated_and_saved(tmp
 
 @pytest.mark.forks
 def test_a_fast_link_gets_4_bits_after_a_first_round_of_signs(tmp_path, monkeypatch):
-    monkeypatch.setattr(clock, "CYCLE", 1e9)
+    monkeypatch.setattr(sync_interval, "CYCLE", 1e9)
     ranks = train(tmp_path, Pulled(0.005, 0.005))
     first, *_, last = ranks[0]["record"]
     assert (first["code"], first["range"], last.get("code")) == (3, [0, 1], None)

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
-from lightning_gossip.replica.consensus import narrow
+from lightning_gossip.replica.consensus import compressed_mean
 
 pytestmark = pytest.mark.forks
 
@@ -105,7 +105,7 @@ def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatc
 
 @pytest.mark.faults
 def test_a_rank_is_lost_while_differences_are_under_way(tmp_path, monkeypatch):
-    start, started = narrow.start_all_gather, []
+    start, started = compressed_mean.start_all_gather, []
 
     def dying(tensor):
         started.append(tensor)
@@ -114,8 +114,8 @@ def test_a_rank_is_lost_while_differences_are_under_way(tmp_path, monkeypatch):
             os.kill(os.getpid(), signal.SIGKILL)
         return start(tensor)
 
-    monkeypatch.setattr(narrow, "MESSAGE", 2**11)
-    monkeypatch.setattr(narrow, "start_all_gather", dying)
+    monkeypatch.setattr(compressed_mean, "MESSAGE", 2**11)
+    monkeypatch.setattr(compressed_mean, "start_all_gather", dying)
     strategy = LocalSGDStrategy(period=4, wire_dtype="int4", min_replicas=2, start_method="fork")
     (*survivors, lost), saved = run(tmp_path, monkeypatch, Square(), strategy, devices=3, max_epochs=1)
     assert not lost

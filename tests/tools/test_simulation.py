@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.tools.plan.simulation import (
     TCP_SHARE,
     Machine,

@@ -26,7 +26,7 @@ from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch.utils.data import DataLoader
 
-from lightning_gossip.saves.disk import resolved
+from lightning_gossip.checkpointing.disk import resolved
 from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = pytest.mark.forks

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 import torch
-from beside_ddp import Program, Stream, run
+from helpers.beside_ddp import Program, Stream, run
 from helpers.forked_fit import Linear, recorded
 from helpers.load_balancing import Numbered
 from helpers.schemes import strategy_of

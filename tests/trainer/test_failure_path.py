@@ -23,7 +23,7 @@ from helpers.torchrun_restarts import PROGRAMS, started_in
 from helpers.waiting import LIMIT, until
 from lightning.pytorch.callbacks import EMAWeightAveraging
 
-from lightning_gossip.saves import disk
+from lightning_gossip.checkpointing import disk
 from lightning_gossip.trainer import start
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]

@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, TensorDataset
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.membership.elastic import place_among
-from lightning_gossip.trainer.epochs.remaining_batches import RemainingBatches, TrainingData
-from lightning_gossip.trainer.epochs.ways import LAST_BATCHES
+from lightning_gossip.trainer.data.remaining_batches import RemainingBatches, TrainingData
+from lightning_gossip.trainer.epochs.modes import LAST_BATCHES
 
 pytestmark = pytest.mark.forks
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 import torch
-from beside_ddp import Program, Stream, run, weights
+from helpers.beside_ddp import Program, Stream, run, weights
 from helpers.forked_fit import Linear, recorded
 from helpers.load_balancing import Numbered
 from helpers.schemes import strategy_of

@@ -21,7 +21,7 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip.saves.emergency import is_emergency
+from lightning_gossip.checkpointing.emergency import is_emergency
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 
 pytestmark = [pytest.mark.forks, pytest.mark.skipif(not os.path.exists("/proc/self/cwd"), reason="needs Linux")]

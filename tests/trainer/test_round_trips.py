@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy
-from lightning_gossip.tools.plan.gain import START_TRIPS, VALIDATION_TRIPS
+from lightning_gossip.tools.plan.speedup import START_TRIPS, VALIDATION_TRIPS
 
 pytestmark = pytest.mark.forks
 

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from lightning_gossip.saves.trees import copied
+from lightning_gossip.checkpointing.trees import copied
 
 
 def test_tied_weights_are_copied_once() -> None:

@@ -77,9 +77,9 @@ def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
 @pytest.mark.long
 def test_shards_travel_in_parts_in_turn(tmp_path, monkeypatch):
     """Each shard has its own clock, so no replay is common to them. A fault would leave replicas apart."""
-    monkeypatch.setattr("lightning_gossip.rules.clock.parts_for", lambda *_: 4)
-    monkeypatch.setattr("lightning_gossip.rules.clock.OWN_WORK", float("inf"))
-    monkeypatch.setattr("lightning_gossip.rules.clock.seconds_between_rounds", lambda *_: 0)
+    monkeypatch.setattr("lightning_gossip.rules.sync_interval.parts_for", lambda *_: 4)
+    monkeypatch.setattr("lightning_gossip.rules.sync_interval.OWN_WORK", float("inf"))
+    monkeypatch.setattr("lightning_gossip.rules.sync_interval.seconds_between_rounds", lambda *_: 0)
 
     class Frozen(Network):
         """Stops learning in the second epoch, in which parts alone must make the replicas equal."""
@@ -221,7 +221,7 @@ class Normalized(Network):
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("scheme", ["diloco, unrounded", "elastic, delay", "outer step"])
 def test_a_resumed_training_equals_an_unbroken_one(tmp_path, scheme, evaluate, monkeypatch):
-    monkeypatch.setattr("lightning_gossip.saves.references.SMALLEST", 8)
+    monkeypatch.setattr("lightning_gossip.checkpointing.references.SMALLEST", 8)
 
     def run(**trainer):
         saved = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)

@@ -18,8 +18,8 @@ from helpers.ports import free_port
 from helpers.process_list import members
 from helpers.waiting import LIMIT
 
+from lightning_gossip.checkpointing.emergency import is_emergency
 from lightning_gossip.coordination.store.server import VARIABLE
-from lightning_gossip.saves.emergency import is_emergency
 from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]

@@ -18,7 +18,7 @@ from torch.distributed import HashStore, PrefixStore, TCPStore
 
 from lightning_gossip.host.systems import uses_libuv
 from lightning_gossip.rules.mixing import ElasticMixing
-from lightning_gossip.rules.schedule import Schedule
+from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
 from lightning_gossip.transport.link import Link, Links, link_device
 

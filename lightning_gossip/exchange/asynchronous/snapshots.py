@@ -27,12 +27,12 @@ from torch import Tensor
 from lightning_gossip.compression.generators import Key, encoding
 from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.replica.snapshots.anchor import Anchor
+from lightning_gossip.replica.snapshots.chunks import HOST, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.header import Header
-from lightning_gossip.transport.locked_memory import host_bytes
+from lightning_gossip.transport.pinned_memory import host_bytes
 
 OWN = "own"
 """Key of the snapshot for this rank's request, or for the one exchange that it has accepted."""

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.anchor import Anchor
+from lightning_gossip.replica.snapshots.chunks import HOST, piece_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
-from lightning_gossip.replica.snapshots.pieces import HOST, piece_size
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.outer_state import OuterState
+from lightning_gossip.replica.snapshots.chunks import HOST, Pieces, batches, piece_size, ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import HOST, Pieces, batches, piece_size, ranges
 from lightning_gossip.replica.trained import Trained
 from lightning_gossip.rules.mixing import is_finite, sum_of_differences
 from lightning_gossip.rules.outer import OuterStep

@@ -17,9 +17,9 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.generators import Key, encoding
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Pieces, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.flat import FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import HOST, Batch, Pieces, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.segments import Segment
 from lightning_gossip.transport import reduce_scatter
 from lightning_gossip.transport.interface import Staged

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from lightning_gossip.compression.select import bits_sent
-from lightning_gossip.rules import clock as rule
-from lightning_gossip.rules.clock import LEAST_STEPS, PARTS
+from lightning_gossip.rules import sync_interval as rule
+from lightning_gossip.rules.sync_interval import LEAST_STEPS, PARTS
 
 WHOLE = (0, PARTS)
 

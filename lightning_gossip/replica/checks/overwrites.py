@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_gossip.replica.snapshots.chunks import host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import sample, sample_stride
 from lightning_gossip.replica.updates import UpdateHook
 

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.chunks import host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import host_copy
 from lightning_gossip.replica.tensors import elements, sample_stride
 
 log = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from lightning_gossip.coordination.collectives import (
 from lightning_gossip.replica.checks.health import Kind, nonfinite_among, tensors_by_kind
 from lightning_gossip.replica.comparison import agree
 from lightning_gossip.replica.consensus.mean import MESSAGE, messages
-from lightning_gossip.replica.snapshots.pieces import HOST
+from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.tensors import elements, has_mean, wide
 
 

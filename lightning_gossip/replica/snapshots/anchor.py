@@ -31,8 +31,8 @@ from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import INT8, WireDtype, codec_for, name_of
+from lightning_gossip.replica.snapshots.chunks import HOST, host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import HOST, host_copy
 from lightning_gossip.replica.tensors import digest
 from lightning_gossip.rules.mixing import is_finite
 

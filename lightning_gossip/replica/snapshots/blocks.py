@@ -15,8 +15,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Pieces, beside_training, piece_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.pieces import HOST, Batch, Pieces, beside_training, piece_size
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
 from lightning_gossip.replica.tensors import wide
 

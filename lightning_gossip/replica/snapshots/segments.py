@@ -14,7 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.pieces import Batch, Pieces, batches, copy_all, piece_size
+from lightning_gossip.replica.snapshots.chunks import Batch, Pieces, batches, copy_all, piece_size
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
 

@@ -21,9 +21,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_gossip.replica.snapshots.chunks import Pieces, ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
-from lightning_gossip.replica.snapshots.pieces import Pieces, ranges
 from lightning_gossip.rules.mixing import sum_of_differences
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.interface import Staged

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from lightning_gossip.host.addresses import INTERFACE, is_loopback
-from lightning_gossip.tools.plan.gain import START_TRIPS, VALIDATION_TRIPS
+from lightning_gossip.tools.plan.speedup import START_TRIPS, VALIDATION_TRIPS
 
 _CLOCKS = 2.0
 """Seconds by which clocks may differ."""

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from lightning_gossip.arguments import NICKNAMES, check_integer, make_folder
 from lightning_gossip.tools.extras import without_missing
-from lightning_gossip.tools.plan import gain as plan_gain
 from lightning_gossip.tools.plan import inputs as plan_inputs
 from lightning_gossip.tools.plan import recommend as plan
+from lightning_gossip.tools.plan import speedup as plan_gain
 from lightning_gossip.tools.plan.predict import Workload
 
 

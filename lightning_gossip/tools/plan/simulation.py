@@ -1,7 +1,8 @@
 """Simulation of synchronous elastic gossip between random pairs, and of DDP, with many ranks.
 
 Nothing is trained or sent: replicas are short random vectors, and times are computed. Partners come from
-:mod:`~lightning_gossip.rules.schedule` and mixing from :mod:`~lightning_gossip.rules.mixing`, for any number of ranks.
+:mod:`~lightning_gossip.rules.topologies` and mixing from :mod:`~lightning_gossip.rules.mixing`, for any number of
+ranks.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.rules.mixing import mix
-from lightning_gossip.rules.schedule import Choices, Schedule
+from lightning_gossip.rules.topologies import Choices, Schedule
 
 ALPHA = 0.5
 """α of elastic gossip: the default of the strategy."""

@@ -1,1 +1,1 @@
-"""What Lightning's strategies save, and how they resume. Read :mod:`lightning_gossip.saves` first, then ``saving``."""
+"""What a Trainer saves, and how it resumes. Read :mod:`lightning_gossip.checkpointing` first, then ``saving``."""

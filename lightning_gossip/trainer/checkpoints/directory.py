@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from lightning_gossip.saves.disk import local_path, names_in
-from lightning_gossip.saves.emergency import global_step_in, is_emergency, last_of, newest
+from lightning_gossip.checkpointing.disk import local_path, names_in
+from lightning_gossip.checkpointing.emergency import global_step_in, is_emergency, last_of, newest
 from lightning_gossip.trainer.internals import counters
 from lightning_gossip.trainer.internals.names import _PATH, ModelCheckpoint, pl
 

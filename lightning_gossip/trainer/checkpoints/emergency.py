@@ -1,4 +1,4 @@
-"""The emergency checkpoint of a ``fit`` (:mod:`lightning_gossip.saves.emergency`): an ordinary ``.ckpt`` file."""
+"""The emergency checkpoint of a ``fit`` (:mod:`lightning_gossip.checkpointing.emergency`), as a ``.ckpt`` file."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Any
 
 from torch.utils._pytree import tree_leaves
 
+from lightning_gossip.checkpointing.disk import KEY
+from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints
 from lightning_gossip.coordination.faults import TERMINATED
 from lightning_gossip.exchange.failure import logging_errors
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.replica.sharding import sharded_layers
-from lightning_gossip.saves.disk import KEY
-from lightning_gossip.saves.emergency import EMERGENCY, EmergencyCheckpoints
 from lightning_gossip.trainer.checkpoints.directory import NodeDirectory, saving_callback
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
-from lightning_gossip.trainer.epochs.samplers import ResumedBatches
-from lightning_gossip.trainer.epochs.shares import BatchDistribution
+from lightning_gossip.trainer.data.samplers import ResumedBatches
+from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.missed_validation import (
     find_missed,

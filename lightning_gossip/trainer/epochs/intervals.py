@@ -1,7 +1,8 @@
 """Checkpoints, validations and stops that all ranks run between two batches, outside Lightning's own count.
 
-They are due at a step of the training while batches go on demand (:mod:`.steps`), or by the clock of any rank. For the
-first kind a rank waits at a barrier, at once; the second is a request (:mod:`~lightning_gossip.coordination.actions`).
+They are due at a step of the training while batches go on demand (:mod:`..load_balancing.steps`), or by the clock of
+any rank. For the first kind a rank waits at a barrier, at once; the second is a request
+(:mod:`~lightning_gossip.coordination.actions`).
 
 Among ranks in step, ``trainer.should_stop`` is such a request too. If all set it in the same batch, none gets further,
 and all stop there as under DDP. If only one does, all stop after the batch of the rank that is furthest.
@@ -16,11 +17,11 @@ from functools import partial
 
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.epochs.lr_schedules import Schedules
-from lightning_gossip.trainer.epochs.steps import TrainingSteps
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.timers import STOP, Timers
+from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
 
 BY_STEPS = "a checkpoint or a validation at a step of the training"
 BY_CLOCK = "a stop, a checkpoint or a validation by the clock"

@@ -36,9 +36,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_gossip.transport.borrowed_buffer import Loan
 from lightning_gossip.transport.header import Header
-from lightning_gossip.transport.loan import Loan
-from lightning_gossip.transport.locked_memory import lock
+from lightning_gossip.transport.pinned_memory import lock
 
 with suppress(ImportError):  # Windows has none, and no such memory either
     import fcntl

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 import lightning.pytorch as pl
 import pytest
 import torch
-from helpers.on_device import Accelerator, needs_stand_in, on_device
+from helpers.on_device import Accelerator, needs_mock_gpu, on_device
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
@@ -19,7 +19,7 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.profilers import Profiler
 from realistic import HELD_OUT, Classifier, Script, dataset, held_out
 
-from benchmarks.shared.stand_in import tracer
+from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
@@ -198,7 +198,7 @@ FAULT_FREE = {}
 
 def seeds():
     for seed in range(209):
-        marks = [pytest.mark.device, needs_stand_in] if draw(seed).fault == "dead_device" else []
+        marks = [pytest.mark.device, needs_mock_gpu] if draw(seed).fault == "dead_device" else []
         yield pytest.param(seed, marks=[*marks, pytest.mark.soak if seed < 200 else pytest.mark.long])
 
 

@@ -1,0 +1,225 @@
+"""Emergency checkpoints: what each node saves from its own replica, without collectives, when a run ends early.
+
+The name contains the run and the host, so an emergency checkpoint never replaces a regular one or that of another run.
+Any rank of a node may be the one that died, so all of them try to save. They take turns, and a rank writes only if it
+has trained further than the checkpoint that is already there.
+
+The prefix ``last-`` marks one that a script may get when it asks for its last checkpoint. The writer decides on the
+prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:func:`last_of`).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from fsspec.core import url_to_fs
+
+from lightning_gossip.checkpointing.disk import local_path, names_in, number_in
+from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT
+from lightning_gossip.replica.salvage import Salvage
+
+log = logging.getLogger(__name__)
+
+EMERGENCY, OUTER = "emergency", "outer"
+"""Keys in this package's entry: the mark of an emergency checkpoint, and the state of the outer optimizer."""
+
+_ANCESTORS = "ancestors"
+_NAME = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
+
+
+def is_emergency(path: str | os.PathLike[str]) -> bool:
+    """Whether ``path`` has the name of an emergency checkpoint."""
+    return _NAME.fullmatch(os.path.basename(path)) is not None
+
+
+def global_step_in(path: str) -> int | None:
+    """Return the ``global_step`` of a local file in torch's format; None for any other file."""
+    return number_in(path, "global_step")
+
+
+@dataclass(kw_only=True)
+class EmergencyCheckpoints:
+    """Writes the emergency checkpoint of one run on this node, and deletes those that the run has superseded.
+
+    Attributes:
+        directory: returns where they are; None if this run saves none.
+        how_to_resume: returns the code that resumes from a path, for the log.
+        prefix, suffix: of the file name.
+        prefers_regular: whether restarts use the regular checkpoints, from which they continue bit for bit. That suits
+            a single node, which cannot lose them, unless the script has asked for emergency checkpoints.
+        step_in: returns the step of the checkpoint at a path; None if it is unknown.
+    """
+
+    directory: Callable[[], str | None]
+    how_to_resume: Callable[[str], str]
+    prefix: str = ""
+    suffix: str = ""
+    prefers_regular: bool = False
+    step_in: Callable[[str], int | None] = global_step_in
+    _regular: str = ""  # the path of the last regular checkpoint that was loaded or saved
+    _ancestors: list[str] = field(default_factory=list)  # the emergency checkpoints resumed from since then, by name
+    _resumed_at: int = 0
+
+    def note_resumed(self, path: str, entry: Mapping[str, Any], step: int) -> None:
+        """Note the checkpoint from which this run continues, with this package's entry in it."""
+        self._resumed_at = step
+        if EMERGENCY in entry:
+            self._ancestors, self.prefers_regular = [*entry.get(_ANCESTORS, ()), os.path.basename(path)], False
+        else:
+            self._ancestors, self._regular = [], path
+
+    def note_regular(self, path: str, step: int) -> None:
+        """Note a complete regular checkpoint, and delete the emergency checkpoints that have led to it."""
+        self._regular = path
+        if not self._ancestors or step <= self._resumed_at or (directory := self.directory()) is None:
+            return
+        ancestors, self._ancestors = self._ancestors, []
+        runs = {match["run"] for match in map(_NAME.fullmatch, ancestors) if match}
+        for file, name in _emergencies_in(directory).items():
+            # each node has saved its own file when that run stopped
+            is_counterpart = name["last"] and name["run"] in runs and (self.step_in(file) or step) < step
+            if name[0] in ancestors or is_counterpart:
+                _remove(file)
+
+    def save(self, salvage: Salvage, step: int, write: Callable[[str, dict[str, Any]], None]) -> None:
+        """Save a checkpoint, unless another rank of this run has saved one that is as good.
+
+        Args:
+            salvage: what is known about the replica.
+            step: the step that ``step_in`` will find in it.
+            write: called with the path, and with values to add to this package's entry.
+        """
+        if (directory := self.directory()) is None:
+            return
+        has_better = self.prefers_regular or (salvage.lacks_server_state and os.path.exists(self._regular))
+        is_last = not (salvage.doubt or has_better)
+        with _locked(directory) as is_exclusive:
+            saved = self._saved_step(directory, salvage.run_id, is_last)
+            if saved > step or (saved == step and not salvage.leads_replica):
+                return
+            host = re.sub(r"[^\w-]", "-", socket.gethostname())
+            writer = host if is_exclusive else f"{host}-{os.getpid()}"
+            name = f"{self.prefix}{'last-' if is_last else ''}emergency-{salvage.run_id}-{writer}{self.suffix}"
+            path = os.path.join(directory, name)
+            write(path, {EMERGENCY: True, OUTER: salvage.outer, _ANCESTORS: self._ancestors})
+        log.warning(
+            "Saved an emergency checkpoint of this node's replica at step %d.%s To resume from it, start a new run that"
+            " includes this node, with `%s`.",
+            step,
+            salvage.doubt and f" It may be damaged and is not loaded automatically, because {salvage.doubt}.",
+            self.how_to_resume(path),
+        )
+
+    def _saved_step(self, directory: str, run_id: str, only_last: bool) -> int:
+        found = _emergencies_in(directory).items()
+        paths = [path for path, name in found if name["run"] == run_id and (name["last"] or not only_last)]
+        return max((self.step_in(path) or 0 for path in paths), default=0)
+
+
+def last_of(
+    regular: str | None, paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in
+) -> str | None:
+    """Return the local checkpoint that a script gets if it asks for its last one.
+
+    That is the latest emergency checkpoint among ``paths`` that is marked as last, was written after the ``regular``
+    one, and has more steps. Time alone would prefer a rank that left early and saved slowly, and steps alone an
+    abandoned run in the same directory.
+    """
+    marked = [path for path in paths if (name := _NAME.fullmatch(os.path.basename(path))) and name["last"]]
+    if regular is not None and marked:
+        written, step = os.path.getmtime(regular), step_in(regular) or 0
+        later = [path for path in marked if os.path.getmtime(path) >= written]
+        marked = [path for path in later if (step_in(path) or 0) > step]
+    return max(marked, key=os.path.getmtime) if marked else regular
+
+
+def _emergencies_in(directory: str) -> dict[str, re.Match[str]]:
+    matches = filter(None, map(_NAME.fullmatch, names_in(directory)))
+    return {os.path.join(directory, match[0]): match for match in matches}
+
+
+def _remove(path: str) -> None:
+    filesystem, name = url_to_fs(path)
+    try:
+        with _locked(os.path.dirname(path)), suppress(FileNotFoundError):  # all ranks of the node try
+            filesystem.rm(name, recursive=True)
+    except OSError as error:
+        log.warning("The emergency checkpoint %s is no longer needed, but cannot be deleted: %s", path, str(error))
+
+
+def warn_of_unused(newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:
+    """Warn if a script finds no last checkpoint, although a node has an emergency checkpoint."""
+    unused = [(*found, rank) for rank, found in newest_by_rank.items() if found and is_emergency(found[1])]
+    if unused:
+        step, path, rank = max(unused)
+        log.warning(
+            "No checkpoint is loaded, but the node of rank %d has an emergency checkpoint: %s at step %d. To resume"
+            " from it, pass its path on all nodes.",
+            rank,
+            path,
+            step,
+        )
+
+
+@contextmanager
+def _locked(directory: str) -> Iterator[bool]:
+    """Wait for the other processes of this node that write to ``directory``; yield False if it cannot be locked."""
+    with ExitStack() as stack:
+        is_locked = False
+        if sys.platform != "win32" and (local := local_path(directory)) is not None:
+            import fcntl
+
+            # Locking the directory itself leaves no file behind, even after SIGKILL.
+            local.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(local, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            deadline = time.monotonic() + SHUTDOWN_TIMEOUT
+            with suppress(OSError):  # a file system without locks
+                while not is_locked and time.monotonic() < deadline:
+                    try:
+                        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                        is_locked = True
+                    except BlockingIOError:
+                        time.sleep(0.02)
+        yield is_locked
+
+
+class Stored(NamedTuple):
+    """A checkpoint on a rank's disk."""
+
+    step: int
+    path: str
+
+
+def newest(paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in) -> tuple[int, str] | None:
+    """Return the fields of the :class:`Stored` with the highest step, as a tuple that can travel with a barrier."""
+    return max(((step, path) for path in paths if (step := step_in(path)) is not None), default=None)
+
+
+def warn_of_newer(source: int, loaded: Stored, newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:
+    """Warn if a rank has a newer checkpoint than the one that is ``loaded`` from the disk of rank ``source``."""
+    stored = {rank: Stored(*found) for rank, found in newest_by_rank.items() if found}
+    if not stored:
+        return
+    rank = max(stored, key=lambda rank: (stored[rank].step, rank == source))
+    # whoever picks an earlier one among the regular checkpoints of one disk knows of the later ones
+    is_deliberate = rank == source and not is_emergency(stored[rank].path) and not is_emergency(loaded.path)
+    if stored[rank].step > loaded.step and not is_deliberate:
+        log.warning(
+            "Resuming from %s at step %d, but the node of rank %d has a newer checkpoint: %s at step %d. To resume from"
+            " that one, pass its path on all nodes.",
+            loaded.path,
+            loaded.step,
+            rank,
+            stored[rank].path,
+            stored[rank].step,
+        )

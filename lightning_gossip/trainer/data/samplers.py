@@ -1,0 +1,159 @@
+"""Samplers that divide the order of a ``DistributedSampler`` by batch size, or continue it after a checkpoint."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from itertools import chain, cycle, islice
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from lightning_gossip.batches.data_shard import Share, SharedBatches
+from lightning_gossip.batches.sampler import drawn, is_plain, padded
+from lightning_gossip.host.attributes import changed
+from lightning_gossip.membership.fixed import Membership
+
+
+@dataclass
+class SharedRows:
+    """A sampler of one rank's share of the rows.
+
+    Args:
+        sampler: gives the order, with ``seed`` in place of its own.
+        drop_last: whether a short last step is left out.
+        rest: of a resumed ``epoch``: the rows in ``left``, and the order from the place ``first`` on.
+    """
+
+    sampler: Any
+    seed: int
+    share: Share
+    drop_last: bool
+    rest: Mapping[str, Any] = field(default_factory=dict)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Pass the epoch on."""
+        self.sampler.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        total = len(self.sampler.dataset)
+        if self._pads:
+            total += -total % len(self.share.sizes)
+        return self.share.count(total, self.drop_last)
+
+    @property
+    def _pads(self) -> bool:
+        """Whether the samples that ``DistributedSampler`` repeats count: they may complete a last step."""
+        return self.drop_last and not self.sampler.drop_last
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from chain.from_iterable(SharedBatches(self.steps(self.order(), self.sampler.epoch), self.share))
+
+    def order(self) -> list[Any]:
+        """Draw the samples of all ranks in the sampler's current epoch."""
+        with self._undivided():
+            # batches of other sizes leave other random states
+            return drawn(self.sampler, self.seed + self.sampler.epoch)
+
+    def last_order(self) -> list[Any]:
+        """Return the samples of all ranks as a sampler that Lightning has wrapped drew them, without drawing again."""
+        with self._undivided():
+            return [self.sampler.dataset[index] for index in DistributedSampler.__iter__(self.sampler)]
+
+    def _undivided(self) -> AbstractContextManager[None]:
+        total = len(self.sampler.dataset)
+        return changed(self.sampler, num_replicas=1, rank=0, num_samples=total, total_size=total, seed=self.seed)
+
+    def remaining(self, order: Sequence[Any]) -> list[Any]:
+        """Return the samples that the resumed epoch has left, and enough others for the step that ends an epoch."""
+        samples = [*self.rest["left"], *order[self.rest["first"] :]]
+        needed = sum(self.share.rows) if self.drop_last else 1
+        return [*samples, *order[: max(0, needed - len(samples))]]
+
+    def steps(self, order: Sequence[Any], epoch: int | None) -> BatchSampler:
+        """Return the rows of all ranks in each step that an epoch has left; at least one step."""
+        size = sum(self.share.rows)
+        if self.rest and self.rest["epoch"] == epoch:
+            order = self.remaining(order)
+        if self._pads:
+            order = padded(order, len(self.share.sizes))
+        return BatchSampler(order, size, self.drop_last)
+
+
+class ResumedBatches:
+    """A batch sampler for equal batch sizes that yields only the remaining batches of a resumed epoch.
+
+    Later epochs and all public attributes are those of the original.
+
+    Args:
+        batches: the original batch sampler.
+        rows: the order of its sampler, with the ``rest`` from the checkpoint.
+    """
+
+    def __init__(self, batches: Any, rows: SharedRows) -> None:
+        self._batches, self._rows = batches, rows
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._batches, name)
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        rows = self._rows
+        if rows.sampler.epoch != rows.rest["epoch"]:
+            yield from self._batches
+        elif is_plain(self._batches):
+            yield from self._remaining(rows.order())
+        else:  # it may reorder the samples, so only its own batches tell which were trained
+            yield from islice(self._batches, self.skipped, None)
+
+    @property
+    def skipped(self) -> int:
+        """Number of batches by which the resumed epoch is shorter than a whole one."""
+        rows = self._rows
+        if is_plain(self._batches):
+            return len(self) - len(self._remaining(range(rows.rest["rows"])))
+        return int(rows.rest["first"] - len(rows.rest["left"])) // sum(rows.share.rows)
+
+    def _remaining(self, order: Sequence[Any]) -> BatchSampler:
+        rows, ranks = self._rows, len(self._rows.share.sizes)
+        samples = rows.remaining(order)
+        each = max(1, len(samples) // ranks) if rows.sampler.drop_last else -(-len(samples) // ranks)
+        own = islice(chain(samples, cycle(order)), rows.share.rank, each * ranks, ranks)
+        return BatchSampler(list(own), self._batches.batch_size, rows.drop_last)
+
+
+def distributed_sampler_of(loader: Any, membership: Membership) -> Any:
+    """Return the sampler that gives this rank an equal shard of the dataset; None if the loader has no such one."""
+    batches = loader.batch_sampler if isinstance(loader, DataLoader) else None
+    sampler: Any = getattr(batches, "sampler", None)
+    if not (isinstance(batches, BatchSampler) and isinstance(sampler, DistributedSampler)):
+        return None
+    # a subclass counts unless it chooses its samples itself
+    if type(sampler).__iter__.__module__.partition(".")[0] not in ("torch", "lightning", "lightning_fabric"):
+        return None
+    dataset: Any = sampler.dataset
+    if abs(len(sampler) * sampler.num_replicas - len(dataset)) >= sampler.num_replicas:
+        return None
+    place, members = membership.place, membership.members
+    places = (place.world_size, place.rank), (len(members), members.index(place.rank))
+    return sampler if (sampler.num_replicas, sampler.rank) in places else None
+
+
+def with_batches(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
+    """Return a copy of a loader whose batch sampler has other attributes."""
+    batches = copy.copy(loader.batch_sampler)
+    vars(batches).update(attributes)
+    return with_batch_sampler(loader, batches)
+
+
+def with_batch_sampler(loader: DataLoader[Any], batches: Any) -> DataLoader[Any]:
+    """Return a copy of a loader with another batch sampler."""
+    twin = copy.copy(loader)
+    vars(twin).update(batch_sampler=batches, _iterator=None)
+    return twin

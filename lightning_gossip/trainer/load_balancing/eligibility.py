@@ -1,0 +1,100 @@
+"""Whether the batches of a loader go on demand, and why not. All ranks decide alike, each time that data is loaded.
+
+With ``dealt=None`` they do only for a program of a known kind (:mod:`.script_analysis`). ``dealt=True`` asks for it
+whatever the program does. An epoch that was saved with batches on demand ends in that way, because only its queue knows
+which rows are left.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from lightning_gossip.batches.sampler import divider_of, length_of, mark_of_draws, shares_in_turn, source_of
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.load_balancing.script_analysis import analyze
+
+NO_LENGTH = "its sampler has no length"
+
+Placed = DistributedSampler[Any] | None
+
+
+class _Findings(NamedTuple):
+    """What one rank has found. It travels as a plain tuple, which a barrier can carry."""
+
+    obstacle: str
+    doubt: str
+    resumes: bool
+    mark: int | None
+    seed: int
+
+
+def choose(
+    trainer: pl.Trainer, membership: Membership, loader: Any, count: int, placed: Placed, required: bool, resumes: bool
+) -> tuple[str, str, bool]:
+    """Return the findings of all ranks; a collective. Give ``placed`` the seed of the first rank.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+        membership: of this rank.
+        loader: the first training loader, as Lightning has made it.
+        count: number of training loaders.
+        placed: the sampler that Lightning has put into the loader, set to the whole dataset.
+        required: whether batches go on demand in spite of a doubt.
+        resumes: whether this rank's epoch was saved with batches on demand.
+
+    Returns:
+        The obstacle: why no rank can load any batch. The doubt: why the program may depend on taking every step. Each
+        is a clause, and empty if there is none. And whether any rank ``resumes``.
+    """
+    obstacle, mark = _obstacle(trainer, loader, count, placed, len(membership.members)), None
+    if obstacle:
+        doubt = analyze(trainer).doubt()
+    else:
+        sampler = loader.sampler if placed is None else loaders.wrapped_by(placed)
+        doubt = analyze(trainer).doubt(loader, sampler)
+        if required or resumes or not doubt:  # else the program's sampler is not even copied
+            mark = _mark(loader, sampler, placed, membership)
+    own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)
+    ranks = [_Findings._make(each) for each in membership.gather(tuple(own), "the way through an epoch")]
+    obstacle = next((rank.obstacle for rank in ranks if rank.obstacle), "")
+    doubt = next((rank.doubt for rank in ranks if rank.doubt), "")
+    resumes = any(rank.resumes for rank in ranks)
+    if not obstacle and (required or resumes or not doubt):
+        marks = {rank.mark for rank in ranks}
+        if len(marks) > 1 or None in marks:
+            obstacle = "the samplers of the ranks draw in different orders"
+        elif placed is not None:
+            placed.seed = ranks[0].seed
+    return obstacle, doubt, resumes
+
+
+def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, ranks: int) -> str:
+    if count > 1:
+        return f"there are {count} loaders at once"
+    if not isinstance(loader, DataLoader):
+        return f"a {type(loader).__name__} is no torch DataLoader"
+    if isinstance(loader.dataset, IterableDataset):
+        return f"{type(loader.dataset).__name__} is iterable"
+    if loaders.is_stateful(loader):
+        return f"a {type(loader).__name__} saves its own position"
+    if (batches := length_of(loader)) is None:
+        return NO_LENGTH
+    if placed is None and divider_of(source_of(loader)) is None and not loaders.may_replace_samplers(trainer):
+        return "`Trainer(use_distributed_sampler=False)` gives each rank its own data"
+    return f"there are {batches} batches for {ranks} ranks" if placed is not None and batches < ranks else ""
+
+
+def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Membership) -> int | None:
+    """Return a checksum of the order in which the program's own sampler draws for all ranks; None if it has none."""
+    if placed is not None:
+        return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
+    source, place = source_of(loader), membership.place
+    divider = divider_of(source)
+    if divider is None or (divider.rank, divider.num_replicas) != (place.rank, place.world_size):
+        return None
+    return mark_of_draws(source, loader.dataset, partial(shares_in_turn, loader, True))

@@ -1,0 +1,281 @@
+"""The steps of a training with batches on demand: one batch for each replica, as under DDP, whoever trains it.
+
+A batch's ticket tells in which step DDP would train it. Before and after each batch, a rank sets ``global_step`` and
+the loggers' step from it, so a slow rank passes steps and a fast one stays on some. Ranks that make their steps
+together count their own batches instead. Positions here are numbers of DDP's batches in the epoch.
+
+No rank passes a position at which a checkpoint or a validation is due. The first one to reach it waits at a barrier,
+the others follow after their step, and all continue from there. The last position, of the epoch or of ``max_steps``, is
+acted on only when all ranks have trained their batches up to it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from typing import Any
+
+from lightning_gossip.trainer.internals import counters as counts
+from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.load_balancing.balancer import EpochsOnDemand
+
+_KEY = "lightning_gossip_steps"
+"""Key of the position in the checkpoint of Lightning's epoch loop."""
+
+
+@dataclass
+class _Position:
+    """Position of a rank in an epoch.
+
+    Attributes:
+        epoch: its number.
+        steps, logged, batches: Lightning's counters at its start.
+        done: the position.
+        acted: the position up to which all ranks have saved and validated.
+    """
+
+    epoch: int = -1
+    steps: int = 0
+    logged: int = 0
+    batches: int = 0
+    done: int = 0
+    acted: int = 0
+
+
+class TrainingSteps:
+    """Keeps Lightning's counters of one rank at the training's step, while batches go on demand.
+
+    Args:
+        trainer: the Trainer, in ``fit``.
+        dealing: distributes the batches.
+        together: whether all ranks make their steps together.
+        ranks: returns the number of batches in a step. It stays if ranks are lost, so that schedules keep their length.
+
+    Attributes:
+        reaches_max_steps: whether this rank's current batch is its last one before ``max_steps``, within the epoch.
+        is_finite: whether the stream of any rank has ended in this epoch.
+    """
+
+    def __init__(self, trainer: pl.Trainer, dealing: EpochsOnDemand, together: bool, ranks: Callable[[], int]) -> None:
+        self._trainer, self._dealing, self._together, self._ranks = trainer, dealing, together, ranks
+        self._position = _Position()
+        self._is_loaded = self.reaches_max_steps = self.is_finite = False
+        self._reached = 0  # the position of this rank's batches, which an action may keep it from
+        self._steps = self._logged = 0  # `global_step` as set last, and the step up to which loggers have values
+        self._updates = self._batches = 0  # of this rank; under manual optimization a batch has any number of updates
+
+    def install(self, closing: ExitStack, then: Callable[[], None]) -> None:
+        """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
+        self._dealing.install(closing)
+        counts.follow_batches(
+            self._trainer, closing, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
+        )
+
+    def loop_state(self) -> dict[str, Any]:
+        """Return entries for the checkpoint of Lightning's epoch loop."""
+        return {_KEY: asdict(self._position)}
+
+    def load_loop_state(self, state: dict[str, Any]) -> None:
+        """Continue from the checkpoint of Lightning's epoch loop."""
+        self._position, self._is_loaded = _Position(**state.get(_KEY, {})), True
+
+    def _locate(self) -> _Position:
+        """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""
+        epoch, position = loaders.epoch_of(self._trainer), self._position
+        if position.epoch != epoch or self._is_loaded:
+            own = counts.counts_of(self._trainer)
+            if position.epoch != epoch:  # within it only after a checkpoint of an earlier version
+                done = self._in_steps(self._dealing.queue.begun(None)) if self._dealing.is_open else 0
+                begun = own.batches - loaders.is_in_batch(self._trainer)
+                before = own.steps - self._steps_at(done), own.logged - self._windows(done), begun - done
+                position = self._position = _Position(epoch, *before, done)
+            # a checkpoint has the step of the rank that asked for it
+            position.done = position.acted = self._reached = max(position.done, self._at(own.steps - position.steps))
+            self._steps, self._logged = own.steps, position.logged + self._windows(position.done)
+            self._is_loaded = self.reaches_max_steps = False
+        return position
+
+    # -- units --------------------------------------------------------------------------------------------------------
+
+    def _in_steps(self, batches: int) -> int:
+        return -(-batches // self._ranks())
+
+    @property
+    def share(self) -> int:
+        """The last position of the epoch."""
+        return self._in_steps(self._dealing.queue.total) if self._dealing.is_open else loaders.UNKNOWN
+
+    def _windows(self, position: int) -> int:
+        every = self._trainer.accumulate_grad_batches
+        return position // every + bool(position % every and position >= self.share)
+
+    def _steps_at(self, position: int) -> int:
+        if self._trainer.lightning_module.automatic_optimization or not self._batches:
+            return self._windows(position)
+        return position * self._updates // self._batches
+
+    def _at(self, steps: int) -> int:
+        """Return the first position with this many steps in the epoch; 0 if that is not known yet."""
+        if self._trainer.lightning_module.automatic_optimization:
+            return min(self.share, steps * self._trainer.accumulate_grad_batches)
+        return min(self.share, -(-steps * self._batches // self._updates)) if self._updates else 0
+
+    @property
+    def _last(self) -> int:
+        """The last position of the epoch or of the training."""
+        most = self._trainer.max_steps
+        return (most != -1 and self._at(most - self._locate().steps)) or self.share
+
+    def _of_batch(self, later: int = 0) -> int | None:
+        """Return the position after this rank's current batch, or its next one; None if there is none."""
+        begun = self._dealing.begun(later)
+        if begun is not None and (self._together or self._dealing.evens_out):
+            own = counts.counts_of(self._trainer).batches - self._locate().batches + later
+            begun = own * len(self._dealing.queue.members)
+        return None if begun is None else min(self.share, self._in_steps(begun))
+
+    def in_epoch(self, with_batch: bool = False) -> int:
+        """Return the epoch's steps that are done, or will be ``with_batch``; one for a batch, with any optimizers."""
+        if not with_batch:
+            return self._windows(self._locate().done)
+        return self._windows(
+            self._last if self._of_batch(1) is None or self.reaches_max_steps else self._of_batch() or 0
+        )
+
+    @property
+    def stops_early(self) -> bool:
+        """Whether ``max_steps`` ends the training before the end of this epoch."""
+        return self._last < self.share
+
+    # -- a batch ------------------------------------------------------------------------------------------------------
+
+    def _begin_batch(self, then: Callable[[], None]) -> None:
+        self._dealing.begin_batch()
+        position, after = self._locate(), min(self._of_batch() or 1, self._last)
+        while position.done < after - 1 and not (self.pending or self._due_at(position.done + 1)):
+            position.done += 1
+        self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
+        self._show(position.logged + self._windows(position.done + 1))
+        then()
+
+    def end_batch(self) -> None:
+        """Count the current batch, after its optimization."""
+        self._updates, self._batches = self._updates + self._trainer.global_step - self._steps, self._batches + 1
+        self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
+        ends = self.reaches_max_steps or counts.is_last_batch(self._trainer)
+        self._reached = min(self._of_batch() or 0, self._last - (not ends))
+        self.advance()
+
+    def advance(self, reached: int = 0) -> None:
+        """Count up to the position of this rank's batches, or to ``reached``, unless an action is due before it."""
+        position, self._reached = self._locate(), max(self._reached, reached)
+        while position.done < self._reached and not self.pending:
+            position.done += 1
+        self._show(position.logged + self._windows(position.done))
+
+    def _show(self, step: int) -> None:
+        """Set Lightning's counters; monitors log in the batch that takes the loggers to ``step`` if it is due."""
+        position, every = self._position, vars(self._trainer)["log_every_n_steps"] or 1
+        self._steps = max(self._steps, position.steps + self._steps_at(position.done))
+        logged = step - step % every - 1 if step - step % every > self._logged else max(step - 1, self._logged)
+        counts.set_counts(self._trainer, replace(counts.counts_of(self._trainer), steps=self._steps, logged=logged))
+
+    def _log_step(self) -> None:
+        """Give loggers the latest values for each step that is due and has none."""
+        position, every = self._locate(), vars(self._trainer)["log_every_n_steps"]
+        step = position.logged + self._windows(position.done)
+        for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
+            counts.log_step(self._trainer, due - 1)
+        self._logged = max(self._logged, step)
+
+    # -- checkpoints and validations ----------------------------------------------------------------------------------
+
+    @property
+    def _validates_every(self) -> tuple[float, int]:
+        """Batches between validations, and the batches before this epoch that count, if the epoch has any."""
+        trainer = self._trainer
+        if trainer.val_check_batch in (None, 0, math.inf):
+            return math.inf, 0
+        interval = trainer.val_check_interval
+        every = max(1, int(self.share * interval)) if isinstance(interval, float) else interval
+        before = counts.batches_before(trainer) + self._position.batches
+        return every, before if trainer.check_val_every_n_epoch is None else 0
+
+    def _due_at(self, position: int) -> list[str]:
+        before, steps = (self._position.steps + self._steps_at(each) for each in (position - 1, position))
+        every, earlier = self._validates_every
+        saves = counts.checkpoints_at(self._trainer, steps) if steps > before else []
+        validates = (earlier + position) % every == 0 and counts.validates_in_epoch(self._trainer)
+        return [*saves, counts.VALIDATION] if validates else saves
+
+    @property
+    def pending(self) -> list[str]:
+        """Names of the checkpoints and the validation that are due at this rank's position."""
+        position = self._locate()
+        return self._due_at(position.done) if position.done > position.acted else []
+
+    def until_consensus(self) -> float:
+        """Return the number of batches of all ranks until a validation or the training's end; ``inf`` if unknown."""
+        trainer, (every, earlier), done = self._trainer, self._validates_every, self._locate().done
+        position = self._last if self.stops_early or trainer.current_epoch + 1 == trainer.max_epochs else math.inf
+        if every < math.inf and counts.validates_in_epoch(trainer):
+            due = done + every - (earlier + done) % every
+            position = due if due <= self._last else position
+        if position == math.inf:
+            return position
+        return min(position * self._ranks(), self._dealing.queue.total) - (self._dealing.begun() or 0)
+
+    @property
+    def vote(self) -> tuple[int, int, int]:
+        """This rank's position, its ``global_step``, and the position up to which it knows of actions.
+
+        A plain tuple, because it travels with a barrier.
+        """
+        position = self._locate()
+        return position.done, self._steps, position.acted
+
+    @contextmanager
+    def at(self, done: int, steps: int, acts: bool = False) -> Iterator[None]:
+        """Move on to a position of all ranks, for an action in the context; ``acts``: it is the one due there."""
+        position = self._locate()
+        position.done, self._steps = max(position.done, done), max(self._steps, steps)
+        position.acted = max(position.acted, done * acts)
+        self._show(position.logged + self._windows(position.done))
+        self._log_step()
+        there = counts.Counts(position.batches + done, steps, position.logged + self._windows(done) - 1)
+        with counts.counting_as(self._trainer, there, done >= self.share):
+            yield
+        self.advance()
+
+    # -- an epoch's end -----------------------------------------------------------------------------------------------
+
+    @property
+    def reached(self) -> int:
+        """The position at which the epoch ends if no rank gets further than this one."""
+        return (
+            self._last
+            if self.reaches_max_steps or self._of_batch(1) is None
+            else max(self._locate().done, self._reached)
+        )
+
+    @property
+    def stream_has_ended(self) -> bool:
+        """Whether this rank's stream has ended, though it has tickets left."""
+        return counts.is_last_batch(self._trainer) and self._dealing.begun(1) is not None and self._dealing.streams
+
+    def show_end(self) -> None:
+        """Set the counters as DDP has them after the last batch of an epoch."""
+        position = self._locate()
+        logged = position.logged + self._windows(position.done)
+        counts.set_counts(self._trainer, counts.Counts(position.batches + position.done, self._steps, logged))
+
+    def end_epoch(self) -> None:
+        """End the epoch, after all actions."""
+        self.show_end()
+        self.reaches_max_steps = False
+        if self.is_finite:
+            self._dealing.end_stream()
