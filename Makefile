@@ -53,7 +53,7 @@ test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on
 test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between RELEASES and the checkout
 	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW))
 
-# The tests of the stand-in device on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
+# The tests of the mock GPU on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
 test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs
 	TEST_DEVICE=$(TEST_DEVICE) PYTORCH_NVML_BASED_CUDA_CHECK=1 PYTHONPATH=tests \
 	  $(BIN)/python -m pytest -p helpers.gpu_table --long -m device --minutes 9 $(IN_ORDER)

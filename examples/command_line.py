@@ -268,7 +268,7 @@ def parse(
         if fill_in is not None:
             fill_in(args)
         check(args)
-        if args.accelerator == "auto" and args.num_nodes > 1:  # only some machines may have GPUs
+        if args.accelerator == "auto" and args.num_nodes > 1:  # only some nodes may have GPUs
             args.process_group_backend = args.process_group_backend or "gloo"
         args.strategy_object = make_strategy(args)
     except ValueError as error:

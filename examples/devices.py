@@ -25,12 +25,12 @@ def choose_accelerator(given: str, gpus: int) -> str:
     if (found := torch.cuda.device_count()) >= gpus:
         return "cuda"
     if found:
-        why = f"{gpus} ranks need a GPU each, and this machine has {found}. Start {found} to use them"
+        why = f"{gpus} ranks need a GPU each, and this node has {found}. Start {found} to use them"
     elif torch.backends.mps.is_available():
         why = "replicas do not run on MPS"
     else:
-        why = "this machine has no CUDA GPU"
-    if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":  # once on each machine
+        why = "this node has no CUDA GPU"
+    if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":  # once on each node
         print(f"Training on the CPU: {why}.", file=sys.stderr, flush=True)
     return "cpu"
 

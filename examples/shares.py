@@ -75,7 +75,7 @@ class Whole(Dataset[Any]):
 
 
 def dealt_loader(samples: int, batch_size: int, cut: Callable[[Tensor], Any]) -> DataLoader[Any]:
-    """Return a loader whose sampler Lightning creates, so that ranks can request its batches on demand.
+    """Return a loader whose sampler Lightning creates, so that ranks can request its load balancing.
 
     Args:
         samples, cut: see :class:`Whole`.

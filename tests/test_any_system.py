@@ -1,4 +1,4 @@
-"""Whole programs on one machine, with nothing that only Linux has.
+"""Whole programs on one node, with nothing that only Linux has.
 
 Other tests cover this on Linux. There these are `long`, and the package takes its ways for macOS.
 """

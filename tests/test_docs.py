@@ -91,7 +91,7 @@ def alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("alone")
 @pytest.mark.filterwarnings("ignore:.*trains a single rank")
 def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    for accelerator in (CUDAAccelerator, MPSAccelerator):  # this machine may have fewer devices than a page names
+    for accelerator in (CUDAAccelerator, MPSAccelerator):  # this node may have fewer devices than a page names
         monkeypatch.setattr(accelerator, "is_available", staticmethod(lambda: False))
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
     names = names_of_the_pages() | {"__name__": page}

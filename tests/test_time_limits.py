@@ -1,4 +1,4 @@
-"""No test has a hang guard of its own: all use `LIMIT` from `helpers/waiting.py`, which a slow machine can scale."""
+"""No test has a hang guard of its own: all use `LIMIT` from `helpers/waiting.py`, which a slow node can scale."""
 
 import ast
 import re

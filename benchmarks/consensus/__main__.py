@@ -34,7 +34,7 @@ from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 
 SCHEMES = {"local-sgd": LocalSGD, "diloco": DiLoCo, "gossip": Gossip, "auto": LocalSGD}
-"""The last one has ``period="auto"``, and makes the round at rest that precedes a validation under Lightning."""
+"""The last one has ``period="auto"``, and makes the blocking sync that precedes a validation under Lightning."""
 RATES = {"pretrained": 2e-4, "random": 1e-3}
 """The peak learning rate, by the weights at the start."""
 PERIOD, VALIDATIONS, BATCH = 15, 3, 2

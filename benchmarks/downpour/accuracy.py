@@ -4,7 +4,7 @@
 
 A worker's learning rate is that of the single process divided by n_push, as in the DistBelief project. With MNIST and
 CIFAR-10 every worker uses the whole training set in each epoch, in its own order. With Iris each worker has a fixed,
-equal share of it, and the batch is divided too. In both cases a worker makes as many steps per epoch as the single
+equal shard of it, and the batch is divided too. In both cases a worker makes as many steps per epoch as the single
 process.
 
 If the learning rate falls on a plateau, the validation loss is checked after each pass of all workers together over the
@@ -16,7 +16,7 @@ before it (``--lr``, ``--momentum``); the test set is not used for any decision.
 
 Each run has one row in ``results/downpour_<data>.csv``, and its curve in ``results/downpour_<data>_curves.csv``.
 Existing runs are not repeated, and an interrupted run resumes after its last complete epoch. ``seconds`` is wall-clock
-time, on a machine that may have done other work; ``cpu_seconds`` is a worker's processor time, including its helper
+time, on a node that may have done other work; ``cpu_seconds`` is a worker's processor time, including its helper
 threads. ``--plot`` draws the existing curves without training.
 """
 

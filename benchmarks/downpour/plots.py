@@ -37,7 +37,7 @@ def _curves(name: str, lines: dict[str, Runs]) -> Figure:
         for number, (label_of_runs, runs) in enumerate(lines.items()):
             _draw_runs(plot, label_of_runs, runs, column, unit, COLOURS[number % len(COLOURS)])
         for reference, accuracy, colour in REFERENCES.get(name, ()):
-            text = f"DistBelief project: {reference} (other machine and images)"
+            text = f"DistBelief project: {reference} (other node and images)"
             plot.axhline(accuracy, color=colour, linestyle=":", linewidth=1.0, label=text)
         plot.set_xlabel(label)
     axes[0].set_ylabel("test accuracy")

@@ -8,14 +8,14 @@
     python -m benchmarks.exchange --setups asynchronous --steps 64 --results-dir logs/results
 
 All set-ups train the same model in alternating blocks of steps (`shared/side_by_side.py`). Each block is a row in
-``results/exchange.csv``. Existing rounds of blocks are not measured again, so you can stop the program and continue
+``results/exchange.csv``. Existing rounds of blocks are not measured again, so you can stop the script and continue
 later.
 
 The table shows the step time relative to the same loop without communication, its quartiles over the rounds, bytes per
 step and rank, the additional peak memory in copies of the parameters, and how the training thread spends its time.
 
 decent-dp (``pip install decent-dp==0.2.3``) replaces the optimizer and therefore cannot run under Lightning: like
-torch's own DDP, it is compared with a plain loop. If it is not installed, the program prints a message and skips it.
+torch's own DDP, it is compared with a plain loop. If it is not installed, the script prints a message and skips it.
 """
 
 from __future__ import annotations

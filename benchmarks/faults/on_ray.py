@@ -70,7 +70,7 @@ def cost(steps: Sequence[Step], when: float, rank: int) -> dict[str, float]:
 
 
 class Cluster:
-    """Ray's nodes in a network, with one training."""
+    """Ray's nodes in a network, with one run."""
 
     def __init__(self, network: Network, numbers: ProcessNumbers, folder: Path) -> None:
         self._network, self._numbers, self._folder = network, numbers, folder
@@ -78,7 +78,7 @@ class Cluster:
         self._variables = {**os.environ, **ENVIRONMENT, **ray_nodes.variables(str(folder)), "PYTHONPATH": path}
 
     def begin(self, strategy: str) -> None:
-        """Start the nodes and the training."""
+        """Start the nodes and the run."""
         (self._folder / "steps").touch()
         for node in range(NODES):
             self._start(node, ray_nodes.node_arguments(self._network.address(node), self._network.address(0)))
@@ -130,7 +130,7 @@ class Cluster:
 
 
 def run(strategy: str) -> dict[str, dict[str, float]]:
-    """Return the cost of each fault in one training."""
+    """Return the cost of each fault in one run."""
     with tempfile.TemporaryDirectory() as folder, closing(ProcessNumbers()) as numbers, Network(NODES) as network:
         cluster = Cluster(network, numbers, Path(folder))
         cluster.begin(strategy)
@@ -153,7 +153,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--strategies", type=listed(one_of(STRATEGIES)), default=list(STRATEGIES), help="some of gossip,ddp")
-    add("--runs", type=at_least(1), default=3, help="trainings with each strategy")
+    add("--runs", type=at_least(1), default=3, help="runs with each strategy")
     add("--results", type=csv_file, default=RESULTS / "faults_ray.csv", help="file of the rows")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without running anything")

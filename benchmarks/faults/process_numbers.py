@@ -1,6 +1,6 @@
-"""Separate process numbers for machines that are network namespaces (Linux, root, util-linux).
+"""Separate process numbers for nodes that are network namespaces (Linux, root, util-linux).
 
-Processes that share their numbers see each other end, which those of real machines do not.
+Processes that share their numbers see each other end, which those of real nodes do not.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ from contextlib import contextmanager
 from pathlib import Path
 
 OWN_PROC = ("unshare", "--mount-proc")
-"""The start of a command that shows it the processes of its own machine in ``/proc``."""
+"""The start of a command that shows it the processes of its own node in ``/proc``."""
 
 _NEW_MOUNTS, _PRIVATE_TREE = 0x20000, 0x44000  # CLONE_NEWNS; MS_REC | MS_PRIVATE
 _libc = ctypes.CDLL(None, use_errno=True) if os.name == "posix" else None  # tests import this on Windows, too
 
 
 class ProcessNumbers:
-    """A namespace of process numbers for each machine; they end with :meth:`close`, or with this process."""
+    """A namespace of process numbers for each node; they end with :meth:`close`, or with this process."""
 
     def __init__(self) -> None:
         self._holders: dict[int, subprocess.Popen[bytes]] = {}
 
     @contextmanager
-    def of(self, machine: int) -> Iterator[None]:
-        """Start the processes of this block on ``machine``. They remain children of this one, with numbers here too."""
-        if machine not in self._holders:
+    def of(self, node: int) -> Iterator[None]:
+        """Start the processes of this block on ``node``. They remain children of this one, with numbers here too."""
+        if node not in self._holders:
             first = ["sh", "-c", "echo; exec env --ignore-signal=CHLD sleep infinity"]  # so orphans leave no zombies
             command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--fork", "--kill-child", *first]
-            self._holders[machine] = holder = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
+            self._holders[node] = holder = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
             assert holder.stdout is not None
             with holder.stdout as output:
                 output.readline()
-        _use(f"/proc/{self._holders[machine].pid}/ns/pid_for_children")
+        _use(f"/proc/{self._holders[node].pid}/ns/pid_for_children")
         try:
             yield
         finally:
             _use("/proc/self/ns/pid")
 
     def close(self) -> None:
-        """End all processes of the machines."""
+        """End all processes of the nodes."""
         for holder in self._holders.values():
             holder.kill()
             holder.wait()
@@ -57,7 +57,7 @@ def mount_own_proc() -> None:
 
 
 def own_number(pid: int) -> int | None:
-    """Return the number that a process has on its own machine; None if it has ended."""
+    """Return the number that a process has on its own node; None if it has ended."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except OSError:

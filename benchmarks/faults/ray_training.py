@@ -1,4 +1,4 @@
-"""Train on three workers of a running Ray, without an end; ``python -m benchmarks.faults.on_ray`` starts this program.
+"""Train on three workers of a running Ray, without an end; ``python -m benchmarks.faults.on_ray`` starts this script.
 
 Arguments: a folder in which each worker notes its steps, ``gossip`` or ``ddp``, the steps of an epoch, ``lost_after``.
 """

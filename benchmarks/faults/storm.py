@@ -10,7 +10,7 @@ process numbers, and so has the store.
 
 The same faults are applied to elastic gossip with ``min_replicas``, asynchronous and synchronous; to torchft 0.2's
 LocalSGD in its own loop (optional: the extra ``benchmarks``); and to Lightning's DDP under ``torchrun --max-restarts``,
-which resumes from its last checkpoint. Each is compared with its own run without faults. This program restarts killed
+which resumes from its last checkpoint. Each is compared with its own run without faults. This script restarts killed
 ranks; for DDP torchrun does. Existing rows in ``results/faults_storm.csv`` are not measured again.
 """
 

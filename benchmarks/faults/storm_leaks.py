@@ -59,7 +59,7 @@ class Watch:
         self.seen: list[Holding] = []
 
     def look(self) -> None:
-        """Take a measurement if one is due; if the machine is too busy, try again a minute later."""
+        """Take a measurement if one is due; if the host is too busy, try again a minute later."""
         now = time.monotonic()
         if now < self._next:
             return

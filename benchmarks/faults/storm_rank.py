@@ -1,6 +1,6 @@
 """Train one rank of ``python -m benchmarks.faults.storm``: a small regression that records each of its steps.
 
-That program starts this one. Under gossip it starts a process for each rank, and restarts it after a kill. Under DDP
+That script starts this one. Under gossip it starts a process for each rank, and restarts it after a kill. Under DDP
 the processes are torchrun's workers, which resume from the last checkpoint together.
 """
 
@@ -116,7 +116,7 @@ def data_of(ranks: int) -> TensorDataset:
 
 
 def make_rank_parser(spec: Any, doc: str | None) -> argparse.ArgumentParser:
-    """Return a parser of the arguments shared by all rank programs of this benchmark."""
+    """Return a parser of the arguments shared by all rank scripts of this benchmark."""
     parser = make_parser(spec, doc)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--ranks", type=int, required=True)

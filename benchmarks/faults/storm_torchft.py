@@ -1,7 +1,7 @@
 """Train one rank of ``python -m benchmarks.faults.storm --schemes torchft``: torchft 0.2's LocalSGD in a plain loop.
 
-That program starts this one. Each rank is a replica group of its own, with a store of its own. With ``--lighthouse``
-this program is the server through which the replica groups find each other.
+That script starts this one. Each rank is a replica group of its own, with a store of its own. With ``--lighthouse``
+this script is the server through which the replica groups find each other.
 """
 
 from __future__ import annotations

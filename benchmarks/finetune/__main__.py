@@ -39,7 +39,7 @@ SCHEMES = {
     "gossip": "PERIOD",
     "diloco": "PERIOD:OUTER_LR:OUTER_MOMENTUM",
 }
-"""Arguments of the schemes. Alone: one replica, with its share of the data; end: one mean, after the last update."""
+"""Arguments of the schemes. Alone: one replica, with its shard of the data; end: one mean, after the last update."""
 
 
 def scheme(text: str) -> str:
@@ -55,7 +55,7 @@ def scheme(text: str) -> str:
 
 
 def run_of(row: dict[str, Any]) -> Run:
-    """Return the training that the columns of a row describe."""
+    """Return the run that the columns of a row describe."""
     name, *given = row["scheme"].split(":")
     outer = OuterStep(*map(float, given[1:]))
     return Run(
@@ -73,7 +73,7 @@ def run_of(row: dict[str, Any]) -> Run:
 
 
 def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
-    """Yield the trainings that the options describe, each after the columns that identify it."""
+    """Yield the runs that the options describe, each after the columns that identify it."""
     options = args.seeds, args.ranks, args.momenta, args.lrs, args.schemes
     for seed, ranks, momentum, lr, name in itertools.product(*options):
         columns = {"task": "text", "model": args.model, "lora": args.lora, "steps": args.steps, "scheme": name}
@@ -104,7 +104,7 @@ def table(rows: list[Row]) -> None:
 
 
 def _equal(row: Row) -> tuple[str, ...]:
-    """Return the columns in which a training must agree with DDP's for a comparison."""
+    """Return the columns in which a run must agree with DDP's for a comparison."""
     return tuple(row[key] for key in ("task", "model", "lora", "steps", "seed"))
 
 
@@ -127,7 +127,7 @@ def main() -> None:
     add("--momenta", type=listed(float), default=[0.9], help="AdamW's beta1 in the replicas")
     add("--ranks", type=listed(at_least(1)), default=[2], help="numbers of replicas")
     add("--seeds", type=listed(int), default=[0], help="seeds of the order of the data, and of new weights")
-    add("--processes", type=at_least(1), default=os.cpu_count(), help="trainings at a time")
+    add("--processes", type=at_least(1), default=os.cpu_count(), help="runs at a time")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")

@@ -1,4 +1,4 @@
-"""What the trainings of pretrained models have in common: their data, optimizer and learning rate."""
+"""What the runs of pretrained models have in common: their data, optimizer and learning rate."""
 
 from __future__ import annotations
 

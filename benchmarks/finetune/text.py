@@ -22,7 +22,7 @@ BATCH = 4
 TEXT_BYTES = 2**18
 """Size of the text: enough that 400 updates use no window twice."""
 MEASURED = 128
-"""Windows of held-out text: the same for all trainings."""
+"""Windows of held-out text: the same for all runs."""
 
 
 class Text(FineTuning):

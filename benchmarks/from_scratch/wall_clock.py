@@ -23,7 +23,7 @@ from benchmarks import RESULTS
 from benchmarks.from_scratch.ratios import single_nodes, wall_clock_speedup
 from benchmarks.from_scratch.simulation import held_out_loss, loss_of, lr_schedule
 from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
+from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
@@ -66,8 +66,8 @@ def fit(batches: int, seed: int, options: dict[str, Any], seconds: float) -> dic
 def measure(args: argparse.Namespace, seed: int) -> dict[str, float]:
     """Return the results of the four nodes, and the seconds per step of one node."""
     steps = args.batches // 16
-    alone = on_machines(partial(fit, steps, seed), [args.step], Link())
-    together = on_machines(partial(fit, args.batches, seed), [args.step] * NODES, LINK, strategy=STRATEGY)
+    alone = on_nodes(partial(fit, steps, seed), [args.step], Link())
+    together = on_nodes(partial(fit, args.batches, seed), [args.step] * NODES, LINK, strategy=STRATEGY)
     return together | {"single_node_step": alone["seconds"] / steps}
 
 

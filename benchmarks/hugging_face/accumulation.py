@@ -1,7 +1,7 @@
-"""Hugging Face's Trainer with accumulation 3 and 1: how much sooner does `train()` end than on the fast machine alone?
+"""Hugging Face's Trainer with accumulation 3 and 1: how much sooner does `train()` end than on the fast node alone?
 
-Needs root and iproute2. The second machine takes three times as long for a batch, behind 30 Mbit/s and a round trip of
-40 ms. The fast machine alone accumulates 4 batches, so both trainings make the same steps on the same samples, and save
+Needs root and iproute2. The second node takes three times as long for a batch, behind 30 Mbit/s and a round trip of
+40 ms. The fast node alone accumulates 4 batches, so both runs make the same steps on the same samples, and save
 one checkpoint. A batch sleeps in place of a GPU's work, and a step changes all 4 million weights. A repetition takes
 two minutes.
 """
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from transformers import PrinterCallback, Trainer, TrainingArguments
 
 from benchmarks import RESULTS
-from benchmarks.second_machine.machines import Link, on_machines
+from benchmarks.second_machine.nodes import Link, on_nodes
 from benchmarks.shared import rows
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, make_parser
@@ -84,14 +84,14 @@ def train(steps: int, options: dict[str, Any], seconds: float) -> dict[str, Any]
 
 
 def measure(options: argparse.Namespace) -> None:
-    """Append the repetitions that are missing; each has both trainings."""
+    """Append the repetitions that are missing; each has both runs."""
     for repetition in range(options.repetitions):
         if rows.find(rows.read(options.out), key := {"steps": options.steps, "repetition": repetition}):
             continue
-        machines = [BATCH_SECONDS], [BATCH_SECONDS, SLOWER * BATCH_SECONDS]
-        alone, both = (on_machines(partial(train, options.steps), seconds, LINK) for seconds in machines)
+        nodes = [BATCH_SECONDS], [BATCH_SECONDS, SLOWER * BATCH_SECONDS]
+        alone, both = (on_nodes(partial(train, options.steps), seconds, LINK) for seconds in nodes)
         if alone["batches"] != both["batches"]:
-            raise RuntimeError(f"one machine has trained {alone['batches']} batches, but two {both['batches']}")
+            raise RuntimeError(f"one node has trained {alone['batches']} batches, but two {both['batches']}")
         row = key | {"batches": both["batches"], "seconds_alone": alone["seconds"], "seconds": both["seconds"]}
         rows.append(options.out, [row | {"ratio": alone["seconds"] / both["seconds"]}])
 
@@ -100,7 +100,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--steps", type=at_least(1), default=200, help="of the optimizer, each with 4 batches")
-    add("--repetitions", type=at_least(1), default=3, help="of both trainings")
+    add("--repetitions", type=at_least(1), default=3, help="of both runs")
     add("--out", type=csv_file, default=RESULTS / "hugging_face_accumulation.csv", help="existing rows are kept")
     add_results_dir(parser)
     options = parser.parse_args()
@@ -108,7 +108,7 @@ def main() -> None:
         measure(options)
     ratios = [float(row["ratio"]) for row in rows.find(rows.read(options.out), {"steps": options.steps})]
     table = [[str(options.steps), median_and_range(ratios), f"{1 + 1 / SLOWER:.2f}"]]
-    show("times as fast as the fast machine alone", ("steps", "measured", "limit"), table)
+    show("times as fast as the fast node alone", ("steps", "measured", "limit"), table)
     report_if_all_skipped(options.out)
 
 

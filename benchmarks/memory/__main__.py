@@ -3,8 +3,8 @@
     python -m benchmarks.memory --results-dir logs/results  # needs Linux and a C++ compiler; run only one at a time
     python -m benchmarks.memory --table  # print existing results
 
-The device is a stand-in (``benchmarks/shared/mock_gpu``). A figure is the slope between two sizes of the model, so
-memory of a fixed size is not in it. Models and pieces are 16 times smaller than usual, to save time. The host's figures
+The device is a mock GPU (``benchmarks/shared/mock_gpu``). A figure is the slope between two sizes of the model, so
+memory of a fixed size is not in it. Models and chunks are 16 times smaller than usual, to save time. The host's figures
 are those of rank 0's process without the device, and without Downpour's server. A donor's transfer buffers keep their
 size, and distort its host's figure for training. The host's figure for a validation is too low by the gradients, which
 the device frees in it. Existing rows are not measured again.
@@ -58,7 +58,7 @@ def measure(setup: str, dtype: torch.dtype, layers: int) -> dict[str, float]:
     def train(count: int) -> dict[str, tuple[float, float]]:
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**16)  # freed tensors go back to the system
         np._core.multiarray._set_madvise_hugepage(False)  # one such page is a large part of these models
-        mock_gpu.use_pieces_of(_WIDTH**2)
+        mock_gpu.use_chunks_of(_WIDTH**2)
         return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype))
 
     small, large = (mock_gpu.run(partial(train, count), timeout=600, traced=False) for count in (layers, 2 * layers))

@@ -35,7 +35,7 @@ class Layers(pl.LightningModule):
     def training_step(self, batch: Tensor) -> Tensor:
         strategy = self.trainer.strategy
         if self.training and isinstance(getattr(strategy, "exchange", None), Rounds) and strategy.scheme.synchronous:
-            strategy.exchange.pause()  # else chance would decide whether a round's pieces add to those of the optimizer
+            strategy.exchange.pause()  # else chance would decide whether a round's chunks add to those of the optimizer
         return sum((weight * batch).sum() for weight in self.parameters())
 
     def validation_step(self, batch: Tensor) -> None:
@@ -46,9 +46,9 @@ class Layers(pl.LightningModule):
 
 
 class Peaks(pl.Callback):
-    """Writes the peak bytes of rank 0 in each phase to a file: on the stand-in device, and of the whole process.
+    """Writes the peak bytes of rank 0 in each phase to a file: on the mock GPU, and of the whole process.
 
-    With ``rejoins``, rank 1 is killed in the second step, and the training lasts until its next process has made one.
+    With ``rejoins``, rank 1 is killed in the second step, and the run lasts until its next process has made one.
     """
 
     def __init__(self, folder: Path, rejoins: bool) -> None:

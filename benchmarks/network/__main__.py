@@ -6,11 +6,11 @@
     python -m benchmarks.network --outer --rates 200 --results-dir logs/results
     python -m benchmarks.network --stalls --results-dir logs/results  # every rank stalls now and then
     python -m benchmarks.network --straggler 3 --results-dir logs/results  # one rank always takes 3 times as long
-    python -m benchmarks.network --machines --rates 200 --results-dir logs/results  # two machines with two ranks each
+    python -m benchmarks.network --machines --rates 200 --results-dir logs/results  # two nodes with two ranks each
     python -m benchmarks.network --dtypes --rates 200 --results-dir logs/results  # data types of the transfers
     python -m benchmarks.network --table  # print existing results; --plot draws them
 
-The program needs root and iproute2, and exits with status 2 without them.
+The script needs root and iproute2, and exits with status 2 without them.
 
 Four ranks train the MNIST perceptron of 2.9 million parameters without communication, and with Lightning's DDP, elastic
 gossip and Downpour, in alternating blocks of steps (`shared/side_by_side.py`). The rate limits each rank's uplink and
@@ -22,7 +22,7 @@ processor. (On shared processors the others would use the time of a stalled rank
 the ranks train with outer steps, with DDP and torch's communication hooks, and with torchft in a plain loop. With
 --machines, two ranks share a namespace and its link, and average their gradients in every step.
 
-Rows go to ``results/network*.csv``. Existing rounds are not measured again, so you can stop the program and continue
+Rows go to ``results/network*.csv``. Existing rounds are not measured again, so you can stop the script and continue
 later. The time to 97 % on MNIST is the number of updates to reach it, from ``python -m benchmarks.network.accuracy``,
 times the step time.
 """
@@ -63,14 +63,14 @@ def measure(kind: str, rate: float, factor: float, rounds: Sequence[int], out: P
     out = out.resolve()  # the ranks start in the folder that has the package `benchmarks`
     options = ["--kind", kind, "--rate", f"{rate:g}", "--factor", f"{factor:g}", "--seconds", f"{seconds:g}"]
     options += ["--rounds", *map(str, rounds)]
-    on_a_machine = 2 if kind == "machines" else 1
-    with Network(RANKS // on_a_machine) as network:
+    per_node = 2 if kind == "machines" else 1
+    with Network(RANKS // per_node) as network:
         network.set_rate(rate)
         ranks = [
             network.start(
-                rank // on_a_machine,
+                rank // per_node,
                 [sys.executable, "-m", "benchmarks.network.rank", str(out), *options],
-                os.environ | environment(rank, RANKS, on_a_machine, network.address(0), PORT) | ENVIRONMENT,
+                os.environ | environment(rank, RANKS, per_node, network.address(0), PORT) | ENVIRONMENT,
                 cwd=ROOT,
             )
             for rank in range(RANKS)
@@ -96,7 +96,7 @@ def main() -> None:
     kinds.add_argument(
         "--straggler", type=float, metavar="FACTOR", help="instead: the steps of one rank take FACTOR times as long"
     )
-    kinds.add_argument("--machines", action="store_true", help="instead: two machines with two ranks each")
+    kinds.add_argument("--machines", action="store_true", help="instead: two nodes with two ranks each")
     kinds.add_argument("--dtypes", action="store_true", help="instead: data types of the transfers")
     parser.add_argument("--rounds", type=int, default=8, help="rounds of blocks for each rate")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="time after which no new round starts")

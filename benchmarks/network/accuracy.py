@@ -54,7 +54,7 @@ class ShardedValidation(ImageData):
 
 
 class UntilAccurate(Callback):
-    """Stops the training at :data:`ACCURACY`, and then writes one row per validation.
+    """Stops the run at :data:`ACCURACY`, and then writes one row per validation.
 
     Args:
         name: of the set-up.

@@ -1,4 +1,4 @@
-"""Run one rank of ``python -m benchmarks.network``, which starts this program in a network namespace."""
+"""Run one rank of ``python -m benchmarks.network``, which starts this script in a network namespace."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.network.setups import (
     LinkMeter,
     TrafficMeter,
     dtype_setups,
-    machine_setups,
+    node_setups,
     outer_setups,
     rate_setups,
     sleeping_setups,
@@ -42,8 +42,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, nargs="+", required=True)
     parser.add_argument("--seconds", type=float, required=True)
     args = parser.parse_args()
-    on_a_machine = int(os.environ["LOCAL_WORLD_SIZE"])
-    meters: Sequence[Meter] = (InterfaceMeter(on_a_machine, loopback=args.kind != "machines"), TrafficMeter())
+    per_node = int(os.environ["LOCAL_WORLD_SIZE"])
+    meters: Sequence[Meter] = (InterfaceMeter(per_node, loopback=args.kind != "machines"), TrafficMeter())
     setups: Sequence[Setup]
     if args.kind == "rates":
         setups, meters = rate_setups(args.rate, TASK.bytes), (*meters, LinkMeter(args.rate))
@@ -52,7 +52,7 @@ def main() -> None:
         setups, meters = outer_setups(OUTER_SETUPS), (*meters, PeakMeter())
         model, batch = TASK.model(), TASK.batch()
     elif args.kind in ("machines", "dtypes"):
-        setups = machine_setups() if args.kind == "machines" else dtype_setups()
+        setups = node_setups() if args.kind == "machines" else dtype_setups()
         model, batch = TASK.model(), TASK.batch()
     else:
         setups = sleeping_setups()

@@ -14,7 +14,7 @@ from benchmarks.network.schemes import (
     DTYPE_SETUPS,
     FILES,
     GOSSIP,
-    MACHINES,
+    NODE_SETUPS,
     OUTER_SETUPS,
     SETUPS,
     STALLING,
@@ -41,7 +41,7 @@ def whole_rounds(rows: Sequence[Row], setups: Sequence[str], column: str = "step
 
 def setups_of(kind: str) -> Sequence[str]:
     """Return the names of the set-ups that are measured for a kind of :data:`FILES`."""
-    own = {"rates": SETUPS, "outer": OUTER_SETUPS, "machines": tuple(MACHINES), "dtypes": DTYPE_SETUPS}
+    own = {"rates": SETUPS, "outer": OUTER_SETUPS, "machines": tuple(NODE_SETUPS), "dtypes": DTYPE_SETUPS}
     return own.get(kind, STALLING)
 
 
@@ -83,7 +83,7 @@ def print_tables(folder: Path, kinds: Iterable[str]) -> None:
             elif kind == "outer":
                 _show_outer(at_rate, steps, float(rate))
             elif kind == "machines":
-                _show_sent("two machines with two ranks each", 2, at_rate, steps, float(rate))
+                _show_sent("two nodes with two ranks each", 2, at_rate, steps, float(rate))
             elif kind == "dtypes":
                 _show_sent("data types", 1, at_rate, steps, float(rate))
             elif kind == "stalls":
@@ -134,16 +134,16 @@ def _show_outer(rows: Sequence[Row], steps: Steps, rate: float) -> None:
     print(f"peak of 4 fragments to that of one: {middle:.2f} ({low:.2f}–{high:.2f})")
 
 
-def _show_sent(what: str, on_a_machine: int, rows: Sequence[Row], steps: Steps, rate: float) -> None:
-    """Print the steps, and what a machine with this number of ranks sends."""
+def _show_sent(what: str, per_node: int, rows: Sequence[Row], steps: Steps, rate: float) -> None:
+    """Print the steps, and what a node with this number of ranks sends."""
     sent = whole_rounds(rows, list(steps), "network_mb")
     table = []
     for name, step in steps.items():
         low, to_none, high = ratios(step, steps["none"])
         row = [name, f"{np.median(step):.1f}", f"{to_none:.2f}", f"{low:.2f}–{high:.2f}"]
-        table.append([*row, f"{on_a_machine * np.median(sent[name]):.3f}"])
+        table.append([*row, f"{per_node * np.median(sent[name]):.3f}"])
     title = f"{what}, {rate:g} Mbit/s, {len(steps['none'])} rounds: medians over rounds"
-    show(title, ("set-up", "step, ms", "to none", "quartiles", "MB a machine sends per step"), table)
+    show(title, ("set-up", "step, ms", "to none", "quartiles", "MB a node sends per step"), table)
 
 
 def _show_stalls(steps: Steps) -> None:

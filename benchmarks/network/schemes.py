@@ -75,22 +75,22 @@ DTYPES: dict[str, dict[str, Any]] = {
 }
 """Arguments of elastic gossip in every step, by the data type of its transfers."""
 DTYPE_SETUPS = ("none", "none again", *DTYPES)
-MACHINES: dict[str, Callable[[], Any]] = {
-    "none": lambda: _of_machines(peers=Nobody()),
-    "none again": lambda: _of_machines(peers=Nobody()),
+NODE_SETUPS: dict[str, Callable[[], Any]] = {
+    "none": lambda: _of_nodes(peers=Nobody()),
+    "none again": lambda: _of_nodes(peers=Nobody()),
     "ddp": lambda: make_strategy("ddp"),
     "post-local SGD, period 32": lambda: post_local_sgd(32, 0, TIMEOUT, subgroup_size=2),
     "DiLoCo, period 32": lambda: plain_diloco(32, replica_size="node", evaluate="replica", timeout=TIMEOUT),
     "DiLoCo, period 32, delay 31": lambda: plain_diloco(
         32, delay=31, replica_size="node", evaluate="replica", timeout=TIMEOUT
     ),
-    "elastic, period 32, delay 31": lambda: _of_machines(period=32, delay=31),
+    "elastic, period 32, delay 31": lambda: _of_nodes(period=32, delay=31),
     "elastic, period 32, delay 31, a replica for each rank": lambda: make_strategy("period 32, delay 31"),
 }
-"""Strategies for two machines with two ranks each, by name; gradients are averaged within a machine, unless noted."""
+"""Strategies for two nodes with two ranks each, by name; gradients are averaged within a node, unless noted."""
 
 
-def _of_machines(**arguments: Any) -> ElasticGossipStrategy:
+def _of_nodes(**arguments: Any) -> ElasticGossipStrategy:
     return ElasticGossipStrategy(
         **arguments, replica_size="node", evaluate="replica", timeout=TIMEOUT, shared_memory=False
     )

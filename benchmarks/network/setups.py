@@ -18,7 +18,7 @@ from benchmarks.network.schemes import (
     DOWNPOUR,
     DTYPE_SETUPS,
     GOSSIP,
-    MACHINES,
+    NODE_SETUPS,
     OUTER,
     SETUPS,
     STALLING,
@@ -112,11 +112,11 @@ def dtype_setups(steps: int = 8) -> list[Setup]:
     return [NetworkSetup(name, steps, warm_up=2) for name in DTYPE_SETUPS]
 
 
-def machine_setups(steps: int = 64) -> list[Setup]:
-    """Return the set-ups for machines with several ranks; DDP over the slow link makes an eighth of the ``steps``."""
+def node_setups(steps: int = 64) -> list[Setup]:
+    """Return the set-ups for nodes with several ranks; DDP over the slow link makes an eighth of the ``steps``."""
     return [
         NetworkSetup(name, *((steps // 8, 2) if name == "ddp" else (steps, 64)), lambda seed, make=make: make())
-        for name, make in MACHINES.items()
+        for name, make in NODE_SETUPS.items()
     ]
 
 

@@ -3,13 +3,13 @@
     python -m benchmarks.network.whole --data-dir DIR --results-dir logs/results  # train all missing set-ups
     python -m benchmarks.network.whole --table  # print existing results
 
-The program needs root and iproute2, and exits with status 2 without them.
+The script needs root and iproute2, and exits with status 2 without them.
 
 Four ranks, each in a network namespace with a link of 200 Mbit/s, train the thesis' network on MNIST for 5 epochs. A
 step takes 80 ms, and three times as long on a slow rank 0. Each set-up is trained once with equal ranks and once with
-the slow one. With fixed shares an epoch lasts until the slow rank has finished its own share: 3 times as long. With
-batches on demand ("dealt" in the results) 1.2 times is possible: 4 shares at a speed of 3⅓. The program also counts how
-often each sample is used in every epoch.
+the slow one. With fixed data shards an epoch lasts until the slow rank has finished its own shard: 3 times as long.
+With load balancing ("dealt" in the results) 1.2 times is possible: 4 shares at a speed of 3⅓. The script also counts
+how often each sample is used in every epoch.
 
 Rows go to ``results/network_whole.csv``; existing rows are not trained again. DDP's 9,380 steps take over two hours.
 """
@@ -38,7 +38,7 @@ from benchmarks.shared.tables import show
 
 FILE = "network_whole.csv"
 LIMIT = 6 * 3600.0
-"""Time limit of a training in seconds."""
+"""Time limit of a run in seconds."""
 
 
 def measure(options: dict[str, Any], rate: float, data_dir: Path | None) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def print_table(rows: list[Row]) -> None:
     head = (
         "set-up", "slow", "rank", "epochs", "s", "to even", "test %", "to even", "not once", "its batches", "others'",
     )  # fmt: skip
-    show("Whole trainings", head, shown)
+    show("Whole runs", head, shown)
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""Run one rank of ``python -m benchmarks.network.whole``, which starts this program in a network namespace."""
+"""Run one rank of ``python -m benchmarks.network.whole``, which starts this script in a network namespace."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Paced(Classifier):
 
 
 class Clock(Callback):
-    """Measures the time of the training, without set-up before it and tests after it."""
+    """Measures the time of the run, without set-up before it and tests after it."""
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         self._began = time.monotonic()

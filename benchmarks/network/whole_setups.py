@@ -1,4 +1,4 @@
-"""The set-ups whose complete trainings are timed, by name."""
+"""The set-ups whose complete runs are timed, by name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PERIOD = 8
 
 @dataclass(frozen=True)
 class WholeSetup:
-    """The strategy and optimizer of a training.
+    """The strategy and optimizer of a run.
 
     Attributes:
         strategy: its class.

@@ -1,4 +1,4 @@
-"""The training of :mod:`.training` in one process, with all replicas as rows of one matrix."""
+"""The run of :mod:`.training` in one process, with all replicas as rows of one matrix."""
 
 from __future__ import annotations
 

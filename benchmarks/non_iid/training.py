@@ -1,4 +1,4 @@
-"""One training on forked ranks, with the package's classes for custom loops or with torch's DDP."""
+"""One run on forked ranks, with the package's classes for custom loops or with torch's DDP."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Does a second machine pay? Whole trainings beside the best machine alone, by the clock on the wall."""
+"""Does a second node pay? Whole runs beside the best node alone, by the clock on the wall."""

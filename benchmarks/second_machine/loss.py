@@ -1,9 +1,9 @@
-"""The same loss: how much sooner do two machines fine-tune a pretrained model to it than the faster one alone?
+"""The same loss: how much sooner do two nodes fine-tune a pretrained model to it than the faster one alone?
 
     sudo python -m benchmarks.second_machine.loss --results-dir logs/results  # three seeds, four learning rates
     python -m benchmarks.second_machine.loss --table  # print existing results, and draw them
 
-Each training has its own cosine schedule. One machine alone trains for several lengths, between which its time to a
+Each training has its own cosine schedule. One node alone trains for several lengths, between which its time to a
 loss is interpolated. Its losses do not depend on the clock, so only the set-up "clock" sleeps, and gives its step time.
 """
 
@@ -27,7 +27,7 @@ from transformers import AutoTokenizer
 
 from benchmarks import RESULTS
 from benchmarks.finetune.text import keep_tokens
-from benchmarks.second_machine.machines import Link, Paced, on_machines, timed_fit
+from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.second_machine.ratios import alone, best, sooner
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
@@ -42,7 +42,7 @@ PAIRS = {"far-auto:50": (1, 50), "far-auto:200": (1, 200), "far:50": (1, 50), "f
 PAIRS |= {"far-auto:10": (1, 10), "far:10": (1, 10), "far-auto-elastic:50": (1, 50)}
 PAIRS |= {"far:1": (1, 1), "far-slower:1": (3, 1)}
 PAIRS |= {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10": (3, 10)}
-"""How many times slower the second machine is, and how many steps of the first one a transfer takes; by importance.
+"""How many times slower the second node is, and how many steps of the first one a transfer takes; by importance.
 
 "far" has a round trip of 40 ms. "auto" has that ``wire_dtype`` instead of 4 bits, and "elastic" has ``min_replicas``.
 """
@@ -50,7 +50,7 @@ PAIRS |= {"equal:1": (1, 1), "equal:10": (1, 10), "slower:1": (3, 1), "slower:10
 ROUND_TRIP_MS = 40
 
 LENGTHS = (1, 1.4, 2)
-"""Steps of one machine alone, relative to those of the first machine of two."""
+"""Steps of one node alone, relative to those of the first node of two."""
 
 BATCH, CONTEXT, HELD_OUT = 4, 32, 512
 BITS = 4.25
@@ -118,17 +118,17 @@ def measure(args: argparse.Namespace) -> None:
             key = {"setup": setup, "seed": seed} | ({} if setup == "clock" else {"batches": batches, "lr": lr})
             key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
-                # the hook that paces the steps would keep a slower machine from taking fewer batches
+                # the hook that paces the steps would keep a slower node from taking fewer batches
                 strategy = {"wire_dtype": "auto" if "auto" in setup else "int4", "dealt": True}
                 train, link = partial(fit, task, batches, lr, seed), link_of(setup, mbit)
-                result = on_machines(train, steps, link, elastic="elastic" in setup, strategy=strategy)
+                result = on_nodes(train, steps, link, elastic="elastic" in setup, strategy=strategy)
                 row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result
                 append(args.out, [row], 6)
                 print(row, flush=True)
 
 
 def figure(rows: list[Row]) -> Figure:
-    """Return the final loss against the time of the whole training: means, and the range over seeds."""
+    """Return the final loss against the time of the whole run: means, and the range over seeds."""
     made = new_figure(6.8, 5.0)
     measured = [name for name in PAIRS if find(rows, {"setup": name})]
     far = [name for name in measured if name.startswith("far")]
@@ -156,10 +156,10 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add, setups = parser.add_argument, ["clock", "alone", *PAIRS]
     add("--model", default="EleutherAI/pythia-14m", help="a causal language model of Hugging Face")
-    add("--setups", type=listed(one_of(setups)), default=setups, help="a pair is its second machine and transfer")
+    add("--setups", type=listed(one_of(setups)), default=setups, help="a pair is its second node and transfer")
     add("--seeds", type=listed(int), default=[0, 1, 2], help="of the choice and order of the windows")
     add("--lrs", type=listed(float), default=[2.5e-5, 5e-5, 1e-4, 2e-4], help="highest learning rates")
-    add("--steps", type=at_least(4), default=400, help="of the first machine of two")
+    add("--steps", type=at_least(4), default=400, help="of the first node of two")
     add(
         "--step",
         type=float,
@@ -176,7 +176,7 @@ def main() -> None:
     rows = read(args.out)
     if {"clock", "alone"} < {row["setup"] for row in rows}:
         cells = [(name, median_and_range(sooner(rows, name))) for name in PAIRS]
-        show("the same loss", ("second machine : steps of a transfer", "times sooner"), cells)
+        show("the same loss", ("second node : steps of a transfer", "times sooner"), cells)
         draw({args.out.with_suffix(".png"): lambda: figure(rows)})
     if not args.table:
         report_if_all_skipped(args.out)

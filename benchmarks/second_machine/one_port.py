@@ -1,10 +1,10 @@
-"""One port: what does a training lose if ``lightning-gossip run`` carries all its connections?
+"""One port: what does a run lose if ``lightning-gossip run`` carries all its connections?
 
     sudo python -m benchmarks.second_machine.one_port --results-dir logs/results  # both cases, both ways, three seeds
     sudo python -m benchmarks.second_machine.one_port --cases four --seeds 0 --results-dir logs/results
     python -m benchmarks.second_machine.one_port --table  # print existing results
 
-"two" is the set-up "far:10" of ``loss``. "four" is the case "far:plain" of ``samples`` with four machines, of which the
+"two" is the set-up "far:10" of ``loss``. "four" is the case "far:plain" of ``samples`` with four nodes, of which the
 first relays between the others. The seconds are those of ``fit``, before which ranks wait for each other's imports.
 """
 
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from benchmarks import RESULTS
 from benchmarks.second_machine import loss, samples
-from benchmarks.second_machine.machines import Fit, Link, on_machines
+from benchmarks.second_machine.nodes import Fit, Link, on_nodes
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
 from benchmarks.shared.ranks import watch
@@ -39,7 +39,7 @@ _task = cache(partial(loss.prepare, "EleutherAI/pythia-14m"))
 
 
 class Training(NamedTuple):
-    """The arguments of ``on_machines``."""
+    """The arguments of ``on_nodes``."""
 
     fit: Fit
     steps: list[float]
@@ -48,7 +48,7 @@ class Training(NamedTuple):
 
 
 def training_of(case: str, seed: int) -> Training:
-    """Return the training of a case."""
+    """Return the run of a case."""
     if case == "four":
         return Training(partial(samples.fit, samples.FAR), [samples.FAR.step] * 4, samples.FAR.link, {})
     megabits, step = sum(p.numel() for p in _task()[0].parameters()) * loss.BITS / 1e6, 0.13
@@ -57,7 +57,7 @@ def training_of(case: str, seed: int) -> Training:
 
 
 def rank(folder: Path, training: Training) -> None:
-    """Train under the command, with the arguments that ``on_machines`` gives."""
+    """Train under the command, with the arguments that ``on_nodes`` gives."""
     (own := folder / os.environ["RANK"]).mkdir()
     while len(list(folder.iterdir())) < len(training.steps):  # `watch` limits this
         time.sleep(0.005)
@@ -68,7 +68,7 @@ def rank(folder: Path, training: Training) -> None:
 
 
 def through_one_port(case: str, seed: int) -> dict[str, Any]:
-    """Return the same values as ``on_machines``, over the same links."""
+    """Return the same values as ``on_nodes``, over the same links."""
     _, steps, link, _ = training_of(case, seed)
     with tempfile.TemporaryDirectory() as name, Network(len(steps)) as network:
         network.set_rate(link.mbit, link.burst)
@@ -90,7 +90,7 @@ def measure(args: argparse.Namespace) -> None:
     for seed, case, way in itertools.product(args.seeds, args.cases, WAYS):
         if not find(read(args.out), key := {"case": case, "seed": seed, "way": way}):
             fit, steps, link, strategy = training_of(case, seed)
-            result = on_machines(fit, steps, link, strategy=strategy) if way == "open" else through_one_port(case, seed)
+            result = on_nodes(fit, steps, link, strategy=strategy) if way == "open" else through_one_port(case, seed)
             append(args.out, [key | {name: result.get(name, "") for name in ("seconds", "loss", "rounds")}], 6)
             print(key | result, flush=True)
 
@@ -98,7 +98,7 @@ def measure(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--cases", type=listed(one_of(CASES)), default=CASES, help="by their numbers of machines")
+    add("--cases", type=listed(one_of(CASES)), default=CASES, help="by their numbers of nodes")
     add("--seeds", type=listed(int), default=[0, 1, 2], help="each is trained both ways, one after the other")
     add("--out", type=csv_file, default=RESULTS / "second_machine_one_port.csv", help="existing rows are kept")
     add_results_dir(parser)
@@ -117,7 +117,7 @@ def main() -> None:
         return median_and_range([float(row["seconds"]) for row in find(rows, {"case": case, "way": way})])
 
     cells = [(case, *(seconds(case, way) for way in WAYS)) for case in CASES]
-    show("seconds of a training", ("machines", "all ports open", "one port"), cells)
+    show("seconds of a run", ("nodes", "all ports open", "one port"), cells)
     if not args.table:
         report_if_all_skipped(args.out)
 

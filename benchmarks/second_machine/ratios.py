@@ -1,4 +1,4 @@
-"""The ratios to one machine alone, from the rows of both benchmarks."""
+"""The ratios to one node alone, from the rows of both benchmarks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from benchmarks.shared.rows import Row, find
 
 
 def faster(rows: list[Row], case: str) -> list[float]:
-    """Return how many times as many batches a second as one machine a case has trained, in each repetition."""
+    """Return how many times as many batches a second as one node a case has trained, in each repetition."""
 
     def speeds(name: str) -> list[float]:
         return [int(row["batches"]) / float(row["seconds"]) for row in find(rows, {"case": name})]
@@ -28,7 +28,7 @@ def best(rows: list[Row], **where: Any) -> list[Row]:
 
 
 def alone(rows: list[Row], setup: str) -> tuple[np.ndarray, list[list[Row]]]:
-    """Return the seconds of one machine's trainings at the step time of ``setup``, ascending, and the rows of each."""
+    """Return the seconds of one node's runs at the step time of ``setup``, ascending, and the rows of each."""
     (given,) = {row["step"] for row in find(rows, {"setup": setup})}
     clocks = find(rows, {"setup": "clock", "step": given})
     step = median(float(row["seconds"]) / int(row["batches"]) for row in clocks)
@@ -37,9 +37,9 @@ def alone(rows: list[Row], setup: str) -> tuple[np.ndarray, list[list[Row]]]:
 
 
 def sooner(rows: list[Row], setup: str) -> list[float]:
-    """Return for each seed how many times longer one machine needs for the loss that ``setup`` has reached.
+    """Return for each seed how many times longer one node needs for the loss that ``setup`` has reached.
 
-    The mean loss of one machine is interpolated in the logarithm of its time, and counts as constant outside.
+    The mean loss of one node is interpolated in the logarithm of its time, and counts as constant outside.
     """
     if not find(rows, {"setup": setup}):
         return []

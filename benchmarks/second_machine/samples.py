@@ -1,4 +1,4 @@
-"""The same samples: how much sooner do several machines end a training than the fastest one alone?
+"""The same samples: how much sooner do several nodes end a run than the fastest one alone?
 
     # all cases, the most important ones first
     sudo python -m benchmarks.second_machine.samples --results-dir logs/results
@@ -7,7 +7,7 @@
 
 The Trainer has its defaults: a sanity check, and a validation and a checkpoint after each epoch. A step changes all
 weights, and sleeps for the rest of its time, which is proportional to its batch size. ``batches`` counts in batches of
-the first machine's size.
+the first node's size.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from benchmarks import RESULTS
-from benchmarks.second_machine.machines import Link, bytes_sent, on_machines, timed_fit
+from benchmarks.second_machine.nodes import Link, bytes_sent, on_nodes, timed_fit
 from benchmarks.second_machine.ratios import faster
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
@@ -39,24 +39,24 @@ from benchmarks.shared.rows import Row, append, find, read, write
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.tools.plan.predict import Workload
-from lightning_gossip.tools.plan.speedup import Training, gains
+from lightning_gossip.tools.plan.speedup import Training, speedups
 
 
 @dataclass(frozen=True)
 class Case:
-    """One training.
+    """One run.
 
     Attributes:
-        machines: the time of each for a sample, relative to the first one's.
-        link: of each machine.
+        nodes: the time of each for a sample, relative to the first one's.
+        link: of each node.
         falls: whether the rate falls to a quarter half-way.
         program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas", "counts" for a
             step that reads the counters, "dealt" for ``dealt=True``, "metrics" for ``RankTensorBoardLogger`` and
             ``GossipMonitor`` in every step, and "local" to keep those metrics on each node.
-        sizes: the batch size of each machine; empty for 1 on all.
+        sizes: the batch size of each node; empty for 1 on all.
         layers: of a million weights each.
         epochs, batches: number of epochs, and of batches in each.
-        step: seconds of a step on the first machine.
+        step: seconds of a step on the first node.
     """
 
     machines: tuple[int, ...] = (1, 1)
@@ -208,10 +208,10 @@ def fit(case: Case, options: dict[str, Any], seconds: float) -> dict[str, Any]:
 
 
 def planned(case: Case) -> float:
-    """Return the planner's ratio to one machine; it knows neither lost packets nor a rate that changes."""
+    """Return the planner's ratio to one node; it knows neither lost packets nor a rate that changes."""
     step_ms, weights = [1e3 * case.step * factor for factor in case.machines], case.layers * WIDTH * (WIDTH + 1)
     workload = Workload(weights, len(step_ms), case.link.mbit, step_ms[0], case.link.round_trip_ms / 2, 1, "int4")
-    return gains(workload, Training(step_ms, case.epochs * case.batches, case.epochs))[-1].same_samples
+    return speedups(workload, Training(step_ms, case.epochs * case.batches, case.epochs))[-1].same_samples
 
 
 def measure(names: list[str], args: argparse.Namespace) -> None:
@@ -224,7 +224,7 @@ def measure(names: list[str], args: argparse.Namespace) -> None:
             steps = [case.step * factor for factor in case.machines]
             half = case.epochs / 2 * case.batches / sum(1 / step for step in steps) if case.falls else None
             elastic, strategy = "min_replicas" in case.program, {"dealt": "dealt" in case.program or None}
-            row = key | on_machines(partial(fit, case), steps, case.link, half, elastic, strategy)
+            row = key | on_nodes(partial(fit, case), steps, case.link, half, elastic, strategy)
             row["batches"] = round(row["batches"])
             append(args.out, [row])
             print(row, flush=True)
@@ -242,7 +242,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--cases", type=listed(str), default=["*"], help=f"names or patterns, of: {', '.join(CASES)}")
-    add("--repetitions", type=at_least(1), default=3, help="of every training")
+    add("--repetitions", type=at_least(1), default=3, help="of every run")
     add("--batches", type=at_least(4), help="of an epoch, in place of each case's own number")
     add("--again", action="store_true", help="first remove the existing rows of these cases")
     add("--out", type=csv_file, default=RESULTS / "second_machine_samples.csv", help="existing rows are kept")
@@ -256,7 +256,7 @@ def main() -> None:
             measure([name for name in CASES if any(fnmatch(name, pattern) for pattern in args.cases)], args)
     rows = read(args.out)
     table = [cells(rows, name) for name in CASES if find(rows, {"case": name})]
-    show("times as fast as one machine alone, and seconds", ("case", "measured", "planned", *PHASES), table)
+    show("times as fast as one node alone, and seconds", ("case", "measured", "planned", *PHASES), table)
     if not args.table:
         report_if_all_skipped(args.out)
 

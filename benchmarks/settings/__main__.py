@@ -1,4 +1,4 @@
-"""Compare settings and lengths of trainings with rare exchanges, with all replicas in one process.
+"""Compare settings and lengths of runs with rare exchanges, with all replicas in one process.
 
     # DDP and DiLoCo on text
     python -m benchmarks.settings --steps 600,2400 --periods 1,25,100 --results-dir logs/results
@@ -11,7 +11,7 @@
     python -m benchmarks.settings --table  # print existing results
 
 A round follows the package's own rules and schedules. On text, each replica has the batches that its rank has in
-``python -m benchmarks.text``, and the same weights at the start. The losses are therefore those of real trainings up to
+``python -m benchmarks.text``, and the same weights at the start. The losses are therefore those of real runs up to
 rounding, for a third of the processor time. Existing rows are not computed again.
 """
 
@@ -51,7 +51,7 @@ def _outer(text: str) -> tuple[float, float, int]:
 
 
 def runs(args: argparse.Namespace) -> Iterator[Run]:
-    """Yield the trainings that the options describe; DDP has neither period nor outer step."""
+    """Yield the runs that the options describe; DDP has neither period nor outer step."""
     optimizers = args.optimizers or [TASKS[args.model].optimizer]
     options = (args.seeds, args.steps, args.ranks, args.lrs, args.momenta, optimizers)
     for seed, steps, ranks, lr, momentum, optimizer in itertools.product(*options):
@@ -77,7 +77,7 @@ def table(rows: list[Row], real: list[Row]) -> None:
 
     Args:
         rows: of this benchmark.
-        real: of ``benchmarks.text``; its trainings with DDP are the same as with all replicas in one process.
+        real: of ``benchmarks.text``; its runs with DDP are the same as with all replicas in one process.
     """
     lowest: dict[tuple[str, ...], float] = {}
     ddp = [row | {"optimizer": "adamw", "final_lr": str(Text.final_lr)} for row in real if row["id"] == "ddp"]
@@ -113,7 +113,7 @@ def table(rows: list[Row], real: list[Row]) -> None:
 
 
 def _equal(row: Row) -> tuple[str, ...]:
-    """Return the columns in which a training must agree with DDP's for a comparison."""
+    """Return the columns in which a run must agree with DDP's for a comparison."""
     return tuple(row[key] for key in ("model", "optimizer", "steps", "seed", "after", "final_lr"))
 
 
@@ -147,7 +147,7 @@ def main() -> None:
     add("--momenta", type=listed(float), default=[0.9], help="of the replicas: AdamW's beta1, or SGD's momentum")
     add("--ranks", type=listed(at_least(1)), default=[4], help="numbers of replicas")
     add("--seeds", type=listed(int), default=[0], help="seeds of the order of the data")
-    add("--after", type=at_least(0), help="updates with DDP before the training; 600 for text by default, 0 for images")
+    add("--after", type=at_least(0), help="updates with DDP before the run; 600 for text by default, 0 for images")
     add("--final-lr", type=float, help="learning rate at the end, relative to --lrs; by default 0.1 for text, else 0")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add_results_dir(parser)

@@ -26,7 +26,7 @@ from benchmarks.text.training import WINDOWS, Setting, measured_windows, summed_
 
 
 class Compared(Task):
-    """A task with the usual settings of its trainings.
+    """A task with the usual settings of its runs.
 
     Args:
         args: the options ``model``, ``data_dir``, ``after`` and ``out``; data and weights that are missing are made.
@@ -35,7 +35,7 @@ class Compared(Task):
     optimizer: str
     """Name of the replicas' usual optimizer."""
     after: int
-    """Usual number of updates with DDP before the training; 0 if only random weights are supported."""
+    """Usual number of updates with DDP before the run; 0 if only random weights are supported."""
     final_lr: float
     """Usual learning rate at the end, relative to the highest."""
 

@@ -1,4 +1,4 @@
-"""Links of a given rate on one machine: one network namespace per rank, joined by a bridge (Linux, root, iproute2).
+"""Links of a given rate on one node: one network namespace per rank, joined by a bridge (Linux, root, iproute2).
 
 ::
 
@@ -56,12 +56,12 @@ _SETTINGS = (
 
 
 class NetworkUnavailable(RuntimeError):
-    """This machine or this user cannot create such a network."""
+    """This node or this user cannot create such a network."""
 
 
 @contextlib.contextmanager
 def exiting() -> Iterator[None]:
-    """Exit the program if the code inside fails: with status 2 if no network can be created, otherwise with 1."""
+    """Exit the script if the code inside fails: with status 2 if no network can be created, otherwise with 1."""
     try:
         yield
     except RuntimeError as error:
@@ -242,7 +242,7 @@ class Network:
 def burst_bytes(megabits: float) -> int:
     """Return the size of a bucket: 2 ms at its rate, but at least 128 kB.
 
-    A segment that TCP sends in one piece (64 kB; a network card would split it) has to fit. Otherwise `tbf` splits it,
+    A segment that TCP sends at once (64 kB; a network card would split it) has to fit. Otherwise `tbf` splits it,
     and some thousand packets a second use much of this host's cores (100 ms of a core for 11 MB instead of 15).
     Timers are late by some tenths of a millisecond on a busy machine: a smaller bucket would not reach a high rate.
     After a pause, one burst passes both buckets of a link at full speed: subtract it when measuring link use.

@@ -29,7 +29,7 @@ def make_parser(module: ModuleSpec | None, description: str | None) -> argparse.
 def listed(convert: Callable[[str], T]) -> Callable[[str], list[T]]:
     """Return an argument type: values separated by commas, each converted by ``convert``.
 
-    A ``ValueError`` or ``argparse.ArgumentTypeError`` of ``convert`` ends the program with its message.
+    A ``ValueError`` or ``argparse.ArgumentTypeError`` of ``convert`` ends the script with its message.
     """
 
     def convert_all(text: str) -> list[T]:

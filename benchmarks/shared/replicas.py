@@ -65,7 +65,7 @@ class Task(ABC):
 
     @abstractmethod
     def replica(self, run: Run) -> Replica:
-        """Return a replica at the start of a training, the same at each call."""
+        """Return a replica at the start of a run, the same at each call."""
 
     @abstractmethod
     def batches(self, run: Run, rank: int) -> Iterator[Batch]:

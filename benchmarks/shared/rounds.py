@@ -16,13 +16,13 @@ from lightning_gossip.rules.topologies import Schedule
 
 @dataclass(frozen=True)
 class Run:
-    """A training.
+    """A run.
 
     Attributes:
         model: of the benchmark's tasks.
         optimizer: of the replicas: the task's own, or ``muon`` for the matrices of a GPT's blocks.
         peers: selection of partners under elastic gossip; "all" stands for LocalSGD and DiLoCo, and "alone" for one
-            replica that trains its share of the data without the others.
+            replica that trains its shard of the data without the others.
         wire: dtype of LocalSGD's and DiLoCo's transfers: ``float32``, ``int8`` or ``int4``.
         rounds: ``even``: every ``period`` updates. ``lr``: as many rounds, at distances in proportion to 1 / lr², as in
             the quadratic synchronization rule (Gu et al. 2023, arXiv:2310.14423).
@@ -60,7 +60,7 @@ class AllReduced:
     """LocalSGD and DiLoCo.
 
     Args:
-        run: the training.
+        run: the run.
         start: the parameters of all replicas at the start, 1-D.
         sizes: number of elements of each parameter; blocks of 8 or 4 bits do not cross them.
     """

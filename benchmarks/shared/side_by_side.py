@@ -1,6 +1,6 @@
 """Compare the step times of several set-ups: short alternating blocks of steps in the same processes.
 
-A machine's speed varies by more than the differences to measure, so only blocks that run within seconds of each other
+A node's speed varies by more than the differences to measure, so only blocks that run within seconds of each other
 can be compared. In every *round* each :class:`Setup` trains a new copy of the same model for one *block*: some warm-up
 steps, the measured steps, and a few more, so that no rank has finished and freed its core while others still measure.
 The order within a round is random, but the same on all ranks. A set-up's ratio is computed with its reference in the

@@ -35,7 +35,7 @@ def make_trainer(**options: Any) -> pl.Trainer:
 
 
 def quieten() -> None:
-    """Disable Lightning's messages, which would be repeated for some hundred trainings."""
+    """Disable Lightning's messages, which would be repeated for some hundred runs."""
     logging.getLogger("lightning.pytorch").setLevel(logging.WARNING)
     logging.getLogger("lightning.fabric").setLevel(logging.WARNING)
     for message in (".*does not have many workers.*", ".*not on a GPU.*", ".*LeafSpec.*"):

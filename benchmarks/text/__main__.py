@@ -31,7 +31,7 @@ from benchmarks.text.schemes import OUTER, PAIRWISE, ROWS, Choice, Row, chosen
 from benchmarks.text.training import EVERY, Point, Setting, as_columns, train
 
 MINUTES = 60.0
-"""Time limit of a training."""
+"""Time limit of a run."""
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -51,7 +51,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--outer-momentum", type=float, default=None, help="momentum of the outer step; None: the best one")
     add("--peers", default=None, help="peer selection, for schemes in which pairs exchange; None: the best one")
     add("--steps", type=at_least(EVERY), default=600, help=f"number of updates; a multiple of {EVERY}")
-    add("--after", type=int, default=600, help="updates with DDP before the training; 0: start from random weights")
+    add("--after", type=int, default=600, help="updates with DDP before the run; 0: start from random weights")
     add("--first-seed", type=int, default=0, help="seed of these updates with DDP")
     add("--batch", type=at_least(1), default=64, help="windows per update, over all ranks")
     add("--context", type=at_least(2), default=64, help="bytes of a window")
@@ -70,7 +70,7 @@ def parse_arguments() -> argparse.Namespace:
     if args.after < 0 or args.after % EVERY:
         parser.error(f"--after must be 0 or a multiple of {EVERY}, got {args.after}")
     if args.first_seed and not args.after:
-        parser.error("--first-seed is the seed of the DDP updates before the training, and --after 0 has none")
+        parser.error("--first-seed is the seed of the DDP updates before the run, and --after 0 has none")
     if args.context > SIZES[args.model].context:
         parser.error(f"--context is at most {SIZES[args.model].context} for {args.model}, got {args.context}")
     if uneven := [name for name in args.rows if args.batch % ROWS[name].ranks]:

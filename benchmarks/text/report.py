@@ -23,7 +23,7 @@ class Curve:
     """A complete training; arrays have one number per measurement.
 
     Attributes:
-        row, seed: identify the training.
+        row, seed: identify the run.
         updates, loss, mb_sent: updates so far; loss of the consensus; megabytes sent by a rank.
         replicas: losses of all at the end.
         distance: consensus distance at the end, relative.
@@ -44,7 +44,7 @@ def payload(model: str) -> int:
 
 
 def load(folder: Path, setting: Setting, choices: Mapping[str, Choice], seeds: Iterable[int]) -> dict[str, list[Curve]]:
-    """Return the complete trainings of rows by their ids, with the hyperparameters chosen for each, for ``seeds``."""
+    """Return the complete runs of rows by their ids, with the hyperparameters chosen for each, for ``seeds``."""
     done, points = read(folder / "text.csv"), read(folder / "text_curves.csv")
     curves: dict[str, list[Curve]] = {}
     for name, choice in choices.items():

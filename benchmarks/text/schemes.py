@@ -59,7 +59,7 @@ def chosen(scheme: str, model: str, after: int, **given: Any) -> Choice:
     Args:
         scheme: of :data:`TITLES`.
         model: of the example's ``SIZES``.
-        after: number of updates before the training starts; 0: the weights are random.
+        after: number of updates before the run starts; 0: the weights are random.
         given: values that are not None replace the chosen ones.
     """
     best = (TRAINED if after else RANDOM)[scheme]
@@ -90,7 +90,7 @@ RATES = {
 
 @dataclass(frozen=True)
 class Row:
-    """A training.
+    """A run.
 
     Args:
         scheme: of :data:`TITLES`.
@@ -120,7 +120,7 @@ class Row:
 
     @property
     def validates(self) -> bool:
-        """Whether the training has validations, which renew the anchor of 4 bits."""
+        """Whether the run has validations, which renew the anchor of 4 bits."""
         return self.wire == "int4" and self.scheme in PAIRWISE
 
     def strategy(self, seed: int, choice: Choice) -> Strategy:

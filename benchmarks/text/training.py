@@ -1,4 +1,4 @@
-"""One training of the example's model on text: losses of the consensus model and of the replicas, and bytes sent."""
+"""One run of the example's model on text: losses of the consensus model and of the replicas, and bytes sent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from benchmarks.text.schemes import Choice, Row, chosen
 EVERY = 50
 """Updates between two measurements of the consensus model; the replicas are measured when training ends."""
 WINDOWS = 256
-"""Measured windows of held-out text: the same for all trainings, evenly spread over the validation part."""
+"""Measured windows of held-out text: the same for all runs, evenly spread over the validation part."""
 VALIDATED = 200
 """Updates between two validations, for rows that have them."""
 TEXT_BYTES = 8 * 2**20
@@ -47,7 +47,7 @@ class Setting:
         context: bytes of a window.
         seed: of the order of text, of the peers, and of random initial weights.
         after: number of DDP updates that made the initial weights; 0: the initial weights are random.
-        first_seed: of the training that made the initial weights.
+        first_seed: of the run that made the initial weights.
     """
 
     model: str
@@ -59,21 +59,21 @@ class Setting:
     first_seed: int = 0
 
     def key(self, row: Row, choice: Choice) -> dict[str, Any]:
-        """Return the columns that identify a training."""
+        """Return the columns that identify a run."""
         return {"id": row.id, "ranks": row.ranks, **asdict(self), **asdict(choice)}
 
     @property
     def before(self) -> Setting:
-        """The setting of the training that made the initial weights."""
+        """The setting of the run that made the initial weights."""
         return replace(self, steps=self.after, after=0, seed=self.first_seed, first_seed=0)
 
     def weights(self, choice: Choice) -> Path:
-        """Return the file with DDP's weights after a training from random ones."""
+        """Return the file with DDP's weights after a run from random ones."""
         columns = (*asdict(self).values(), choice.lr)
         return CACHE / f"text-weights-{'-'.join(map(str, columns))}.pt"
 
     def data(self) -> TextData:
-        """Return the text; each rank reads its own part, in another order than in the training before."""
+        """Return the text; each rank reads its own part, in another order than in the run before."""
         order = self.seed + self.after
         options = argparse.Namespace(
             data_dir=None, text_bytes=TEXT_BYTES, batch_size=self.batch, data_shares="contiguous", seed=order
@@ -83,7 +83,7 @@ class Setting:
 
 @dataclass
 class Point:
-    """A measurement during a training.
+    """A measurement during a run.
 
     Attributes:
         updates: so far.

@@ -1,6 +1,6 @@
 """The thesis' plots from our rows: accuracy compared with its tables, against updates and bytes, and the sweeps.
 
-Rows with fewer epochs than the thesis' are plotted as far as they go: the beginning of a training does not depend on
+Rows with fewer epochs than the thesis' are plotted as far as they go: the beginning of a run does not depend on
 its length.
 """
 

@@ -2,7 +2,7 @@
 
 The batches of an epoch are numbered, in the same order on all ranks. The *queue* lists those that are still to be
 trained; a *ticket* is a position in it. The first tickets are fixed: members have them in turn, as many as a loader
-fetches before its first step, so a rank that starts late still gets its share. Ranks get
+fetches before its first step, so a rank that starts late still gets its shard. Ranks get
 all further ones from a counter in the run's store, by atomic adds. This file describes this as plain data and
 transitions. :mod:`.queue_client` connects it with the store and a helper thread.
 

@@ -1,7 +1,7 @@
-"""Division of each step's rows among ranks with different batch sizes, so that all make the same steps.
+"""Division of each step's samples among ranks with different batch sizes, so that all make the same steps.
 
-Every rank goes through the same rows in the same order, in turns. Of the rows of a turn, it keeps one batch, or several
-if it accumulates more batches than others. No row is sent to another rank.
+Every rank goes through the same samples in the same order, in turns. Of the samples of a turn, it keeps one batch, or
+several if it accumulates more batches than others. No sample is sent to another rank.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 
 
 @dataclass(frozen=True)
-class Share:
-    """The part of each turn's rows that ``rank`` trains on, given the batch sizes and accumulations of all ranks.
+class DataShard:
+    """The part of each turn's samples that ``rank`` trains on, given the batch sizes and accumulations of all ranks.
 
     ``even_batches`` says that DDP would fill the last batches with the epoch's first samples, as accelerate does.
     """
@@ -26,9 +26,9 @@ class Share:
     even_batches: bool = field(default=False, kw_only=True)
 
     @staticmethod
-    def among(rank: int, sizes: Mapping[int, int]) -> Share:
-        """Return the share of ``rank`` among ranks that accumulate alike, given their batch sizes by rank."""
-        return Share(list(sizes).index(rank), list(sizes.values()), [1] * len(sizes))
+    def among(rank: int, sizes: Mapping[int, int]) -> DataShard:
+        """Return the data shard of ``rank`` among ranks that accumulate alike, given their batch sizes by rank."""
+        return DataShard(list(sizes).index(rank), list(sizes.values()), [1] * len(sizes))
 
     @property
     def is_equal(self) -> bool:
@@ -41,46 +41,46 @@ class Share:
         return math.gcd(*self.accumulations)
 
     @property
-    def rows(self) -> list[int]:
-        """Number of rows in a turn, by rank."""
+    def turn_sizes(self) -> list[int]:
+        """Number of samples in a turn, by rank."""
         return [size * count // self.turns for size, count in zip(self.sizes, self.accumulations, strict=True)]
 
-    def of(self, rows: Sequence[Any], spare: Sequence[Any]) -> list[list[Any]]:
+    def of(self, samples: Sequence[Any], spare: Sequence[Any]) -> list[list[Any]]:
         """Return this rank's batches of a turn.
 
         A short last turn is divided in the same proportion, but no batch is empty, and none has a single sample unless
         DDP's would: BatchNorm cannot train on one. ``spare`` samples are added only as far as that requires or, with
-        equal shares, until all batches have one size, as under DDP.
+        equal shards, until all batches have one size, as under DDP.
         """
         owners = [rank for rank, count in enumerate(self.accumulations) for _ in range(count // self.turns)]
-        sizes = [-(-len(rows) * self.sizes[rank] // sum(self.rows)) for rank in owners]
-        if rows and not self.is_equal:
-            fewest = min(2, *self.sizes) if self.even_batches or len(rows) > len(owners) else 1
+        sizes = [-(-len(samples) * self.sizes[rank] // sum(self.turn_sizes)) for rank in owners]
+        if samples and not self.is_equal:
+            fewest = min(2, *self.sizes) if self.even_batches or len(samples) > len(owners) else 1
             sizes = [max(size, fewest) for size in sizes]
-            while sum(sizes) > len(rows) and max(sizes) > fewest:
+            while sum(sizes) > len(samples) and max(sizes) > fewest:
                 sizes[sizes.index(max(sizes))] -= 1
         first = owners.index(self.rank)
-        own = islice(chain(rows, cycle(spare)), sum(sizes[:first]), None)
+        own = islice(chain(samples, cycle(spare)), sum(sizes[:first]), None)
         return [list(islice(own, size)) for size in sizes[first : first + owners.count(self.rank)]]
 
-    def count(self, rows: int, drop_last: bool) -> int:
-        """Return how many of an epoch's ``rows`` this rank gets, with the gaps after short batches before its last."""
-        turns, rest = divmod(rows, sum(self.rows))
+    def count(self, samples: int, drop_last: bool) -> int:
+        """Return how many of an epoch's ``samples`` this rank gets, counting the gaps between short batches."""
+        turns, rest = divmod(samples, sum(self.turn_sizes))
         *batches, last = self.of(range(0 if drop_last else rest), [0])
-        return turns * self.rows[self.rank] + (len(batches) * self.sizes[self.rank] + len(last) if last else 0)
+        return turns * self.turn_sizes[self.rank] + (len(batches) * self.sizes[self.rank] + len(last) if last else 0)
 
 
-class SharedBatches:
-    """A share of each batch of a batch sampler, with the attributes of accelerate's ``BatchSamplerShard``."""
+class ShardedBatches:
+    """A data shard of each batch of a batch sampler, with the attributes of accelerate's ``BatchSamplerShard``."""
 
-    def __init__(self, batch_sampler: Any, share: Share) -> None:
-        self.batch_sampler, self.batch_size, self._share = batch_sampler, sum(share.rows), share
+    def __init__(self, batch_sampler: Any, shard: DataShard) -> None:
+        self.batch_sampler, self.batch_size, self._shard = batch_sampler, sum(shard.turn_sizes), shard
 
     def __len__(self) -> int:
-        return len(self.batch_sampler) * len(self._share.of([], []))
+        return len(self.batch_sampler) * len(self._shard.of([], []))
 
     def __iter__(self) -> Iterator[list[Any]]:
         first: Sequence[Any] = ()
         for turn in self.batch_sampler:
             first = first or turn
-            yield from self._share.of(turn, first if self._share.even_batches else turn)
+            yield from self._shard.of(turn, first if self._shard.even_batches else turn)

@@ -1,4 +1,4 @@
-"""Batch sampler for batches on demand, which replaces the batch sampler of a DataLoader."""
+"""Batch sampler for load balancing, which replaces the batch sampler of a DataLoader."""
 
 from __future__ import annotations
 
@@ -53,23 +53,23 @@ def is_plain(source: Any) -> bool:
 
 
 @dataclass(eq=False, repr=False)
-class BatchesOnDemand(Sampler[Any]):
+class BalancedBatchSampler(Sampler[Any]):
     """Replaces the batch sampler of a DataLoader, or its sampler if it has no batch sampler.
 
     Args:
         batches: the original batch sampler or sampler.
         draw: returns the epoch of all ranks for a seed.
-        placed: the sampler that Lightning created in it, over the whole dataset; None if the program's own sampler
+        placed: the sampler that Lightning created in it, over the whole dataset; None if the script's own sampler
             divides the dataset (:func:`divider_of`).
-        share: number of batches in an equal share.
+        shard_length: number of batches in an equal shard.
         iterate: starts an iteration over the batches that this rank receives.
     """
 
     batches: Iterable[Any]
     draw: Callable[[int], EpochOrder]
     placed: DistributedSampler[Any] | None
-    share: int
-    iterate: Callable[[BatchesOnDemand], Iterator[Any]]
+    shard_length: int
+    iterate: Callable[[BalancedBatchSampler], Iterator[Any]]
 
     @property
     def sampler(self) -> Any:
@@ -77,7 +77,7 @@ class BatchesOnDemand(Sampler[Any]):
         return getattr(self.batches, "sampler", self.placed or self.batches)
 
     def __getattr__(self, name: str) -> Any:
-        """Return a public attribute of the original, such as ``batch_size`` or ``set_epoch``: programs use them."""
+        """Return a public attribute of the original, such as ``batch_size`` or ``set_epoch``: scripts use them."""
         if name.startswith("_") or "batches" not in vars(self):
             raise AttributeError(name)
         return getattr(self.batches, name)
@@ -94,7 +94,7 @@ class BatchesOnDemand(Sampler[Any]):
         return self.iterate(self)
 
     def __len__(self) -> int:
-        return self.share
+        return self.shard_length
 
 
 def source_of(loader: DataLoader[Any]) -> Any:
@@ -117,7 +117,7 @@ def length_of(batches: Any) -> int | None:
 
 
 def place_in(sampler: DistributedSampler[Any], ranks: int, rank: int) -> None:
-    """Set ``sampler`` to one of ``ranks`` equal shares; with one rank, this is the whole dataset."""
+    """Set ``sampler`` to one of ``ranks`` equal shards; with one rank, this is the whole dataset."""
     samples = len(sampler.dataset)  # type: ignore[arg-type]
     sampler.num_replicas, sampler.rank = ranks, rank
     sampler.num_samples = -(-samples // ranks)

@@ -1,4 +1,4 @@
-"""Checkpoints of replicas for every kind of loop, on machines that may share no disk. Read ``writing`` first.
+"""Checkpoints of replicas for every kind of loop, on nodes that may share no disk. Read ``writing`` first.
 
 ::
 
@@ -6,10 +6,13 @@
     last.ckpt.replicas/<save id>/rank_0.pt the replica file of each rank, on that rank's disk
                                  rank_1.pt
 
-* All replica files of a save are complete before its checkpoint gets its name, and only then are older ones removed. A
+A *replica set* is the folder of replica files with one save id.
+
+* All files of a replica set are complete before its checkpoint gets its name, and only then are older ones removed. A
   checkpoint therefore always refers to complete files, even if a process is killed.
-* The first rank's checkpoint decides from which save all resume. A rank gets what its disk lacks from the others.
-* A tensor that several files of a save would contain is in one of them. The others have None, and a reference.
+* The first rank's checkpoint decides from which replica set all resume. A rank gets what its disk lacks from the
+  others.
+* A tensor that several files of a replica set would contain is in one of them. The others have None, and a reference.
 * Replica files are found by their save id, and stay while a checkpoint in their directory contains it.
 * When a run ends early, each node saves its own replica as a checkpoint that needs no other file (``emergency``).
 """

@@ -1,4 +1,4 @@
-"""The files of saves on one machine: their names, and how they are written, read and removed."""
+"""The files of replica sets on one node: their names, and how they are written, read and removed."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Disk:
 
 
 def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool = False) -> dict[str, Any]:
-    """Return the contents of a rank's file in the ``folder`` of a save, with None where it has references.
+    """Return the contents of a rank's file in the ``folder`` of a replica set, with None where it has references.
 
     Raises:
         ReplicaFileError: if the file is missing, incomplete, rejected, or from another save or rank.
@@ -193,7 +193,7 @@ def freed_later(*files: Path) -> Iterator[None]:
 
 
 def remove_save(disk: Disk, folder: str) -> None:
-    """Remove the folder of a save, without waiting until the system has freed its space."""
+    """Remove the folder of a replica set, without waiting until the system has freed its space."""
     local = local_path(folder)
     try:
         with freed_later(*(() if local is None else local.glob("*.pt"))):
@@ -270,12 +270,12 @@ def resolved(path: str | os.PathLike[str]) -> str:
 
 
 def replica_folder(path: str | os.PathLike[str]) -> str:
-    """Return the folder of the saves to ``path``."""
+    """Return the folder of the replica sets to ``path``."""
     return f"{path}.replicas"
 
 
 def replica_path(folder: str, rank: int) -> str:
-    """Return the path of a rank's file in the folder of a save."""
+    """Return the path of a rank's file in the folder of a replica set."""
     return f"{folder}/rank_{rank}.pt"
 
 
@@ -291,12 +291,12 @@ def names_in(folder: str) -> list[str]:
 
 
 def find_save(save_id: str, *paths: str) -> str:
-    """Return the folder of a save whose checkpoint has or had one of these paths, or another name beside them.
+    """Return the replica set whose checkpoint has or had one of these paths, or another name beside them.
 
     If there is none, return where it should be.
     """
     for given in paths:
-        with contextlib.suppress(Exception):  # a place that this machine cannot list; reading reports the cause
+        with contextlib.suppress(Exception):  # a place that this node cannot list; reading reports the cause
             own = f"{replica_folder(path := resolved(given))}/{save_id}"
             beside = () if (local := local_path(path)) is None else _beside(local, save_id)
             if found := own if names_in(own) else next(iter(beside), None):
@@ -305,7 +305,7 @@ def find_save(save_id: str, *paths: str) -> str:
 
 
 def _beside(checkpoint: Path, save_id: str) -> Iterator[Path]:
-    """Yield the folders of a save whose checkpoint, or the folder of that, has been renamed or copied."""
+    """Yield the folders of a replica set whose checkpoint, or the folder of that, has been renamed or copied."""
     yield from checkpoint.parent.glob(f"*.replicas/{save_id}")
     yield from checkpoint.parent.parent.glob(f"*/{glob.escape(checkpoint.name)}.replicas/{save_id}")
 

@@ -1,4 +1,4 @@
-"""How all ranks resume from one save: each takes from its own disk what it has, and gets the rest from the others."""
+"""Loads a checkpoint on all ranks: each reads what its own disk has, and gets the rest from the others."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Loading:
             self._files[CHECKPOINT] = self._disk.read(self._path)  # optimizers would keep tensors that are in the file
         whole = Reference(CHECKPOINT, ())
         if whole not in (found := self._fetch([whole])):
-            raise RuntimeError(f"The rank that has {self._path} was lost. Start the training again.")
+            raise RuntimeError(f"The rank that has {self._path} was lost. Start the run again.")
         return Loaded(None, found[whole], problem, paths[1])
 
     def _agree(self) -> tuple[dict[str, Any] | None, list[str]]:

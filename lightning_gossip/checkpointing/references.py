@@ -1,4 +1,4 @@
-"""References from a replica file to equal tensors in the files of its save, so that each is stored once.
+"""References from a replica file to equal tensors in the files of its checkpoint, so that each is stored once.
 
 Tensors are first compared by a sample of their values. Only those whose samples are equal are read whole.
 """
@@ -28,7 +28,7 @@ _HASH = 8  # bytes
 
 
 class Reference(NamedTuple):
-    """The place of a value in a save. Files contain it as a plain tuple.
+    """The place of a value in a checkpoint. Files contain it as a plain tuple.
 
     Attributes:
         file: a rank, or :data:`CHECKPOINT`.

@@ -1,7 +1,7 @@
 """Removal of the replica files to which no checkpoint refers any more.
 
-A machine keeps a save if a file in its directory contains the save id, whatever its name, or if the first rank says so
-of a file on its own disk. Folders that another run may still be writing stay too.
+A node keeps a replica set if a file in its directory contains the save id, whatever its name, or if the first rank says
+so of a file on its own disk. Folders that another run may still be writing stay too.
 
 The replica files of another run are removed only if their checkpoint was on this disk or on the first rank's, and is
 gone from there. If it was on a node that has been lost, they may be all that is left of that run.
@@ -32,7 +32,7 @@ from lightning_gossip.checkpointing.disk import (
 )
 
 Users = dict[str, set[str]]
-"""Paths of the checkpoints that refer to a save, by its id; none if they are known to be gone."""
+"""Paths of the checkpoints that refer to a replica set, by its id; none if they are known to be gone."""
 
 FIRST_RANK = "first_rank"
 """Key, in the entry of a replica file, of the rank that writes the checkpoint."""
@@ -50,16 +50,16 @@ class Removal:
         self._lock = threading.Lock()
         self._pending: dict[str, str] = {}  # paths by save id
         self._written: dict[str, str | None] = {}  # by each path that this run saves to: the id in its checkpoint
-        self._latest: dict[str, str] = {}  # the path of the last save in each directory
+        self._latest: dict[str, str] = {}  # the path of the last replica set in each directory
         self._loaded: set[Path] = set()
         self._keeps_earlier = False
         self._own: set[str] = set()  # the ids of this run's saves
-        self._led_here: dict[str, bool] = {}  # `was_led_here` for the saves of other runs
+        self._led_here: dict[str, bool] = {}  # `was_led_here` for the replica sets of other runs
         self._known_to_first: set[str] = set()  # saves whose checkpoints a first rank has or had
         self._read: dict[Path, tuple[tuple[int, ...], frozenset[str] | None]] = {}
 
     def begin(self, path: str, save_id: str) -> None:
-        """Keep a save until :meth:`end`, though no checkpoint refers to it."""
+        """Keep a replica set until :meth:`end`, though no checkpoint refers to it."""
         with self._lock:
             self._pending[save_id] = name = _name(path)
             self._own.add(save_id)
@@ -67,7 +67,7 @@ class Removal:
             self._latest[_directory(path)] = path
 
     def end(self, path: str, save_id: str, written: bool, is_writer: bool = True) -> None:
-        """Note that the checkpoint of a save is ``written``, or never will be."""
+        """Note that the checkpoint of a replica set is ``written``, or never will be."""
         with self._lock:
             self._pending.pop(save_id, None)
             if written:
@@ -77,11 +77,11 @@ class Removal:
                 self._written[_name(path)] = None
 
     def keep_earlier(self) -> None:
-        """Keep the saves of earlier runs, whose checkpoints are on a disk that the first rank does not see."""
+        """Keep the replica sets of earlier runs, whose checkpoints are on a disk that the first rank does not see."""
         self._keeps_earlier = True
 
     def note_loaded(self, path: str) -> None:
-        """Keep the save of this checkpoint while it exists, also if it is in another directory."""
+        """Keep the replica set of this checkpoint while it exists, also if it is in another directory."""
         if (local := local_path(path)) is not None:
             self._loaded.add(local)
 
@@ -113,9 +113,9 @@ class Removal:
             directories = {local.parent for local in map(local_path, names) if local is not None}
             files = [file for directory in directories for file in _entries(directory)]
             names |= {str(file).removesuffix(".replicas") for file in files if file.suffix == ".replicas"}
-            saves = {name: [each for each in names_in(replica_folder(name)) if _is_id(each)] for name in names}
-            users = self._users(saves, {*files, *self._loaded}) if any(saves.values()) else {}
-            for name, save_ids in saves.items():
+            replica_sets = {name: [each for each in names_in(replica_folder(name)) if _is_id(each)] for name in names}
+            users = self._users(replica_sets, {*files, *self._loaded}) if any(replica_sets.values()) else {}
+            for name, save_ids in replica_sets.items():
                 for each in set(save_ids) - self._own - self._led_here.keys():
                     self._led_here[each] = each in users or was_led_here(f"{replica_folder(name)}/{each}")
                 unneeded = (each for each in save_ids if not _is_needed(name, each, users.get(each, ())))
@@ -127,23 +127,23 @@ class Removal:
                     with contextlib.suppress(OSError):  # fails unless the folder is empty
                         os.rmdir(replica_folder(local))
             users = {each: set() for each, is_led in self._led_here.items() if is_led} | users
-            # relative paths stay relative: another machine may work in another directory
+            # relative paths stay relative: another node may work in another directory
             given = {_directory(path): os.path.dirname(path) for path in paths}
             return {each: {name and _within(name, given) for name in found} for each, found in users.items()}
 
-    def _users(self, saves: dict[str, list[str]], files: Collection[Path]) -> Users:
+    def _users(self, replica_sets: dict[str, list[str]], files: Collection[Path]) -> Users:
         users: Users = defaultdict(set)
         for save_id in self._pending:
             users[save_id].add(_UNWRITTEN)
-        unreadable = {name for name in saves if local_path(name) is None}
+        unreadable = {name for name in replica_sets if local_path(name) is None}
         for file in [*filter(os.path.isfile, files), *filter(os.path.isdir, files)]:  # a plugin may write folders
             if (found := self._ids_in(file)) is None:
                 unreadable.add(str(file))
             for save_id in found or ():
                 users[save_id].add(str(file))
-        for name in unreadable & saves.keys():  # remote, or in the format of a plugin
+        for name in unreadable & replica_sets.keys():  # remote, or in the format of a plugin
             written = self._written.get(name)
-            for save_id in saves[name]:
+            for save_id in replica_sets[name]:
                 if written in (None, save_id):
                     users[save_id].add(name)
         for told in self._told.values():
@@ -163,7 +163,7 @@ class Removal:
         return self._read[file][1]
 
     def _may_remove(self, name: str, save_id: str) -> bool:
-        """Whether this run saves to the path ``name``, or nobody has written to this save since the run began."""
+        """Whether this run saves to the path ``name``, or nobody has written to this set since the run began."""
         if self._keeps_earlier:
             return save_id in self._own
         if not (save_id in self._own or save_id in self._known_to_first or self._led_here[save_id]):
@@ -178,7 +178,7 @@ class Removal:
 
 
 def was_led_here(folder: str) -> bool:
-    """Whether the checkpoint of the save in ``folder`` was to be written to this disk, or the folder has no state."""
+    """Whether the checkpoint of the replica set ``folder`` was meant for this disk, or the folder has no state."""
     names = names_in(folder)
     if (complete := next((name for name in names if name.endswith(".pt")), None)) is None:
         return True
@@ -188,7 +188,7 @@ def was_led_here(folder: str) -> bool:
 
 
 def _is_needed(name: str, save_id: str, users: Collection[str]) -> bool:
-    """Whether a checkpoint needs a save of the path ``name``; one that was copied with its replica files does not."""
+    """Whether a checkpoint needs a replica set of the path ``name``; one that was copied with its own does not."""
     here = Path(replica_folder(name), save_id)
 
     def has_copy(user: str) -> bool:

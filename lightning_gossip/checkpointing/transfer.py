@@ -1,4 +1,4 @@
-"""Transfer of parts of a save to the ranks whose disks lack them."""
+"""Transfer of parts of a checkpoint to the ranks whose disks lack them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor
 from lightning_gossip.checkpointing.trees import arrays, replaced
 from lightning_gossip.coordination.collectives import broadcast_, collective_device, first_ranks, group_rank
 
-_PIECE = 8 * 2**20
+_CHUNK = 8 * 2**20
 """Bytes of one broadcast: few enough for a full device, and to arrive within the timeout over a slow link."""
 
 
@@ -35,8 +35,8 @@ def broadcast_tree(value: Any, source: int = 0) -> Any:
 
 
 def _broadcast(data: Tensor, source: int, sends: bool) -> None:
-    for piece in data.view(-1).view(torch.uint8).split(_PIECE) if data.numel() else ():
-        there = piece.to(collective_device())
+    for chunk in data.view(-1).view(torch.uint8).split(_CHUNK) if data.numel() else ():
+        there = chunk.to(collective_device())
         broadcast_(there, source)
-        if not sends and there is not piece:
-            piece.copy_(there)
+        if not sends and there is not chunk:
+            chunk.copy_(there)

@@ -1,4 +1,4 @@
-"""How all ranks together write a save, and remove earlier ones."""
+"""Writes a checkpoint and its replica files on all ranks together, and removes earlier ones."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class _MembersChanged(Exception):
     """Ends an attempt to save before its checkpoint appears."""
 
 
-class Saves:
+class CheckpointWriter:
     """Saves and loads checkpoints with a replica file for each rank.
 
     Args:
@@ -55,15 +55,15 @@ class Saves:
             replica: returns the contents of this rank's file; None, on all ranks, to write ``checkpoint`` as it is.
             disk: writes the files.
             known: tensors of the replica that are parts of the checkpoint's.
-            own_paths: whether each rank writes beside its own ``path``, as machines may name folders differently.
-            is_folder: whether users copy and rename the folder of ``path`` as the checkpoint. The saves of files with
-                the same name in sibling folders are then kept.
+            own_paths: whether each rank writes beside its own ``path``, as nodes may name folders differently.
+            is_folder: whether users copy and rename the folder of ``path`` as the checkpoint. The replica sets of files
+                with the same name in sibling folders are then kept.
 
         Returns:
             The path and the save id.
 
         Raises:
-            OSError: if a file cannot be written. Earlier saves stay.
+            OSError: if a file cannot be written. Earlier checkpoints stay.
         """
         if is_folder and (local := local_path(path)) is not None:
             for file in local.parent.parent.glob(f"*/{local.name}"):
@@ -92,7 +92,7 @@ class Saves:
             paths, ids, marks = zip(*gathered_json((path, own_id, duplicates.marks)), strict=True)
             return paths[0], ids[0], duplicates.references(marks)
 
-        firsts, save_id, references = ranks.collective("the id of a save", agree)
+        firsts, save_id, references = ranks.collective("the id of a checkpoint", agree)
         self._removal.begin(path := path if own_paths else firsts, save_id)
         if ranks.members() != members:
             return None
@@ -156,7 +156,7 @@ class Saves:
             self._removal.tidy(disk, path)
 
     def _tidy(self, path: str, disk: Disk) -> None:
-        """Remove on each machine the saves to ``path``, and beside it, whose checkpoints are gone; a collective."""
+        """Remove on each node the replica sets at and beside ``path`` whose checkpoints are gone; a collective."""
         ranks, first = self._ranks, self._ranks.members()[0]
         users: Users | None = self._removal.tidy(disk, path) if ranks.is_first() else None
         told = ranks.gather("the checkpoint is written", users).get(first)
@@ -165,7 +165,7 @@ class Saves:
             self._removal.tidy(disk, path)
 
     def forget(self, path: str | os.PathLike[str], disk: Disk = _TORCH_FILES) -> None:
-        """Remove this machine's replica files of a checkpoint that the first rank has removed, unless it has a copy."""
+        """Remove this node's replica files of a checkpoint that the first rank has removed, unless it has a copy."""
         if self._ranks.is_first() or (self._tidies_for_first and self._removal.has_saved_beside(str(path))):
             self._removal.note_removed(str(path))
             self._removal.tidy(disk, str(path))
@@ -186,7 +186,7 @@ class Saves:
         Args:
             path: of the checkpoint on this rank's disk.
             disk: reads the files.
-            refusal: returns why the ranks cannot continue from a save, by the entry under :data:`KEY` of its
+            refusal: returns why the ranks cannot continue from a checkpoint, by the entry under :data:`KEY` of its
                 checkpoint, and then of a replica file; empty if they can.
             replicas: whether to look for replica files.
             mapped: whether the checkpoint's tensors may stay on the disk until they are used.

@@ -1,4 +1,4 @@
-"""How a waiting rank follows a list of :mod:`.arrivals`.
+"""How a rank at a barrier polls for the other ranks' :mod:`.arrivals`, in small and in large runs.
 
 In a small run, every rank reads the list. In a large run, two ranks read it, and publish what the others would have
 found. The list alone still determines the result, so it does not matter which ranks publish, or how many.

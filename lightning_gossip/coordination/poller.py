@@ -24,7 +24,7 @@ class Poller:
         on_error: called with the exception of a look.
 
     Attributes:
-        obsolete: keys that the thread deletes; each would cost the training a round trip.
+        obsolete: keys that the thread deletes; each would cost the run a round trip.
     """
 
     def __init__(

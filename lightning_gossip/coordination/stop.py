@@ -59,7 +59,7 @@ class DeclaredLost(RunStopped):
 
 
 def raise_stop(stop: Stop) -> NoReturn:
-    """Raise the exception for ``stop`` in a plain program, as if the error or signal had occurred in this process."""
+    """Raise the exception for ``stop`` in a plain script, as if the error or signal had occurred in this process."""
     if stop.kind == "lost":
         raise DeclaredLost(stop)
     if stop.kind == "SIGINT":
@@ -84,7 +84,7 @@ class Stoppable:
     Args:
         rank: of this process.
         clock: returns the current step of this rank, for messages.
-        raise_stop: raises the exception for a :class:`Stop` in this program.
+        raise_stop: raises the exception for a :class:`Stop` in this script.
     """
 
     def __init__(self, rank: int, clock: Callable[[], int], raise_stop: Callable[[Stop], NoReturn]) -> None:

@@ -1,4 +1,4 @@
-"""DiLoCo's default arguments, and those with which trainings of version 0.3 and earlier continue."""
+"""DiLoCo's default arguments, and those with which runs of version 0.3 and earlier continue."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def diloco(
         wire = dtype if wire_dtype == "auto" else wire_dtype
         return PeriodicAveraging(steps if period is None else period, delay, fragments, wire, step, own_pace, overlap)
 
-    # programs for version 0.3 could count on room for a delay of 99
+    # scripts for version 0.3 could count on room for a delay of 99
     fits = period is not None or (
         check_integer("delay", delay, low=0) < PERIOD and check_integer("fragments", fragments, low=1) <= PERIOD
     )
@@ -55,7 +55,7 @@ def diloco(
 
 
 class _ResumableRounds(Rounds):
-    """Rounds that take the arguments of ``earlier`` if they continue a training of version 0.3 or earlier."""
+    """Rounds that take the arguments of ``earlier`` if they continue a run of version 0.3 or earlier."""
 
     def __init__(self, earlier: PeriodicAveraging, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

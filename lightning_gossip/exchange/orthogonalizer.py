@@ -33,7 +33,7 @@ from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import local, whole
-from lightning_gossip.replica.snapshots.chunks import Pieces, batches, copy_all, host_copy, piece_size
+from lightning_gossip.replica.snapshots.chunks import Chunks, batches, chunk_size, copy_all, host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 from lightning_gossip.replica.tensors import digests, wide
 from lightning_gossip.replica.updates import moving
@@ -84,7 +84,7 @@ class Orthogonalizer:
         self._exchange = cast(PairwiseExchange | Rounds, exchange)
         self._optimizers = optimizers
         arguments = scheme.as_json()
-        self._period = orthogonal.INTERVAL if scheme.by_the_clock else arguments["period"]
+        self._period = orthogonal.INTERVAL if scheme.is_adaptive else arguments["period"]
         self._outer_momentum = arguments.get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
@@ -226,8 +226,8 @@ class Orthogonalizer:
         The host subtracts, so that only θ is transferred, and not x in both directions.
         """
         weights, device = {name: local(p) for name, p in self._parameters.items()}, self._replica.device
-        for batch in batches(weights, piece_size(device)):
-            for (name, where), weight in zip(batch, Pieces(device).read_all(weights, batch), strict=True):
+        for batch in batches(weights, chunk_size(device)):
+            for (name, where), weight in zip(batch, Chunks(device).read_all(weights, batch), strict=True):
                 stored = self._origins[name].view(-1)[where]
                 to_host(weight, partial(torch.sub, other=stored, out=stored))
 
@@ -253,10 +253,10 @@ class Orthogonalizer:
             if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:
                 self._damping[key] = orthogonal.initial_damping(origin[block])
             weight, state = weights[block], self._damping[key]
-            with Pieces(weight.device) as pieces:
-                update = weight - pieces.read(origin[block], slice(0, weight.numel())).view(weight.shape)
+            with Chunks(weight.device) as chunks:
+                update = weight - chunks.read(origin[block], slice(0, weight.numel())).view(weight.shape)
                 change = orthogonal.correction(update, self.gain, step)
-                weight.add_(orthogonal.damp(change, update, pieces.changed(state, slice(0, len(state)))), alpha=factor)
+                weight.add_(orthogonal.damp(change, update, chunks.changed(state, slice(0, len(state)))), alpha=factor)
             total += update.sum()
         return total
 

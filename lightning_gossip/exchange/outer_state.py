@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import Batch, Pieces, host_copy, host_empty
+from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, host_copy, host_empty
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.fragments import Rows
@@ -100,10 +100,10 @@ class OuterState:
         part.velocities = dict(Cut(self.velocities, parameters.rows))
         return part
 
-    def changed(self, pieces: Pieces, batch: Batch) -> tuple[list[Tensor], Sequence[Tensor | None]]:
-        """Return pieces of the global values and of the momentum (None without one), to change in place."""
-        starts = pieces.changed_all(self.global_parameters, batch)
-        return starts, pieces.changed_all(self.velocities, batch) if self.velocities else [None] * len(batch)
+    def changed(self, chunks: Chunks, batch: Batch) -> tuple[list[Tensor], Sequence[Tensor | None]]:
+        """Return chunks of the global values and of the momentum (None without one), to change in place."""
+        starts = chunks.changed_all(self.global_parameters, batch)
+        return starts, chunks.changed_all(self.velocities, batch) if self.velocities else [None] * len(batch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum."""

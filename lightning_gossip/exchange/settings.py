@@ -1,4 +1,4 @@
-"""What all ranks of a training must have in common, at its start and when one joins: settings, and the model."""
+"""Checks that all ranks have the same strategy arguments and model, at the start and when one rejoins."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def why_not_join(rank: int, own: Identity, theirs: Identity) -> str:
 
 
 def _compare(one: Identity, other: Identity, here: str, there: str, warns: bool) -> str:
-    """Return the differences that prevent a training, in words."""
+    """Return the differences that prevent a run, in words."""
     kind = "`strategy`"
     if one.get(kind) != other.get(kind):  # then most arguments are missing on one side
         return differences({kind: one.get(kind)}, {kind: other.get(kind)}, here, there)

@@ -12,7 +12,7 @@ from typing import Any, Literal, Self, get_args
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import HOST, Pieces, ranges
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, ranges
 from lightning_gossip.replica.tensors import wide
 
 log = logging.getLogger(__name__)
@@ -109,10 +109,10 @@ def _distance(device: torch.device, ours: Sequence[Tensor], theirs: Sequence[Ten
 
     ``device`` computes in float32 or wider, because a difference rounded to bfloat16 would be too inaccurate.
     """
-    norms, pieces = [], Pieces(device)
+    norms, chunks = [], Chunks(device)
     for index, segment in enumerate(ours):
         for where in ranges(segment.numel(), device):
-            values = pieces.read(segment, where).to(wide(segment.dtype))
-            difference = values if theirs is None else values - pieces.read(theirs[index], where)
+            values = chunks.read(segment, where).to(wide(segment.dtype))
+            difference = values if theirs is None else values - chunks.read(theirs[index], where)
             norms.append(torch.linalg.vector_norm(difference))
     return math.hypot(*torch.stack(norms).tolist())

@@ -1,4 +1,4 @@
-"""Where the processes of a run listen: on loopback on one machine, else on the interface towards the main address.
+"""Where the processes of a run listen: on loopback on one node, else on the interface towards the main address.
 
 Connections are neither encrypted nor authenticated, so whoever reaches a port can take part in the run. Therefore
 public addresses are refused, unless :data:`ALLOW_PUBLIC` is set.
@@ -26,7 +26,7 @@ INTERFACE = "GLOO_SOCKET_IFNAME"
 """Torch's own environment variable with the interface of gloo; the default group can be told in no other way."""
 
 ALLOW_PUBLIC = "LIGHTNING_GOSSIP_ALLOW_PUBLIC"
-"""Environment variable that allows public addresses if it is 1. It describes a machine's network, not a program."""
+"""Environment variable that allows public addresses if it is 1. It describes a node's network, not a script."""
 
 _PRIVATE = [
     *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")),
@@ -63,17 +63,17 @@ def family_of(address: str) -> socket.AddressFamily:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this machine reaches ``address``."""
+    """Whether only this node reaches ``address``."""
     return ip_address(address).is_loopback
 
 
 def is_own_name(address: str) -> bool:
-    """Whether ``address`` is the one of loopback that Debian and Ubuntu give the name of a machine."""
+    """Whether ``address`` is the one of loopback that Debian and Ubuntu give the name of a node."""
     return address == "127.0.1.1"
 
 
 def own_address(peer: str) -> str:
-    """Return this machine's address on the interface that leads to ``peer``, a name or address.
+    """Return this node's address on the interface that leads to ``peer``, a name or address.
 
     Raises:
         OSError: if none leads there.
@@ -83,7 +83,7 @@ def own_address(peer: str) -> str:
         try:
             probe.connect((address, 1))  # a UDP socket: this selects the interface and sends nothing
         except OSError as error:
-            raise OSError(f"no interface of this machine leads to {peer}: {error.strerror}") from None
+            raise OSError(f"no interface of this node leads to {peer}: {error.strerror}") from None
         return str(probe.getsockname()[0])
 
 
@@ -135,14 +135,14 @@ def is_public(address: str) -> bool:
 
 
 def refuse_public(address: str, what: str) -> None:
-    """Raise :class:`PublicAddress` unless ``what`` may use ``address``; 0.0.0.0 means all addresses of this machine."""
+    """Raise :class:`PublicAddress` unless ``what`` may use ``address``; 0.0.0.0 means all addresses of this node."""
     meant = [address]
     if ip_address(address).is_unspecified:
         meant = [own for some in interfaces().values() for own in some if family_of(own) == family_of(address)]
     if not allows_public() and (public := next(filter(is_public, meant), None)):
         raise PublicAddress(
             f"{what} would use the public address {public}, without encryption: whoever reaches it can run code in"
-            f" this training. Start it with `lightning-gossip run`, or set {ALLOW_PUBLIC}=1 behind a firewall"
+            f" this run. Start it with `lightning-gossip run`, or set {ALLOW_PUBLIC}=1 behind a firewall"
         )
 
 
@@ -176,15 +176,15 @@ def gloo_addresses(names: str | None = None) -> list[str]:
 
 
 def reachable(main: str, several: bool) -> str:
-    """Return the main address as all ranks can use it, if they are on ``several`` machines or not.
+    """Return the main address as all ranks can use it, if they are on ``several`` nodes or not.
 
-    The main machine may know itself as ``localhost``, or find 127.0.1.1 for its own name, as on Debian.
+    The main node may know itself as ``localhost``, or find 127.0.1.1 for its own name, as on Debian.
     """
     if several and is_own_name(main) and not named_interface():
         others = [some[0] for some in interfaces().values() if not is_loopback(some[0]) and "%" not in some[0]]
         if len(others) == 1 and not is_public(others[0]):
             return others[0]
-        log.warning("the main address is %s here, which no other machine reaches. Set %s", main, INTERFACE)
+        log.warning("the main address is %s here, which no other node reaches. Set %s", main, INTERFACE)
     return gloo_addresses(named_interface())[0] if several and is_loopback(main) else main
 
 
@@ -230,8 +230,8 @@ def listening() -> set[tuple[str, int]]:
     return {own.laddr for own in psutil.Process().net_connections("tcp") if own.status == psutil.CONN_LISTEN}
 
 
-def on_one_machine(world_size: int) -> bool | None:
-    """Whether torchrun, Open MPI or SLURM has started all ranks on this machine; None if none of them started all."""
+def on_one_node(world_size: int) -> bool | None:
+    """Whether torchrun, Open MPI or SLURM has started all ranks on this node; None if none of them started all."""
     for everywhere, here in (
         ("WORLD_SIZE", "LOCAL_WORLD_SIZE"),
         ("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"),

@@ -1,4 +1,4 @@
-"""Temporary values of attributes."""
+"""A context manager that sets attributes temporarily."""
 
 from __future__ import annotations
 

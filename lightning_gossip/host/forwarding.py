@@ -1,4 +1,4 @@
-"""A rank's side of ``lightning-gossip run``: it listens at its machine's address, and tells its launcher."""
+"""A rank's side of ``lightning-gossip run``: it listens at its node's address, and tells its launcher."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from typing import Any
 from lightning_gossip.host.import_hook import AfterImport
 
 ADDRESS = "LIGHTNING_GOSSIP_ADDRESS"
-"""Environment variable with this machine's address in the run. Only the launcher sets it."""
+"""Environment variable with this node's address in the run. Only the launcher sets it."""
 
 _has_replaced_nccl = False
-"""Whether the program has asked for a default process group with NCCL, and has got gloo."""
+"""Whether the script has asked for a default process group with NCCL, and has got gloo."""
 
 _passed = 0
 """The last :class:`Stage` that this process has passed."""
@@ -34,7 +34,7 @@ class Stage(IntEnum):
 
 
 def own_address() -> str:
-    """Return this machine's address in the run, which is one of loopback; empty without such a launcher."""
+    """Return this node's address in the run, which is one of loopback; empty without such a launcher."""
     return os.environ.get(ADDRESS, "")
 
 
@@ -57,7 +57,7 @@ def _request(kind: str, *words: object) -> socket.socket:
 
 
 def announce(lost_after: float = 0) -> None:
-    """Wait until other machines reach all ports at :func:`own_address`; call it before they learn of a new one.
+    """Wait until other nodes reach all ports at :func:`own_address`; call it before they learn of a new one.
 
     It does nothing without a launcher. The launcher limits the wait.
 
@@ -123,11 +123,11 @@ class TrainingWatch:
 
 
 def may_use_nccl(size: int) -> bool:
-    """Whether the program has asked for NCCL, and groups of so many neighbouring ranks fill this machine."""
+    """Whether the script has asked for NCCL, and groups of so many neighbouring ranks fill this node."""
     return _has_replaced_nccl and int(os.environ["LOCAL_WORLD_SIZE"]) % size == 0
 
 
-def run_program() -> None:
+def run_script() -> None:
     """Run this process's arguments, a script or ``-m`` and a module, as Python does. A launcher starts ranks so."""
     _end_with_launcher()
     sys.meta_path.insert(0, AfterImport(["torch.distributed"], _use_own_address))
@@ -171,7 +171,7 @@ def _use_own_address(dist: Any) -> None:
         global _has_replaced_nccl
         _has_replaced_nccl = "nccl" in backend.lower() if backend else sys.modules["torch"].cuda.is_available()
         if _has_replaced_nccl:
-            warnings.warn("`lightning-gossip run` uses gloo between machines, and NCCL only within one", stacklevel=2)
+            warnings.warn("`lightning-gossip run` uses gloo between nodes, and NCCL only within one", stacklevel=2)
             backend, named["device_id"] = "gloo", None
         given = dict(zip(("init_method", "timeout", "world_size", "rank", "store"), args, strict=False)) | named
         if given.get("store") is None:

@@ -22,9 +22,9 @@ def module_command(module: str, *arguments: str) -> list[str]:
 
 @contextmanager
 def path_in_environment() -> Iterator[None]:
-    """Return a context in which new Python programs inherit this process's ``sys.path``, through ``PYTHONPATH``.
+    """Return a context in which new Python scripts inherit this process's ``sys.path``, through ``PYTHONPATH``.
 
-    Paths that every interpreter of this installation has anyway are left out, because other programs inherit it too.
+    Paths that every interpreter of this installation has anyway are left out, because other scripts inherit it too.
     """
     before = os.environ.get("PYTHONPATH")
     installed = _of_installation()

@@ -1,4 +1,4 @@
-"""TCP keepalive, which closes the connections to a machine that has vanished without closing them."""
+"""TCP keepalive, which closes the connections to a node that has vanished without closing them."""
 
 from __future__ import annotations
 

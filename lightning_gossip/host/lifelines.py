@@ -1,6 +1,6 @@
-"""Idle connections by which a process notices at once that one on another machine has ended.
+"""Idle connections by which a process notices at once that one on another node has ended.
 
-A process has ended if its connection has closed, and its machine then refuses a new one. Neither suffices alone: a
+A process has ended if its connection has closed, and its node then refuses a new one. Neither suffices alone: a
 router may close a connection, and a firewall may refuse one. Nothing is sent, so a brief outage closes none.
 """
 
@@ -44,7 +44,7 @@ class Lifelines:
             while True:
                 self._watchers.append(self._listener.accept()[0])
                 self._watchers[-1].setblocking(False)
-                keep_alive(self._watchers[-1])  # a machine that is turned off closes nothing
+                keep_alive(self._watchers[-1])  # a node that is turned off closes nothing
 
     def release(self, is_obsolete: Callable[[str], bool]) -> None:
         """Close the connections to the processes whose names satisfy ``is_obsolete``."""

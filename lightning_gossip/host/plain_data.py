@@ -1,8 +1,8 @@
 """Values as bytes for other processes, which run no code to read them.
 
 They may contain what ``torch.load(weights_only=True)`` accepts: tensors, numbers, strings and containers of them, and
-types that the program allows with ``torch.serialization.add_safe_globals``. This module also allows paths, dates and
-NumPy's arrays and numbers, which programs often share at the start.
+types that the script allows with ``torch.serialization.add_safe_globals``. This module also allows paths, dates and
+NumPy's arrays and numbers, which scripts often share at the start.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Signals:
 
     def _ignore_workers(self) -> None:
         # A signal to the process group also kills DataLoader workers. torch's SIGCHLD handler then raises an exception
-        # wherever this process is, for example halfway through an optimizer step or a save.
+        # wherever this process is, for example halfway through an optimizer step or a checkpoint.
         if hasattr(signal, "SIGCHLD") and callable(signal.getsignal(signal.SIGCHLD)):
             self._install(signal.SIGCHLD, _ignore)
 

@@ -23,15 +23,15 @@ _ADVISORY = "https://github.com/Lightning-AI/pytorch-lightning/security/advisori
 def refuse_compromised_lightning() -> None:
     """Raise ``RuntimeError`` if a release of Lightning that steals credentials is installed.
 
-    It is not an ``ImportError``, because programs with an optional import of this package would catch it and then
+    It is not an ``ImportError``, because scripts with an optional import of this package would catch it and then
     import Lightning.
     """
     for package in _LIGHTNING:
         if (installed := installed_version(package)) in COMPROMISED:
             raise RuntimeError(
                 f"{package} {installed} is installed, a malicious release that steals credentials when it is imported"
-                f" ({_ADVISORY}). Replace it: pip install '{package}{_EXCLUDED}'. If a program has imported it, replace"
-                " all credentials that this machine holds."
+                f" ({_ADVISORY}). Replace it: pip install '{package}{_EXCLUDED}'. If a script has imported it, replace"
+                " all credentials that this node holds."
             )
 
 

@@ -1,7 +1,7 @@
-"""A rank's batches in a custom training loop.
+"""``Replicas.batches``: dynamic load balancing and per-rank batch sizes in a custom training loop.
 
-They go on demand (:mod:`~lightning_gossip.batches.batch_queue`). If ranks have different batch sizes, they divide the
-rows of each step instead (:mod:`~lightning_gossip.batches.data_shard`).
+They are load-balanced (:mod:`~lightning_gossip.batches.batch_queue`). If ranks have different batch sizes, they divide
+the samples of each step instead (:mod:`~lightning_gossip.batches.data_shard`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from torch.utils.hooks import RemovableHandle
 
 from lightning_gossip.batches.batch_queue import BatchQueue
-from lightning_gossip.batches.data_shard import Share, SharedBatches
+from lightning_gossip.batches.data_shard import DataShard, ShardedBatches
 from lightning_gossip.batches.learning_rates import LearningRateCheck
 from lightning_gossip.batches.queue_client import QueueClient
 from lightning_gossip.batches.sampler import EpochOrder, check_mark, drawn, mark_of, padded, put_source, source_of
@@ -37,12 +37,12 @@ class LoopBatches:
 
     Attributes:
         progress: epochs that all ranks together had begun before the current batch.
-        rows: of the batches since a step last took them, if the batch sizes differ; else 0.
+        samples: of the batches since a step last took them, if the batch sizes differ; else 0.
         waits: whether this rank waits for the others at the end of an epoch.
     """
 
     def __init__(self, membership: Membership, comparison: Comparison | None = None) -> None:
-        self.progress, self.rows, self.waits = 0.0, 0, False
+        self.progress, self.samples, self.waits = 0.0, 0, False
         self._membership, self._comparison = membership, comparison or Comparison(membership)
         self._client = QueueClient(membership.place.connect, membership.coordinator)
         self._joins = membership.coordinator.incarnation > 0  # the fixed ticket of its first epoch is not its own
@@ -79,15 +79,15 @@ class LoopBatches:
         numbers: Iterator[int] = iter(self._client.next, None)
         if self._differ:
             self._watch_optimizers()
-            share = Share.among(rank if rank in self._sizes else min(self._sizes), self._sizes)
-            batches, numbers = list(SharedBatches(batches, share)), iter(range(first, queue.total))
+            shard = DataShard.among(rank if rank in self._sizes else min(self._sizes), self._sizes)
+            batches, numbers = list(ShardedBatches(batches, shard)), iter(range(first, queue.total))
         twin = copy.copy(loader)
         vars(twin).update(in_order=True, persistent_workers=False)
         # the batches that were meant for another rank may be too large for one that joins
         put_source(twin, (batches[number][:size] if size else batches[number] for number in numbers))
         for index, batch in enumerate(twin):
             self._turn = first + index if self._differ else self._client.claimed.issued[index]
-            self.rows += len(batches[self._turn][:size]) if self._differ else 0
+            self.samples += len(batches[self._turn][:size]) if self._differ else 0
             self.progress = epoch + self._turn / queue.total
             yield batch
             if self._differ:
@@ -124,7 +124,7 @@ class LoopBatches:
         if donors:
             self._sizes, self._differ = dict(donors["sizes"]), donors["differ"]
             return donors["turn"] if donors["epoch"] == epoch else 0
-        # no barrier otherwise, so that a rank which begins an epoch late holds up no batches on demand
+        # no barrier otherwise, so that a rank which begins an epoch late does not hold up the queue
         if self._differ or self._asked != (membership.members, membership.incarnations):
             sizes, differed = zip(*self._comparison.gather((size, self._differ)), strict=True)
             self._sizes = dict(zip(membership.members, sizes, strict=True))
@@ -165,5 +165,5 @@ def _refusal(loader: Any) -> str:
     if isinstance(loader.dataset, IterableDataset):
         return f"{type(loader.dataset).__name__} is iterable"
     if isinstance(getattr(loader.batch_sampler, "sampler", loader.sampler), DistributedSampler):
-        return "its DistributedSampler yields only one share"
+        return "its DistributedSampler yields only one shard"
     return ""

@@ -12,7 +12,7 @@ MembersAt = Callable[[int], tuple[int, ...]]
 
 
 @dataclass(frozen=True)
-class Topology:
+class RankLayout:
     """The ranks that exchange, as one of them sees it.
 
     Attributes:

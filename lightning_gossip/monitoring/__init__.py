@@ -1,4 +1,4 @@
-"""Metrics and logs of a training with Lightning.
+"""Metrics and logs of a run with Lightning.
 
 This subpackage may import from strategies, from everything below it, and from Lightning. ``monitor`` logs the metrics
 of the exchanges, ``loggers`` writes the event files of all ranks, ``run_folder`` finds a common folder for them, and

@@ -206,7 +206,7 @@ class _Copy:
 
 
 class Shipping:
-    """Runs one endpoint in a helper thread. An error ends the shipping, and never the training.
+    """Runs one endpoint in a helper thread. An error ends the shipping, and never the run.
 
     Args:
         endpoint: the side of this rank.
@@ -236,7 +236,7 @@ class Shipping:
             while not self._ending.wait(self._interval):
                 self._endpoint.transfer(store)
             self._endpoint.finish(store)
-        except DistError as error:  # the training reports that the store is gone
+        except DistError as error:  # the run reports that the store is gone
             log.debug("scalars no longer reach rank 0: %s", error)
         except OSError as error:
             log.warning("Rank 0 cannot write the scalars of other nodes: %s. Each node has its own.", error)

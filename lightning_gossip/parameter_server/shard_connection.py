@@ -74,7 +74,7 @@ class ShardConnection:
             patience = math.inf if lost_after is None else lost_after.total_seconds() / 3
             store = ReconnectingStore(interruptible_clone(store), coordinator.timeout, patience)
         self._store = store
-        # a shard may be on another machine, while all workers are on this one
+        # a shard may be on another node, while all workers are on this one
         self._device = link_device(None if tcp is None else own_address(tcp.host))
         self.monitor = LinkMonitor(store, coordinator.timeout, coordinator.threads, lost_after)
         self._lock, self._closing = threading.RLock(), threading.Event()

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from lightning_gossip.coordination.collectives import gathered, group_rank, over
 
-if TYPE_CHECKING:  # these imports take a second, so their classes are looked up only in programs that have made them
+if TYPE_CHECKING:  # these imports take a second, so their classes are looked up only in scripts that have made them
     from torch.distributed.tensor import DTensor
 
 

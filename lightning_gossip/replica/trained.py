@@ -61,7 +61,7 @@ class Trained:
         return self._hook.is_on
 
     def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
-        """Return the names of the parameters that the program sets itself, such as those of a copy of a network.
+        """Return the names of the parameters that the script sets itself, such as those of a copy of a network.
 
         Args:
             exchanged: names of parameters.

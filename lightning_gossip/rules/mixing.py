@@ -155,36 +155,36 @@ def mix(
     """
     if not own.numel():
         return True
-    chunk = own.numel() if scratch is None else scratch.numel()
+    chunk_size = own.numel() if scratch is None else scratch.numel()
     device, dtype = targets[0].device, torch.promote_types(targets[0].dtype, own.dtype)
 
     def difference(stretch: slice) -> Tensor:
         size = stretch.stop - stretch.start
-        fits = scratch is not None and size <= chunk  # False for a tensor that cannot be split
+        fits = scratch is not None and size <= chunk_size  # False for a tensor that cannot be split
         out = scratch[:size] if scratch is not None and fits else torch.empty(size, dtype=dtype, device=device)
         mine, *theirs = map(itemgetter(stretch), (own, *received))
         return sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
 
     done: list[tuple[slice, list[Tensor]]] = []
-    for stretch, pieces in reversed(_cut(targets, chunk)):
+    for stretch, chunks in reversed(_cut(targets, chunk_size)):
         moves = difference(stretch)
         if not is_finite(moves):
             for earlier, mixed in done:
                 _add(mixed, difference(earlier), weight)
             return False
-        _add(pieces, moves, -weight)
-        done.append((stretch, pieces))
+        _add(chunks, moves, -weight)
+        done.append((stretch, chunks))
     return True
 
 
-def _add(pieces: list[Tensor], flat: Tensor, weight: float) -> None:
-    """Add weight · ``flat`` (1-D) to ``pieces``, whose elements are stored consecutively in it."""
-    if len(pieces) == 1:
-        pieces[0].add_(flat.view(pieces[0].shape), alpha=weight)
+def _add(chunks: list[Tensor], flat: Tensor, weight: float) -> None:
+    """Add weight · ``flat`` (1-D) to ``chunks``, whose elements are stored consecutively in it."""
+    if len(chunks) == 1:
+        chunks[0].add_(flat.view(chunks[0].shape), alpha=weight)
     else:
-        parts = flat.split([piece.numel() for piece in pieces])
-        views = [part.view(piece.shape) for part, piece in zip(parts, pieces, strict=True)]
-        torch._foreach_add_(pieces, views, alpha=weight)
+        parts = flat.split([chunk.numel() for chunk in chunks])
+        views = [part.view(chunk.shape) for part, chunk in zip(parts, chunks, strict=True)]
+        torch._foreach_add_(chunks, views, alpha=weight)
 
 
 def is_finite(tensor: Tensor) -> bool:
@@ -207,22 +207,22 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
     return out
 
 
-def _cut(tensors: Sequence[Tensor], chunk: int) -> list[tuple[slice, list[Tensor]]]:
-    """Split consecutive tensors into sections of about ``chunk`` elements; small tensors stay together.
+def _cut(tensors: Sequence[Tensor], chunk_size: int) -> list[tuple[slice, list[Tensor]]]:
+    """Split consecutive tensors into sections of about ``chunk_size`` elements; small tensors stay together.
 
     Returns each section's position in the whole, and views of the tensors in it. Tensors that are not contiguous are
     not split.
     """
-    sections, end, pieces, size = [], 0, list[Tensor](), 0
+    sections, end, chunks, size = [], 0, list[Tensor](), 0
     for tensor in tensors:
-        cuttable = tensor.numel() > chunk and tensor.is_contiguous()
-        for piece in tensor.view(-1).split(chunk) if cuttable else (tensor,):
-            if pieces and size + piece.numel() > chunk:
-                sections.append((slice(end - size, end), pieces))
-                pieces, size = [], 0
-            pieces.append(piece)
-            size += piece.numel()
-            end += piece.numel()
+        cuttable = tensor.numel() > chunk_size and tensor.is_contiguous()
+        for chunk in tensor.view(-1).split(chunk_size) if cuttable else (tensor,):
+            if chunks and size + chunk.numel() > chunk_size:
+                sections.append((slice(end - size, end), chunks))
+                chunks, size = [], 0
+            chunks.append(chunk)
+            size += chunk.numel()
+            end += chunk.numel()
     if size:
-        sections.append((slice(end - size, end), pieces))
+        sections.append((slice(end - size, end), chunks))
     return sections

@@ -40,7 +40,7 @@ class OuterStep:
     Args:
         lr: η, above 0; 1 applies the change as it is.
         momentum: γ, at least 0 and below 1.
-        warmup: steps of the training in which γ rises to this value; at least 0.
+        warmup: steps of the run in which γ rises to this value; at least 0.
 
     Raises:
         ValueError: if an argument is invalid.

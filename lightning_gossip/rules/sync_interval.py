@@ -1,11 +1,11 @@
-"""Rounds by the clock, ``period="auto"``: the time from one round to the next, and the weights of the replicas.
+"""The formulas of ``period="auto"``: the time from one sync to the next, and the weights of the replicas.
 
 Replica i has trained n_i samples since its last round. A round takes the weighted mean of the pseudo-gradients:
 
     Δ = Σ_i √n_i (a − θ_i) / Σ_i √n_i
 
-In simulations, equal weights lose to one machine alone if the second one is ten times slower, and weights n_i waste
-most of a machine that is three times slower. √n_i was as good as the better one of the two in both cases.
+In simulations, equal weights lose to one node alone if the second one is ten times slower, and weights n_i waste
+most of a node that is three times slower. √n_i was as good as the better one of the two in both cases.
 
 On a slow link, rounds carry parts of the model in turn, each as soon as the last has arrived. A part arrives after few
 steps, and that short delay is the gain: whole rounds without a rest were worse than with one. So were parts with an
@@ -118,7 +118,7 @@ def seconds_between_rounds(
 
 
 def seconds_before_rest(transfer_seconds: float) -> float:
-    """Return the seconds before a round at rest in which no other round begins: it would have to wait for that one."""
+    """Return the seconds before a blocking sync in which no other round begins: it would have to wait for that one."""
     return TRANSFERS / 2 * transfer_seconds
 
 

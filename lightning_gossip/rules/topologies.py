@@ -1,4 +1,4 @@
-"""Schedules of exchange partners: pure functions of seed, step and world size.
+"""Gossip topologies (``peers``): each rank's partners, as pure functions of seed, step and world size.
 
 Every rank computes the choices of all ranks from the same numbers. Ranks therefore need no message to agree on them,
 and a resumed run continues the schedule.

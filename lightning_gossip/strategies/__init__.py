@@ -1,6 +1,6 @@
 """Lightning strategies: one module for each, based on :class:`~.base.ReplicaStrategy` and its parts.
 
-Read :mod:`.base` first: it contains the steps of a training in the order in which Lightning calls them. Its parts
+Read :mod:`.base` first: it contains the steps of a run in the order in which Lightning calls them. Its parts
 are in :mod:`lightning_gossip.trainer`.
 
 They inherit from ``DDPStrategy``, because Lightning checks for this type when it compiles models and places samplers.

@@ -197,7 +197,7 @@ def _read_rank(folder: Path) -> tuple[pd.DataFrame, list[float]]:
     """Return all scalars that one rank logged, and the times at which its files were opened (Unix time)."""
     frames, opened = [], []
     for file in sorted(folder.glob(_EVENT_FILES)):
-        size = file.stat().st_size  # read first, because a running training appends records
+        size = file.stat().st_size  # read first, because a run in progress appends records
         # the event reader stops at a damaged record without an error
         records = list(RawEventFileLoader(str(file)).Load())
         whole = sum(len(record) + _FRAME_BYTES for record in records)
@@ -240,7 +240,7 @@ def _start_times(metadata: dict[str, Any]) -> list[float]:
 def _add_seconds(frames: dict[int, pd.DataFrame], starts: list[float], opened: list[float]) -> None:
     """Convert wall times to running time: the time between the end of a run and its resume does not count.
 
-    The running time begins when the first file is opened, if known, because loading and launching are no training.
+    The running time begins when the first file is opened, if known, because loading and launching are not training.
     """
     times = np.concatenate([frame["wall_time"].to_numpy(dtype=float) for frame in frames.values()])
     starts = starts or [times.min()]

@@ -1,4 +1,4 @@
-"""The collectives that Lightning and programs call on a strategy.
+"""The collectives that Lightning and scripts call on a strategy.
 
 A barrier of the run comes first, which waits for slow ranks and detects dead ones. Small values travel with it.
 """
@@ -22,7 +22,7 @@ _AFTER_A_BARRIER, _AFTER_A_SAVE = "run-stage", "Trainer.save_checkpoint"
 _BEFORE_A_GATHER = "train_dataloader()", "val_dataloader()"
 """Names of Lightning's barriers that only repeat another, and would each cost a round trip.
 
-Only the name tells them from a program's barrier, which must wait even right after another one: a rank may have written
+Only the name tells them from a script's barrier, which must wait even right after another one: a rank may have written
 a file between the two. If Lightning renames one, it is made again, and no result changes.
 """
 
@@ -82,7 +82,7 @@ def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_gr
         _note(strategy, "all_gather")
         shapes = strategy.current_run.membership.collect(tuple(tensor.shape), "all_gather")
         if len(set(shapes)) > 1:
-            if _evens_out_rows(strategy, shapes) and not sync_grads:
+            if _evens_out_samples(strategy, shapes) and not sync_grads:
                 return _gather_rows(strategy, tensor, [shape[0] for shape in shapes])
             raise ValueError(
                 f"`all_gather` needs the same shape on all ranks, got {shapes}. Pad the tensors, or set"
@@ -97,10 +97,10 @@ def _note(strategy: RunStrategy, name: str) -> None:
         strategy.batches.before_collective(name)
 
 
-def _evens_out_rows(strategy: RunStrategy, shapes: list[tuple[int, ...]]) -> bool:
-    """Whether tensors of these shapes are the outputs of unequal shares, of which DDP gives all the same."""
+def _evens_out_samples(strategy: RunStrategy, shapes: list[tuple[int, ...]]) -> bool:
+    """Whether tensors of these shapes are the outputs of unequal shards, of which DDP gives all the same."""
     in_rows = all(shapes) and len({shape[1:] for shape in shapes}) == 1
-    is_unequal = (batches := strategy.batches) is not None and (batches.is_on_demand or batches.sizes.differ)
+    is_unequal = (batches := strategy.batches) is not None and (batches.is_balanced or batches.sizes.differ)
     return is_unequal and in_rows and sum(shape[0] for shape in shapes) % len(shapes) == 0
 
 

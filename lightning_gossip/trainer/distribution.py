@@ -32,7 +32,7 @@ _MODULES = {
     "lightning.pytorch": {"lightning.pytorch", "lightning.fabric"},
     "pytorch_lightning": {"pytorch_lightning", "lightning_fabric"},
 }
-"""The distributions of Lightning; a program imports one or both."""
+"""The distributions of Lightning; a script imports one or both."""
 
 _bound: list[Distribution] = []
 """The chosen distribution; empty before the choice."""
@@ -44,7 +44,7 @@ _asked: list[Distribution] = []
 def use_lightning(name: Distribution) -> None:
     """Use ``lightning.pytorch`` or ``pytorch_lightning`` for the classes of this package.
 
-    Only programs that import both need this call, before they import any class of this package.
+    Only scripts that import both need this call, before they import any class of this package.
 
     Args:
         name: distribution of the Trainer that will train.

@@ -83,6 +83,6 @@ def _without_mesh(strategy: RunStrategy) -> str:
     if strategy.options.elastic:
         return (
             f"`min_replicas` must be None with a sharded module, got {strategy.options.min_replicas}. To continue after"
-            " a lost machine, restart all ranks from a checkpoint."
+            " a lost node, restart all ranks from a checkpoint."
         )
     return "`replica_size` must be 'node' or above 1 with a sharded module, got 1. The ranks of a replica share it."

@@ -38,7 +38,7 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
         state = membership.fetch_state(Held(strategy.module))
     except (pickle.UnpicklingError, AttributeError) as error:
         raise MisconfigurationException(
-            "A checkpoint of this training contains objects that a joining rank cannot load. Save only tensors,"
+            "A checkpoint of this run contains objects that a joining rank cannot load. Save only tensors,"
             f" numbers, strings and containers of them, as for `torch.load(weights_only=True)`: {error}"
         ) from error
     if strategy.batches is not None:

@@ -1,8 +1,8 @@
-"""What a training on several machines has gained over the fastest one alone: three lines and metrics at its end.
+"""The summary at the end of a multi-node ``fit``: its speedup over the fastest node alone.
 
-Early in the training, the first rank warns if a slow rank holds up the others, or if one machine would be faster.
+Early in the run, the first rank warns if a slow rank holds up the others, or if one node would be faster.
 
-A machine's own speed is its samples over the time in its steps, without the time for exchanges.
+A node's own speed is its samples over the time in its steps, without the time for exchanges.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ log = logging.getLogger(__name__)
 STEPS, WAITING, VALIDATIONS, CHECKPOINTS = KINDS = ("steps", "waiting", "validations", "checkpoints")
 
 FIRST_ROUNDS, FIRST_SECONDS = 3, 10.0
-"""The comparison with one machine covers at least this many exchanges and seconds, after the first exchange."""
+"""The comparison with one node covers at least this many exchanges and seconds, after the first exchange."""
 
 WARM_BATCHES, STEP_SECONDS = 4, 2.0
 """The comparison of ranks leaves out so many batches, and covers three times as many, and at least these seconds."""
 
 Sheet = Mapping[str, float]
-"""Of one rank: ``machine``, ``samples``, ``batches``, its seconds by kind, and ``round_trips`` with their seconds."""
+"""Of one rank: ``node``, ``samples``, ``batches``, its seconds by kind, and ``round_trips`` with their seconds."""
 
 
 def samples_in(batch: Any) -> int:
@@ -57,14 +57,14 @@ def metrics_of(sheets: Sequence[Sheet], kinds: Sequence[str] = KINDS) -> dict[st
     samples: defaultdict[int, float] = defaultdict(float)
     speeds: defaultdict[int, float] = defaultdict(float)
     for sheet in sheets:
-        samples[int(sheet["machine"])] += sheet["samples"]
-        speeds[int(sheet["machine"])] += sheet["samples"] / max(sheet[STEPS], 1e-9)
-    total, fastest = sum(samples.values()), max(speeds, key=lambda machine: speeds[machine])
+        samples[int(sheet["node"])] += sheet["samples"]
+        speeds[int(sheet["node"])] += sheet["samples"] / max(sheet[STEPS], 1e-9)
+    total, fastest = sum(samples.values()), max(speeds, key=lambda node: speeds[node])
     speed = total / max(sum(sheet[kind] for kind in kinds) for sheet in sheets)
     farthest = max(sheets, key=lambda sheet: sheet["seconds_round_trips"])
-    there = next(sheet for sheet in sheets if sheet["machine"] == fastest)
+    there = next(sheet for sheet in sheets if sheet["node"] == fastest)
     return (
-        {f"share_of_machine_{machine}": samples[machine] / total for machine in sorted(samples)}
+        {f"share_of_machine_{node}": samples[node] / total for node in sorted(samples)}
         | {f"seconds_{kind}": there[kind] for kind in KINDS}
         | {name: farthest[name] for name in ("round_trips", "seconds_round_trips")}
         | {"fastest_machine": fastest, "samples_per_second": speed, "samples_per_second_alone": speeds[fastest]}
@@ -82,8 +82,8 @@ def with_misses(metrics: dict[str, float], sheets: Sequence[Sheet]) -> dict[str,
 
 def summary(metrics: Mapping[str, float]) -> str:
     """Return the lines of the closing summary."""
-    prefix, fastest = "share_of_machine_", f"machine {metrics['fastest_machine']:.0f}"
-    shares = (f"machine {name.removeprefix(prefix)} {share:.0%}" for name, share in metrics.items() if prefix in name)
+    prefix, fastest = "share_of_machine_", f"node {metrics['fastest_machine']:.0f}"
+    shares = (f"node {name.removeprefix(prefix)} {share:.0%}" for name, share in metrics.items() if prefix in name)
     seconds = (f"{kind} {metrics[f'seconds_{kind}']:,.1f} s" for kind in KINDS)
     speedup = "but no speedup, because replicas had stopped exchanging"
     if "speedup" in metrics:
@@ -98,28 +98,28 @@ def summary(metrics: Mapping[str, float]) -> str:
 
 
 def remedy(scheme: Scheme) -> str:
-    """Return what to try if one machine alone is faster."""
-    if not scheme.by_the_clock:
-        return "Use `LocalSGDStrategy(period='auto', wire_dtype='auto')`, in which no machine waits for another."
-    if scheme.as_json()["wire_dtype"] != (narrowest := "auto" if scheme.has_rounds_at_rest else "int4"):
-        return f"Set `wire_dtype={narrowest!r}`, let ranks take batches on demand, or train on that machine alone."
-    return "Let ranks take batches on demand, remove collectives from the steps, or train on that machine alone."
+    """Return what to try if one node alone is faster."""
+    if not scheme.is_adaptive:
+        return "Use `LocalSGDStrategy(period='auto', wire_dtype='auto')`, in which no node waits for another."
+    if scheme.as_json()["wire_dtype"] != (narrowest := "auto" if scheme.has_blocking_syncs else "int4"):
+        return f"Set `wire_dtype={narrowest!r}`, turn on load balancing, or train on that node alone."
+    return "Turn on load balancing, remove collectives from the steps, or train on that node alone."
 
 
-class Gain:
-    """Counts one rank's samples and seconds in a ``fit`` from now on, and compares the run with its fastest machine.
+class SpeedupMeter:
+    """Counts one rank's samples and seconds in a ``fit`` from now on, and compares the run with its fastest node.
 
     Args:
         trainer: the Trainer, in ``fit``.
         run: of this rank.
-        machine: number of this rank's machine.
+        node: number of this rank's node.
         advice: returns a warning for the seconds that each replica needs for a batch, by rank; empty for none.
     """
 
     def __init__(
-        self, trainer: pl.Trainer, run: Run, machine: int, advice: Callable[[dict[int, float]], str] | None = None
+        self, trainer: pl.Trainer, run: Run, node: int, advice: Callable[[dict[int, float]], str] | None = None
     ) -> None:
-        self._trainer, self._run, self._machine, self._advice = trainer, run, machine, advice
+        self._trainer, self._run, self._node, self._advice = trainer, run, node, advice
         self._totals: defaultdict[str, float] = defaultdict(float)
         self._kind, self._since = WAITING, time.monotonic()
         self._watch = Stopwatch(trainer.strategy.root_device)
@@ -160,14 +160,14 @@ class Gain:
             if self._advice is not None:
                 self._compare_early("ranks", self._totals["batches"] // WARM_BATCHES, STEP_SECONDS)
             if self._trainer.num_nodes > 1:
-                self._compare_early("machines", getattr(stats, "exchanges", getattr(stats, "pushes", 0)), FIRST_SECONDS)
+                self._compare_early("nodes", getattr(stats, "exchanges", getattr(stats, "pushes", 0)), FIRST_SECONDS)
 
     def close(self) -> None:
         """Release the device's event, which a forked process must not collect."""
         self._watch = Stopwatch(torch.device("cpu"))
 
     def report(self) -> None:
-        """Print the summary and log the metrics, if there are several machines; a collective."""
+        """Print the summary and log the metrics, if there are several nodes; a collective."""
         self._switch(self._kind)
         self._has_ended.set()
         membership = self._run.membership
@@ -196,9 +196,7 @@ class Gain:
     def _sheet(self) -> dict[str, float]:
         coordinator = self._run.membership.coordinator
         trips = {"round_trips": coordinator.round_trips, "seconds_round_trips": coordinator.round_trip_seconds}
-        return (
-            {"machine": self._machine} | trips | {name: self._totals[name] for name in ("samples", "batches", *KINDS)}
-        )
+        return {"node": self._node} | trips | {name: self._totals[name] for name in ("samples", "batches", *KINDS)}
 
     def _compare_early(self, what: str, count: float, seconds: float) -> None:
         """Compare the times once ``count`` has grown for ``seconds``; in a thread, so that no step waits for it."""
@@ -214,7 +212,7 @@ class Gain:
         """Publish this replica's times. The first member waits for those of all, and warns."""
         membership, rank = self._run.membership, self._run.membership.place.rank
         keys = {each: f"gain/{what}/{each}" for each in membership.members if each % membership.replica_size == 0}
-        sheet |= {"machine": self._machine, "samples": sheet["samples"] * membership.replica_size}
+        sheet |= {"node": self._node, "samples": sheet["samples"] * membership.replica_size}
         with suppress(DistNetworkError):  # the coordinator reports a store that is gone
             (store := membership.place.connect()).set(f"gain/{what}/{rank}", json.dumps(sheet))
             if rank != membership.members[0]:
@@ -231,7 +229,7 @@ class Gain:
             return self._advice({rank: max(sheet[STEPS], 1e-9) / sheet["batches"] for rank, sheet in sheets.items()})
         metrics = metrics_of(list(sheets.values()), (STEPS, WAITING))
         return (metrics["speedup"] < 1) * (
-            f"Machine {metrics['fastest_machine']} alone would be faster: it makes"
+            f"Node {metrics['fastest_machine']} alone would be faster: it makes"
             f" {metrics['samples_per_second_alone']:.1f} samples/s in its own steps, and all together"
             f" {metrics['samples_per_second']:.1f}. {remedy(self._run.scheme)}"
         )

@@ -36,7 +36,7 @@ def setup_evaluation_data(
 ) -> None:
     """Let ``setup`` load the data of a validation or test ``loop``, so that all ranks take part in it."""
     trainer, scheme = strategy.module.trainer, strategy.scheme
-    sizes_may_differ = (scheme.by_the_clock or not scheme.synchronous) and not strategy.options.dealt
+    sizes_may_differ = (scheme.is_adaptive or not scheme.synchronous) and not strategy.options.dealt
     if strategy.batches is not None and strategy.batches.have_members_changed():
         loaders.discard_data(loop)
     if evaluation.repeated is not None:
@@ -64,21 +64,21 @@ class FitStages:
         finish: Callable[[], None],
     ) -> None:
         self._decisions, self._repeated, self._finish = decisions, repeated, finish
-        self._parts, self._run, trainer = decisions.parts, decisions.parts.run, decisions.parts.trainer
+        self._context, self._run, trainer = decisions.context, decisions.context.run, decisions.context.trainer
         self._write: Callable[..., Any] = trainer.save_checkpoint
         # a script's own replacement may not be called on all ranks
         self._saving = nullcontext if "save_checkpoint" in vars(trainer) else saving
 
     def install(self) -> None:
         """Wrap Lightning's methods until the ``fit`` ends."""
-        self._parts.requests.answer_with(self._save_together)
-        trainer, closing = self._parts.trainer, self._run.closing
+        self._context.requests.answer_with(self._save_together)
+        trainer, closing = self._context.trainer, self._run.closing
         methods.wrap_fit(trainer, closing, validate=self.validate, save=self.save, end=self.end_training)
 
     def validate(self, run: Callable[[], Any]) -> Any:
         """Run a validation. The hooks within ``run`` swap the consensus model in and out."""
-        self._parts.logged_values.settle_together()
-        self._parts.intervals.is_validated = True
+        self._context.logged_values.settle_together()
+        self._context.intervals.is_validated = True
         with self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
@@ -90,8 +90,8 @@ class FitStages:
 
     def save(self, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
-        if (way := self._decisions.way) is not None and self._parts.requests.is_needed:
-            self._parts.requests.request(way.together, *args, **kwargs)  # all ranks then call `_save_together`
+        if (mode := self._decisions.mode) is not None and self._context.requests.is_needed:
+            self._context.requests.request(mode.together, *args, **kwargs)  # all ranks then call `_save_together`
             return None
         return self._save_together(*args, **kwargs)
 
@@ -101,19 +101,19 @@ class FitStages:
 
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
-        if self._parts.learning_rates is not None:
-            self._parts.learning_rates.finish()
+        if self._context.learning_rates is not None:
+            self._context.learning_rates.finish()
         self._finish()
         call_hooks()
 
     def _complete_exchanges(self) -> None:
         run = self._run
-        if not run.scheme.by_the_clock:
+        if not run.scheme.is_adaptive:
             run.exchange.pause()
-        elif self._parts.rests:
+        elif self._context.syncs_before_consensus:
             run.meet("a validation")
         else:
             run.settle("a validation")
 
     def _timing(self, kind: str) -> AbstractContextManager[None]:
-        return nullcontext() if self._parts.gain is None else self._parts.gain.timing(kind)
+        return nullcontext() if self._context.speedup is None else self._context.speedup.timing(kind)

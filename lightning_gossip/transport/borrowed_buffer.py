@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 
-class Loan:
+class BorrowedBuffer:
     """One loan at a time. It lasts until the last tensor in it is released; until then the owner must not use it."""
 
     def __init__(self) -> None:

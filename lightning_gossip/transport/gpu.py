@@ -18,7 +18,7 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
     """Return a context in which this thread's calls refer to ``device``; it does nothing for the CPU.
 
     A thread starts with the first GPU selected. Most calls create a context on it, also those that wait for an event or
-    page-lock memory. Without this selection each rank would take some hundred megabytes of the first GPU.
+    pin memory. Without this selection each rank would take some hundred megabytes of the first GPU.
     """
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
 

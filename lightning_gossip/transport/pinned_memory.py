@@ -1,4 +1,4 @@
-"""Page-locked host memory of an exact size, which a GPU copies in the background. torch's takes a power of two."""
+"""Pinned host memory of an exact size, which a GPU copies in the background. torch's takes a power of two."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 def lock(memory: Tensor, device: torch.device, owner: object) -> Callable[[], object]:
     """Page-lock ``memory`` until ``owner`` is released or the result is called; warn if that is refused."""
-    if code := _page_lock(memory, device):
+    if code := _pin(memory, device):
         _warn(code)
         return lambda: None
     unlock = weakref.finalize(owner, _unlock, memory, device, os.getpid())
@@ -30,7 +30,7 @@ def lock(memory: Tensor, device: torch.device, owner: object) -> Callable[[], ob
 
 
 def host_bytes(nbytes: int, device: torch.device) -> Tensor:
-    """Return uninitialized host memory (1-D, uint8) for copies from and to ``device``; page-locked if that is a GPU."""
+    """Return uninitialized host memory (1-D, uint8) for copies from and to ``device``; pinned if that is a GPU."""
     if device.type == "cpu" or not nbytes:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
     memory = mmap.mmap(-1, nbytes)  # whole pages, which a fork does not copy
@@ -38,7 +38,7 @@ def host_bytes(nbytes: int, device: torch.device) -> Tensor:
     return torch.from_numpy(owner)
 
 
-def _page_lock(memory: Tensor, device: torch.device) -> int:
+def _pin(memory: Tensor, device: torch.device) -> int:
     """Page-lock ``memory`` for asynchronous copies from and to ``device``; return the runtime's error code.
 
     The runtime keeps an error for the thread whose call failed, and torch raises it after the next kernel of that
@@ -63,7 +63,7 @@ def _unlock(memory: Tensor, device: torch.device, process: int) -> None:
 @cache
 def _warn(code: int) -> None:
     log.warning(
-        "Cannot page-lock host memory (error %d), so the GPU waits for copies of snapshots. Check `ulimit -l`, and the"
+        "Cannot pin host memory (error %d), so the GPU waits for copies of snapshots. Check `ulimit -l`, and the"
         " free memory.",
         code,
     )

@@ -40,7 +40,7 @@ class SocketGroup:
         store: through which the ends find each other.
         index: of this end, 0 or 1. End 0 listens, until the other one has connected and sent the token that it
             has found in the store.
-        address: of this machine.
+        address: of this node.
         timeout: for connecting.
         check: raises if the link was closed.
 

@@ -5,12 +5,12 @@ import random
 import pytest
 from torch.utils.data import BatchSampler
 
-from lightning_gossip.batches.data_shard import Share, SharedBatches
+from lightning_gossip.batches.data_shard import DataShard, ShardedBatches
 
 
 def batches_by_rank(rows, sizes, accumulations, drop_last=False):
-    shares = [Share(rank, sizes, accumulations) for rank in range(len(sizes))]
-    return [SharedBatches(BatchSampler(range(rows), sum(share.rows), drop_last), share) for share in shares]
+    shares = [DataShard(rank, sizes, accumulations) for rank in range(len(sizes))]
+    return [ShardedBatches(BatchSampler(range(rows), sum(share.turn_sizes), drop_last), share) for share in shares]
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_all_ranks_take_the_same_steps_and_every_row_is_trained_once():
     for _ in range(500):
         ranks, rows, drop_last = draw.randint(2, 4), draw.randint(1, 200), draw.random() < 0.3
         sizes, counts = draw.sample(range(1, 12), ranks), [draw.choice((1, 1, 2, 3)) for _ in range(ranks)]
-        shares = [Share(rank, sizes, counts) for rank in range(ranks)]
+        shares = [DataShard(rank, sizes, counts) for rank in range(ranks)]
         found = batches_by_rank(rows, sizes, counts, drop_last)
         assert len({len(list(batches)) / count for batches, count in zip(found, counts, strict=True)}) == 1
         for share, batches in zip(shares, found, strict=True):
@@ -55,4 +55,4 @@ def test_the_class_keeps_its_first_import_path():
     pytest.importorskip("accelerate")
     from lightning_gossip.hugging_face import data
 
-    assert data.Share is Share
+    assert data.DataShard is DataShard

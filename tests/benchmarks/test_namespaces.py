@@ -76,7 +76,7 @@ def test_transfer_time_matches_the_link_rate(network: Any) -> None:
     out, _ = sender.communicate(timeout=LIMIT)
     seconds = sorted(map(float, out.split()))[1]
     assert seconds > (payload - burst_bytes(megabits)) * 8 / (megabits * 1e6), "never faster than the bucket"
-    assert seconds < 1.5 * payload * 8 / (megabits * 1e6), "not much slower on a machine that others use"
+    assert seconds < 1.5 * payload * 8 / (megabits * 1e6), "not much slower on a node that others use"
 
 
 @pytest.mark.long

@@ -13,13 +13,13 @@ from helpers.waiting import until
 
 from lightning_gossip.checkpointing.disk import KEY, Disk
 from lightning_gossip.checkpointing.loading import Ranks
-from lightning_gossip.checkpointing.writing import Saves
+from lightning_gossip.checkpointing.writing import CheckpointWriter
 
 pytestmark = pytest.mark.forks
 
 
 def saves_of(rank, size):
-    return Saves(Ranks(lambda: rank, lambda: tuple(range(size)), lambda _, call: call(), lambda _: None))
+    return CheckpointWriter(Ranks(lambda: rank, lambda: tuple(range(size)), lambda _, call: call(), lambda _: None))
 
 
 def test_a_tensor_is_found_whose_equal_on_another_rank_is_left_out_there(tmp_path):

@@ -104,7 +104,7 @@ def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) 
 @pytest.mark.parametrize("on_demand", [None, True])
 @pytest.mark.parametrize("scheme", write_counted_steps.SCHEMES)
 def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_demand, tmp_path):
-    """The program counts steps, and had its batches on demand by default when it was saved."""
+    """The program counts steps, and had its load balancing by default when it was saved."""
     shutil.unpack_archive(STORED / "counted_steps_83a04ab.zip", tmp_path)
     before = [row for rows in json.loads((tmp_path / scheme / "trained.json").read_text()) for row in rows]
     ranks = write_counted_steps.train(tmp_path, scheme, tmp_path / scheme / "step=15.ckpt", dealt=on_demand)

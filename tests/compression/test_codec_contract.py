@@ -48,7 +48,7 @@ def test_zeros_stay_and_the_residual_is_smaller_in_chunks_of_any_size(codec, see
         assert not decoded[exact == 0].any()
         assert (exact - decoded).norm() < exact.norm() or not exact.any()
         assert torch.equal(decoded, codec.round_trip(tensors[name]).double() if codec.applies_to(dtype) else exact)
-    monkeypatch.setattr(chunks, "CPU_PIECE", 2**11)
+    monkeypatch.setattr(chunks, "CPU_CHUNK", 2**11)
     assert torch.equal(packed(tensors, codec).storage, buffer.storage)
     torch.testing.assert_close(tensors, drawn(codec, seed, dtype), rtol=0, atol=0)
 

@@ -1,4 +1,4 @@
-"""What `ss -ltn` shows during a run: loopback on one machine, one interface on several, and no public address."""
+"""What `ss -ltn` shows during a run: loopback on one node, one interface on several, and no public address."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALLOWED = {"LIGHTNING_GOSSIP_ALLOW_PUBLIC": "1"}
 
 @pytest.fixture
 def machines(tmp_path):
-    """Two machines with two networks between them; the second has addresses that count as public."""
+    """Two nodes with two networks between them; the second has addresses that count as public."""
     with Machines(2, tmp_path) as machines:
         machines.run(0, f"ip link add eth1 type veth peer name eth1 netns {machines._of(1)}")
         for k in range(2):
@@ -171,7 +171,7 @@ def test_servers_refuse_bad_addresses(machines):
     for serve, environment, message in [
         (partial(main, ["store", "--host", "0.0.0.0"]), {}, "the public address 203.0.113.1"),
         (partial(serve_shard, "203.0.113.1", 0, TIMEOUT), {}, "the public address 203.0.113.1"),
-        (partial(main, ["store", "--host", machines.address(1)]), {}, "This machine has 127.0.0.1, 10.77.0.1"),
+        (partial(main, ["store", "--host", machines.address(1)]), {}, "This node has 127.0.0.1, 10.77.0.1"),
         (partial(main, ["store"]), {"GLOO_SOCKET_IFNAME": "wg0"}, "(lo, eth0, eth1), got 'wg0'"),
         (partial(main, ["store"]), dict.fromkeys(ALLOWED, "yes"), "must be 0 or 1, got 'yes'"),
     ]:

@@ -1,4 +1,4 @@
-"""Ranks on machines with their own process numbers, started as SLURM does: dead processes, strangers, addresses."""
+"""Ranks on nodes with their own process numbers, started as SLURM does: dead processes, strangers, addresses."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_a_main_address_that_no_other_machine_reaches_is_named_at_once(tmp_path,
     with Machines(2, tmp_path) as machines:
         machines.run(0, "ip link add eth1 type veth; ip address add 10.78.0.1/24 dev eth1")
         process = machines.fork(0, with_log, NODE_RANK="0", MASTER_ADDR="127.0.1.1", MASTER_PORT="29500")
-        until(lambda: (tmp_path / "printed_0").exists() and "no other machine reaches" in process.printed())
+        until(lambda: (tmp_path / "printed_0").exists() and "no other node reaches" in process.printed())
 
 
 def test_the_store_outlasts_ranks_that_get_sigterm_with_it(tmp_path, capfd):

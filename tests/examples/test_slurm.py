@@ -189,7 +189,7 @@ def test_nodes_that_find_loopback_for_their_names_train_or_are_told(cluster, tmp
     assert job.end() == "COMPLETED", job.printed()
     job = Job(cluster, tmp_path, RECIPE, "-c", "pass")
     job.end()
-    assert "the store listens at 127.0.1.1, which no other machine reaches" in job.printed()
+    assert "the store listens at 127.0.1.1, which no other node reaches" in job.printed()
 
 
 def test_scancel_ends_all_without_stack_traces(cluster, tmp_path):

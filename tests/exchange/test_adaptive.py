@@ -1,4 +1,4 @@
-"""When rounds by the clock are due, and the rendezvous at which they begin; time is passed in."""
+"""When adaptive rounds are due, and the rendezvous at which they begin; time is passed in."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_no_round_is_due_within_two_transfers_before_a_round_at_rest(batches_per
     timer, due = Timer(), []
     timer.met(-100.0, [{"step": 0.5, "transfer": 3.25, "own": 0}], {"step": 1.0})
     for now, steps_left in enumerate([math.inf, math.inf, 9, 8, 7, 6, 5, 0, 20, 19, math.inf]):
-        timer.to_rest = steps_left * batches_per_step
+        timer.to_blocking_sync = steps_left * batches_per_step
         timer.begin_step(now, 0.0)
         due.append(timer.is_due(now))
     assert due == [*5 * [True], *3 * [False], *3 * [True]]

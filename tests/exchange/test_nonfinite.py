@@ -76,7 +76,7 @@ def test_interrupted_mixing_leaves_targets_unchanged() -> None:
     generator = torch.Generator().manual_seed(0)
     target = torch.randn(5 * CHUNK, generator=generator)
     before, other = target.clone(), torch.randn(5 * CHUNK, generator=generator)
-    other[10] = float("nan")  # in the last piece that is mixed
+    other[10] = float("nan")  # in the last chunk that is mixed
     assert not mix([target], before.clone(), [other], 0.5, torch.empty(CHUNK))
     torch.testing.assert_close(target, before, rtol=0, atol=1e-6)
 
@@ -136,7 +136,7 @@ def test_a_nonfinite_replica_restarts_from_its_peers_outer_step() -> None:
                     parameter.add_(0.25 * step)
             if nonfinite and step == 3:
                 with torch.no_grad():
-                    mine["single"][-1] = float("nan")  # in the last pieces: earlier ones are mixed in, then undone
+                    mine["single"][-1] = float("nan")  # in the last chunks: earlier ones are mixed in, then undone
             exchange.end_step()  # type: ignore[attr-defined]
         state: dict[str, dict[str, Tensor]] = exchange.state_dict()["outer"]  # type: ignore[attr-defined]
         return state | {"theta": {name: parameter.detach().clone() for name, parameter in mine.items()}}

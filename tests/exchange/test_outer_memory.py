@@ -51,7 +51,7 @@ def copies_of(make: Callable[[Rank, dict[str, nn.Parameter]], Any]) -> float:
         for _ in range(6):
             exchange.begin_step()
             if isinstance(exchange, Rounds):
-                exchange.pause()  # its helper thread has pieces while it computes
+                exchange.pause()  # its helper thread has chunks while it computes
             barrier.wait()
             if rank.rank == 0:
                 seen.append(live_bytes())

@@ -1,4 +1,4 @@
-"""Page-locked memory follows the trained parameters, and is as the estimate says."""
+"""Pinned memory follows the trained parameters, and is as the estimate says."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from lightning_gossip.transport.pairwise.shared_memory import RemoteBuffer
 pytestmark = [pytest.mark.device, needs_mock_gpu]
 
 BUFFER = 2**14
-"""Bytes of a buffer for pieces; two threads have two each."""
+"""Bytes of a buffer for chunks; two threads have two each."""
 
 TRAINED = 2**17  # bytes; with the layers it is a little above a power of two
 
 
 class Peak(Recorder):
     def on_fit_end(self, trainer, module):
-        torch.save({"locked": counts["all"]["page-locked bytes"]}, self.folder / f"rank_{trainer.global_rank}.pt")
+        torch.save({"locked": counts["all"]["pinned bytes"]}, self.folder / f"rank_{trainer.global_rank}.pt")
 
 
 def peaks(folder, strategy):

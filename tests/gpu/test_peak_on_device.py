@@ -1,4 +1,4 @@
-"""Peak memory on the device with pieces of the real size, beyond that of a rank that trains alone."""
+"""Peak memory on the device with chunks of the real size, beyond that of a rank that trains alone."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.memory.training import Layers
 
 pytestmark = [pytest.mark.device, pytest.mark.long]
 
-WIDTH, LAYERS = (2048, 24) if REAL else (256, 8)  # `test_device_memory.py` has the stand-in's exact bounds
+WIDTH, LAYERS = (2048, 24) if REAL else (256, 8)  # `test_device_memory.py` has the mock GPU's exact bounds
 PIECES = 64e6
 
 

@@ -1,4 +1,4 @@
-"""The tests on the stand-in device find errors with streams: each is planted in a copy of the project."""
+"""The tests on the mock GPU find errors with streams: each is planted in a copy of the project."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ ERRORS = {
         ("coordination/collectives.py", "else devices[0]", 'else torch.device("cpu")'),
         (LIKE_THE_CPU("nccl"), "No backend type associated with device type cpu"),
     ),
-    "a page-locked buffer is filled again too early": (
+    "a pinned buffer is filled again too early": (
         (COPIES, "            self._await(copied, uses)", "            [use() for use in uses]"),
         ("tests/gpu/test_waits.py::test_waits_do_not_grow_with_the_tensors[diloco]", "race: "),
     ),
@@ -86,7 +86,7 @@ def test_an_error_has_one_place_in_the_package(error):
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.skipif(mock_gpu.COMPILER is None, reason="the stand-in device needs a C++ compiler")
+@pytest.mark.skipif(mock_gpu.COMPILER is None, reason="the mock GPU needs a C++ compiler")
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.linux
 def test_a_planted_error_is_found(tmp_path, error):

@@ -81,7 +81,7 @@ def test_a_training_equals_its_replay(tmp_path, case, ranks):
     assert_equal(*on_device(both), 1e-12)
 
 
-@pytest.mark.skipif(not REAL, reason="the stand-in has neither autocast nor a compiler")
+@pytest.mark.skipif(not REAL, reason="the mock GPU has neither autocast nor a compiler")
 @pytest.mark.parametrize("how", ["bf16-mixed", "compiled"])
 def test_mixed_precision_and_a_compiled_module_equal_the_replay(tmp_path, how):
     def both():

@@ -24,7 +24,7 @@ from lightning_gossip.rules import sync_interval
 pytestmark = [pytest.mark.device, needs_mock_gpu]
 
 SCALE = 32
-"""Tensors, pieces, messages and buffers are this many times smaller, which keeps the numbers of calls."""
+"""Tensors, chunks, messages and buffers are this many times smaller, which keeps the numbers of calls."""
 
 LAYER = [576 * 576] * 2 + [192 * 576] * 2 + [1536 * 576] * 3 + [576] * 2
 WHOLE = [49152 * 576, *LAYER * 30, 576]  # 272 tensors, 135 M parameters
@@ -51,7 +51,7 @@ class Flat(Linear):
         self.automatic_optimization = False
 
     def training_step(self, batch, batch_idx):
-        """A step of few calls, which the stand-in follows slowly."""
+        """A step of few calls, which the mock GPU follows slowly."""
         for p in self.weights if batch_idx == 0 else ():
             p.grad = torch.full_like(p, 1 + self.global_rank)
         self.optimizers().step()
@@ -108,7 +108,7 @@ def check(folder, case, sizes, in_a_round, in_a_validation, ranks=2, timeout=LIM
         return fit(folder, Flat(sizes), strategy_of(name, **options), **data, **more)
 
     message = mean.MESSAGE
-    found = on_device(to_scale, chunks.DEVICE_PIECE // SCALE, timeout)
+    found = on_device(to_scale, chunks.DEVICE_CHUNK // SCALE, timeout)
     assert any(seen["round"] for seen in found)
     for seen in found:
         assert seen["round"].get("waits", 0) <= in_a_round, seen

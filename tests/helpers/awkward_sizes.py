@@ -50,7 +50,7 @@ class Script(pl.LightningModule):
     def on_train_end(self):
         batches = getattr(self.trainer.strategy, "batches", None)
         recorded(self).update(trained=self.trained, saved=self.saved, steps=self.global_step)
-        recorded(self)["balanced"] = batches is not None and batches.is_on_demand
+        recorded(self)["balanced"] = batches is not None and batches.is_balanced
         recorded(self)["scheduled"] = [config.scheduler.last_epoch for config in self.trainer.lr_scheduler_configs]
 
 

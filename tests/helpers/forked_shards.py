@@ -51,7 +51,7 @@ class ForkServer:
         os.setsid()  # Ctrl-C is for the tests
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
         while descriptors := socket.recv_fds(requests, 1, 4 + len(NAMESPACES))[1]:
-            # If the rank's machine is gone already, nobody waits for an answer.
+            # If the rank's node is gone already, nobody waits for an answer.
             with suppress(OSError):
                 enter("pid_for_children", descriptors[4])
                 fork(become, *descriptors)

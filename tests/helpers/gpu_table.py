@@ -21,7 +21,7 @@ def pytest_configure():
 
 
 def machine():
-    devices = "the stand-in device, no GPU"
+    devices = "the mock GPU, no GPU"
     if os.environ["TEST_DEVICE"] == "cuda":
         names = Counter(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
         nccl = ".".join(map(str, torch.cuda.nccl.version()))

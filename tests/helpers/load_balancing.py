@@ -1,4 +1,4 @@
-"""Training runs that request batches on demand: a numbered dataset, and callbacks that record each rank's batches."""
+"""Training runs that request load balancing: a numbered dataset, and callbacks that record each rank's batches."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def late_batches(results: list[dict[str, Any]], epoch: int) -> int:
 
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
-    """`Walk` counts steps, so its batches go on demand only on request."""
+    """`Walk` counts steps, so its batches are load-balanced only on request."""
     options: dict[str, Any] = {"n_push": 2, "n_pull": 2, "dealt": True, "start_method": "fork", "timeout": TIMEOUT}
     return DownpourStrategy(**options | kwargs)
 

@@ -1,4 +1,4 @@
-"""Machines as network namespaces, with processes that are forks of the test process; and a training for them."""
+"""Nodes as network namespaces, with processes that are forks of the test process; and a training for them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _OF_OTHER_RUNS = ("GLOO_SOCKET_IFNAME", "MASTER_ADDR", "MASTER_PORT", "NODE_RANK
 class Machines(Network):
     """A network that skips the test where it cannot be created, or one of the programs in ``needs`` is missing.
 
-    The forks of each machine have their own process numbers.
+    The forks of each node have their own process numbers.
     """
 
     def __init__(self, count, folder, needs=()):
@@ -60,13 +60,13 @@ class Machines(Network):
             process.join(LIMIT)
 
     def fork(self, machine, function, host_name="127.0.1.1", **environment):
-        """Call ``function`` on a machine whose name is the address ``host_name``; its result is the exit code."""
+        """Call ``function`` on a node whose name is the address ``host_name``; its result is the exit code."""
         printed = self.folder / f"printed_{len(self.forks)}"
 
         def become():
             self.enter(machine)
             mount_own_proc()
-            process_id._host.cache_clear()  # the test process may have named its own machine
+            process_id._host.cache_clear()  # the test process may have named its own node
             assert ctypes.CDLL(None).unshare(_OWN_HOST_NAME) == 0
             socket.sethostname(host_name)
             for name in _OF_OTHER_RUNS:
@@ -90,7 +90,7 @@ class Machines(Network):
         return process
 
     def nodes(self, function, machines, **environment):
-        """Start a node of a run on each of ``machines``; the main address is that of machine 0."""
+        """Start a node of a run on each of ``nodes``; the main address is that of node 0."""
         environment = {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500"} | environment
         return [self.fork(machine, function, NODE_RANK=str(k), **environment) for k, machine in enumerate(machines)]
 
@@ -102,7 +102,7 @@ class Machines(Network):
         until(all_train, look=0.1)
 
     def listening(self, machine):
-        """Return the addresses of all listening ports of a machine."""
+        """Return the addresses of all listening ports of a node."""
         return {row.split()[3].rpartition(":")[0] for row in self.run(machine, "ss -Hltn").splitlines()}
 
     def exit_codes(self, processes, seconds=LIMIT):

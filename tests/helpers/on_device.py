@@ -2,8 +2,8 @@
 
     ranks = on_device(lambda: fit(folder, module, strategy, accelerator=Accelerator()))
 
-The device is the stand-in (`benchmarks/shared/mock_gpu`), on which a race or a hang in NCCL fails the test. Under
-`make test-gpu` it is the machine's GPUs, which the ranks take in turn.
+The device is the mock GPU (`benchmarks/shared/mock_gpu`), on which a race or a hang in NCCL fails the test. Under
+`make test-gpu` it is the node's GPUs, which the ranks take in turn.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LIKE_THE_CPU = {"rtol": 1e-5, "atol": 1e-6} if REAL else {"rtol": 0, "atol": 0}
 counts = streams.counts
 """Kernels, waits and bytes of this process, for tests with `needs_mock_gpu`."""
 
-needs_mock_gpu = pytest.mark.skipif(REAL, reason="only the stand-in counts this")
+needs_mock_gpu = pytest.mark.skipif(REAL, reason="only the mock GPU counts this")
 
 
 def needs_nccl(ranks=2):
@@ -74,13 +74,13 @@ def busy(seconds, kernels=1):
 
 
 def on_device(function, piece=2**11, timeout=LIMIT, traced=True):
-    """Return the result of `function`, called in a fork that has the device; its pieces suit small models."""
+    """Return the result of `function`, called in a fork that has the device; its chunks suit small models."""
     if not REAL and mock_gpu.COMPILER is None:
-        pytest.skip("the stand-in device needs a C++ compiler")
+        pytest.skip("the mock GPU needs a C++ compiler")
 
     def with_small_pieces():
         if piece is not None:
-            mock_gpu.use_pieces_of(piece)
+            mock_gpu.use_chunks_of(piece)
         if GPUS == 1:  # NCCL refuses two ranks on one GPU
             dist.Backend.default_device_backend_map["cuda"] = "gloo"
         return function()

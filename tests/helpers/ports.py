@@ -1,4 +1,4 @@
-"""Choose ports that no other process on the machine is likely to use."""
+"""Choose ports that no other process on the node is likely to use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Give ranks unequal speeds that depend neither on the machine nor on its load."""
+"""Give ranks unequal speeds that depend neither on the node nor on its load."""
 
 import time
 from contextlib import contextmanager

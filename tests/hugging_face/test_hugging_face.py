@@ -95,7 +95,7 @@ def test_the_best_adapter_is_loaded_on_all_ranks_after_early_stopping(tmp_path: 
             lightning_gossip.ReplicaCallback(Gossip, period=2),
             transformers.EarlyStoppingCallback(early_stopping_patience=2),
         )
-        # as on two machines without a common folder
+        # as on two nodes without a common folder
         trainer = trainer_of(tmp_path / str(rank), *callbacks, model=model, **settings, **when)
         trainer.train()
         return trainer.state.global_step, trainer.state.best_metric, state_of(model), loss_of(model)

@@ -189,7 +189,7 @@ def test_settings_that_give_other_steps_are_refused(tmp_path):
 
 def test_a_machine_without_a_gpu_needs_no_use_cpu(tmp_path):
     if torch.accelerator.is_available():
-        pytest.skip("this machine has a GPU")
+        pytest.skip("this node has a GPU")
 
     def body(rank):
         batches = seen_by(model := made())

@@ -75,7 +75,7 @@ def test_programs_of_other_libraries_train(library: str, strategy: str, tmp_path
         assert mean(losses[-quarter:]) < mean(losses[:quarter])  # so all values are finite
         assert rank["exchanges"] >= len(losses) // EXCHANGES[strategy] - 1
 
-    # a rank gets half of the batches, or batches on demand: an epoch may end a batch early or late
+    # a rank gets half of the batches, or load balancing: an epoch may end a batch early or late
     epochs, batches = BATCHES[library]
     assert abs(len([*chain(*(rank["losses"] for rank in ranks))]) - epochs * batches) <= epochs
 

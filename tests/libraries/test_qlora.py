@@ -1,4 +1,4 @@
-"""The program with 4-bit LoRA of docs/howto/other_trainers.md, on two machines with disks of their own.
+"""The program with 4-bit LoRA of docs/howto/other_trainers.md, on two nodes with disks of their own.
 
 It downloads SmolLM2-135M-Instruct, and needs root, iproute2 and `pip install -e '.[dev,libraries]'`.
 """

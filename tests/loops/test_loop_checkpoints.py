@@ -69,7 +69,7 @@ def assert_same_ends(ours, theirs):
     [("diloco, unrounded", "abb", "abb"), ("local sgd", "aa", "aa"), ("outer step, delay", "ab", "ba")],
 )
 def test_a_resumed_loop_equals_an_unbroken_one(tmp_path, scheme, saved_on, resumed_on):
-    """Also if the machines have changed places."""
+    """Also if the nodes have changed places."""
     unbroken = on_disks(tmp_path, saved_on, scheme, 9, saves=(2, 4))
     assert_same_ends(on_disks(tmp_path, resumed_on, scheme, 9, resume=True), unbroken)
     assert {len(os.listdir(tmp_path / name / "saved/checkpoint.pt.replicas")) for name in saved_on} == {1}

@@ -70,7 +70,7 @@ def test_a_run_repeats_and_resumes_exactly_and_follows_the_seed(kind, codec, opt
 
 @pytest.mark.parametrize("kind", [LocalSGD, Gossip])
 def test_each_rank_round_and_chunk_has_its_own_seed(kind, monkeypatch):
-    monkeypatch.setattr(chunks, "CPU_PIECE", SIZE // 4)
+    monkeypatch.setattr(chunks, "CPU_CHUNK", SIZE // 4)
     LocalSGDStrategy(wire_dtype=(checked := Dithered()))
     train(kind, codec := Dithered(), 6)
     seeds = [seed for seed in codec._seeds if seed not in checked._seeds]

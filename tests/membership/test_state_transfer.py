@@ -45,7 +45,7 @@ def test_a_finished_transfer_leaves_no_threads_or_keys() -> None:
 
 
 def test_the_donor_holds_one_piece_of_the_file_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_transfer, "_PIECE", 2**18)
+    monkeypatch.setattr(state_transfer, "_CHUNK", 2**18)
     store, state = HashStore(), {"theta": torch.randn(2**22 + 3)}
     tracemalloc.start()  # sees files in memory, but not tensors
     try:
@@ -60,7 +60,7 @@ def test_the_donor_holds_one_piece_of_the_file_at_a_time(monkeypatch: pytest.Mon
 
 
 def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_transfer, "_PIECE", 100)  # the donor is in the middle of the file
+    monkeypatch.setattr(state_transfer, "_CHUNK", 100)  # the donor is in the middle of the file
     store = HashStore()
     donors = state_transfer.donor_link(store, 0, 2, 0, TIMEOUT)
     sent = state_transfer.serve(donors, 7, lambda: {"theta": torch.zeros(5)})

@@ -194,7 +194,7 @@ def test_metadata_reads_the_strategys_hyperparameters(as_process: AsProcess, tmp
 def test_only_rank_zero_and_the_first_rank_of_another_disk_write_metadata(
     as_process: AsProcess, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared_disk: bool
 ) -> None:
-    """Launchers tell a rank its number on its machine in different ways, or not at all."""
+    """Launchers tell a rank its number on its node in different ways, or not at all."""
     store = HashStore()
     written = {}
     for rank, host in enumerate(("a", "a", "b", "b", "c")):

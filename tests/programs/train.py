@@ -50,7 +50,7 @@ class Fault(Callback):
     """Applies a fault to one rank at one batch; records the process ids of the ranks, and how each one ended.
 
     ``paced`` makes training slow until the test writes the file "enough". A training without a number of epochs then
-    ends, so that its length suits a machine of any speed.
+    ends, so that its length suits a node of any speed.
     """
 
     def __init__(self, kind: str, rank: int, batch: int, out: Path) -> None:
@@ -72,7 +72,7 @@ class Fault(Callback):
         if self.kind == "paced" and not (self.out / "enough").exists():
             time.sleep(0.3)
         if trainer.global_rank != self.rank or trainer.global_step < self.batch or self.done:
-            return  # step counts may skip values: with batches on demand, ranks continue from the highest count
+            return  # step counts may skip values: with load balancing, ranks continue from the highest count
         self.done = True
         if self.kind == "raise":
             raise ValueError("boom")

@@ -1,4 +1,4 @@
-"""Exchanges whose state is on the host and whose arithmetic is on another device, piece by piece."""
+"""Exchanges whose state is on the host and whose arithmetic is on another device, chunk by chunk."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.aggregation import ReducedMean
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.replica.snapshots.chunks import HOST, Pieces, alone_in_storage, copy_all, host_copy
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, alone_in_storage, copy_all, host_copy
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.reserve import Reserve
 from lightning_gossip.rules.mixing import ElasticMixing
@@ -30,7 +30,7 @@ def test_a_piece_of_a_tensor_with_any_strides_is_written_back():
     tensor = torch.arange(120.0).view(2, 3, 4, 5).permute(3, 1, 0, 2)
     expected = tensor.reshape(-1)
     for where in (slice(0, 1), slice(7, 61), slice(24, 48), slice(100, 120)):
-        with Pieces(HOST) as pieces:
+        with Chunks(HOST) as pieces:
             assert torch.equal(pieces.read(tensor, where), expected[where])
             pieces.changed(tensor, where).neg_()
         expected[where] *= -1
@@ -70,7 +70,7 @@ def outer_gossip(me, model, wire_dtype):
 
 
 def train(make, wire_dtype, where):
-    """Return the replicas of three ranks, whose tensors are longer than a piece, strided, narrow or empty."""
+    """Return the replicas of three ranks, whose tensors are longer than a chunk, strided, narrow or empty."""
 
     def body(me):
         generator = torch.Generator().manual_seed(0)

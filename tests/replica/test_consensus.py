@@ -36,7 +36,7 @@ def test_the_mean_equals_its_formula_bit_for_bit(
     ranks: int, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mean, "MESSAGE", 400)
-    monkeypatch.setattr(chunks, "CPU_PIECE", 128)
+    monkeypatch.setattr(chunks, "CPU_CHUNK", 128)
     values = torch.randn(ranks, 1000, generator=torch.Generator().manual_seed(0)).to(dtype)
     expected = (values[0] + (values.float() - values[0]).sum(dim=0) / ranks).to(dtype)
     values[:, :3] = expected[:3] = torch.tensor([-np.inf, -0.0, 0.1])

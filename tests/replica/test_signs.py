@@ -43,7 +43,7 @@ def sent(values, m):
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("m", SIGN_LEVELS)
 def test_values_equal_the_definition_and_leave_a_shorter_rest(m, seed, monkeypatch):
-    monkeypatch.setattr(chunks, "CPU_PIECE", 2**12 if seed % 2 else 2**19)
+    monkeypatch.setattr(chunks, "CPU_CHUNK", 2**12 if seed % 2 else 2**19)
     values = tensors(100 * m + seed, m)
     for name, read in sent(values, m)[1].items():
         exact, read = values[name].double().numpy(), read.double().numpy()

@@ -66,7 +66,7 @@ def observe(tree, scripts):
                 command, input=json.dumps(part), text=True, env=environment, cwd=FOLDER, check=True, **streams
             )
 
-    jobs.sort(key=lambda job: job[0]["kind"])  # so that each worker gets its share of the slow kinds
+    jobs.sort(key=lambda job: job[0]["kind"])  # so that each worker gets its shard of the slow kinds
     with ThreadPoolExecutor(WORKERS) as pool:
         list(pool.map(work, filter(None, (jobs[start::WORKERS] for start in range(WORKERS)))))
     return [json.loads(file.read_text()) for file in files]

@@ -20,7 +20,7 @@ from helpers.waiting import LIMIT
 from script_bodies import with_loop, with_trainer
 
 TIMING_ADVICE = re.compile(r"waited up to|alone would be faster|Waiting for rank")
-"""Warnings about speed, which depend on the machine's load."""
+"""Warnings about speed, which depend on the node's load."""
 
 
 @dataclass

@@ -234,7 +234,7 @@ def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model
         (partial(LocalSGDStrategy, evaluate="replica"), {}, 0),
         (partial(DiLoCoStrategy, **OUTER), {}, 0),
     ],
-    ids=["epochs", "parts", "fixed shares", "no validation", "replicas are evaluated", "an outer step"],
+    ids=["epochs", "parts", "fixed data shards", "no validation", "replicas are evaluated", "an outer step"],
 )
 def test_rounds_are_left_out_only_for_a_round_at_rest(tmp_path, monkeypatch, strategy, options, rests) -> None:
     monkeypatch.setattr("lightning_gossip.rules.sync_interval.seconds_before_rest", lambda transfer: 1e9)
@@ -509,7 +509,7 @@ def test_a_loop_resumes_with_a_fixed_period_from_unequal_steps(tmp_path: Path) -
 def test_rounds_of_equal_steps_know_how_near_the_end_is(tmp_path, limit, batches):
     class Counts(Linear):
         def training_step(self, batch, batch_idx):
-            recorded(self).setdefault("left", []).append(self.trainer.strategy.exchange._timer.to_rest)
+            recorded(self).setdefault("left", []).append(self.trainer.strategy.exchange._timer.to_blocking_sync)
             return super().training_step(batch, batch_idx)
 
     strategy = LocalSGDStrategy(**OPTIONS, dealt=False)
@@ -526,7 +526,7 @@ def test_rounds_of_equal_steps_know_how_near_the_end_is(tmp_path, limit, batches
 def test_rounds_know_how_near_the_end_of_the_training_is(tmp_path, limit, epoch, batches):
     class Counts(Linear):
         def training_step(self, batch, batch_idx):
-            left = self.trainer.strategy.exchange._timer.to_rest
+            left = self.trainer.strategy.exchange._timer.to_blocking_sync
             recorded(self).setdefault(self.current_epoch, []).append(left)
             return super().training_step(batch, batch_idx)
 

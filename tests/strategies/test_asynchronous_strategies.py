@@ -95,7 +95,7 @@ def check_access(ranks: list[dict[str, Any]], every_batch_is_a_step: bool = True
 
 @pytest.fixture
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let fast ranks run ahead: with fixed shares they would pause, once they know the slow one's pace."""
+    """Let fast ranks run ahead: with fixed data shards they would pause, once they know the slow one's pace."""
     monkeypatch.setattr(throttle, "FASTER", 0)
 
 

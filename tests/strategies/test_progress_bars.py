@@ -72,7 +72,7 @@ def test_the_rank_that_takes_over_shows_its_bar(tmp_path, capfd, bar, loss):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dealt", [True, False], ids=["on demand", "unequal shares"])
+@pytest.mark.parametrize("dealt", [True, False], ids=["on demand", "unequal shards"])
 @pytest.mark.parametrize("scheme", ["asynchronous", "local sgd, auto", "downpour"])
 @pytest.mark.parametrize("bar", ["rich", "tqdm"])
 def test_a_bar_follows_ranks_with_their_own_pace(tmp_path, capfd, bar, scheme, dealt):

@@ -158,7 +158,7 @@ class Run:
 
 
 class Member:
-    """Machine 1 of a run, without ranks. It confirms each state of the relay."""
+    """Node 1 of a run, without ranks. It confirms each state of the relay."""
 
     def __init__(self, run):
         self._run, self._opened = run, []
@@ -179,7 +179,7 @@ class Member:
                     send(self._control, *self._requests.get())
 
     def publish(self, ports):
-        """Return the first three numbers of the run's addresses, when machine 0 has opened these ports."""
+        """Return the first three numbers of the run's addresses, when node 0 has opened these ports."""
         self._opened.clear()
         self._requests.put(("ports", ports, 0, 0))
         until(lambda: self._opened)

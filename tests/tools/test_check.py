@@ -1,4 +1,4 @@
-"""`lightning-gossip check` finds faults that were set up on purpose, on every machine."""
+"""`lightning-gossip check` finds faults that were set up on purpose, on every node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def machines(tmp_path):
 
 
 def check(machines, *arguments, on=2, prepare=lambda: None, code=1, **environment):
-    """Return what each machine prints; ``prepare`` and ``environment`` concern only the machine ``on``."""
+    """Return what each node prints; ``prepare`` and ``environment`` concern only the node ``on``."""
 
     def run(node):
         if node == on:
@@ -40,7 +40,7 @@ def check(machines, *arguments, on=2, prepare=lambda: None, code=1, **environmen
 
 
 def problems(printed):
-    assert len(set(printed)) == 1, "all machines print the same"
+    assert len(set(printed)) == 1, "all nodes print the same"
     return re.findall("^problem: (.*)", printed[0], re.MULTILINE)
 
 
@@ -122,7 +122,7 @@ def test_large_packets_that_are_dropped(machines):
 
 @pytest.mark.long
 def test_two_machines_with_one_rank(machines):
-    assert "another machine has `--node-rank 1` too" in "".join(check(machines, "--wait", "3", NODE_RANK="1"))
+    assert "another node has `--node-rank 1` too" in "".join(check(machines, "--wait", "3", NODE_RANK="1"))
 
 
 def test_a_bad_argument_is_named(capsys):

@@ -253,7 +253,7 @@ def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
     ("workload", "recommended"),
     [(LAN, '"ddp"'), (SLOW_LINK, "ElasticGossipStrategy(period=32, delay=31)"),
      (UNEVEN, "ElasticGossipStrategy(period=1, asynchronous=True)")],
-    ids=["LAN", "200 Mbit/s", "uneven machines"],
+    ids=["LAN", "200 Mbit/s", "uneven nodes"],
 )  # fmt: skip
 def test_the_fast_scheme_with_the_nearest_replicas_is_recommended(workload: Workload, recommended: str) -> None:
     plan = make_plan(workload)

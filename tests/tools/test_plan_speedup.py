@@ -1,4 +1,4 @@
-"""`lightning-gossip plan --steps`: how much sooner several machines finish than the fastest one alone."""
+"""`lightning-gossip plan --steps`: how much sooner several nodes finish than the fastest one alone."""
 
 import csv
 from pathlib import Path
@@ -23,7 +23,7 @@ def plan(tmp_path, capsys):
 
 
 def replayed(step_seconds, steps, validations, transfer, own):
-    """Hand out batches one by one to the machine that is free first, with a pause for each round."""
+    """Hand out batches one by one to the node that is free first, with a pause for each round."""
     between = max(15 * min(step_seconds), 4 * transfer, max(step_seconds))
     total = 0.0
     for _ in range(validations):

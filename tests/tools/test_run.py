@@ -51,7 +51,7 @@ def test_a_trainer_needs_the_printed_line_and_no_num_nodes(run, tmp_path):
     leader = run.lead(*program, secret="")
     secret = re.search(rf"\n{JOIN}=([0-9a-f]{{32}})@HOST:{run.port} lightning-gossip run {FIT} ", leader.output())[1]
     assert [run.join(*program, secret=secret).wait(LIMIT), leader.wait()] == [0, 0]
-    assert re.search(r"machine 1 \(.+, 1 rank\(s\)\) has joined, 2 of 2; round trip \d+ ms", leader.output())
+    assert re.search(r"node 1 \(.+, 1 rank\(s\)\) has joined, 2 of 2; round trip \d+ ms", leader.output())
     for rank in range(2):
         result = torch.load(tmp_path / f"result_{rank}.pt")
         assert result["nodes"] == 2
@@ -145,12 +145,12 @@ def test_every_ending_ends_all_with_its_cause(run, machine, ending):
     pids = [pid for rank in run.ranks(2) for pid in rank["pids"]]
     if ending == "failure":
         (run.folder / f"fail_{machine}").touch()
-        status, cause = 1, f"rank {machine} has ended with code 3 on machine {machine}"
+        status, cause = 1, f"rank {machine} has ended with code 3 on node {machine}"
     else:
         commands[machine].send(number := signal.Signals[ending])
-        status, cause = 128 + number, f"machine {machine} was ended by {ending}"
+        status, cause = 128 + number, f"node {machine} was ended by {ending}"
     if ending == "SIGKILL":
-        status, cause = -9, f"the connection to machine {machine} was lost"
+        status, cause = -9, f"the connection to node {machine} was lost"
     assert [commands[machine].wait(), commands[1 - machine].wait()] == [status, 1]
     assert commands[1 - machine].last_line().startswith(cause)
     if ending in ("SIGINT", "SIGTERM"):
@@ -184,10 +184,10 @@ def test_a_signal_ends_the_wait_for_other_machines(run):
     leader.await_text("2 of 3")
     leaving.send(signal.SIGINT)
     assert leaving.wait(LIMIT) == 128 + signal.SIGINT
-    (staying := run.join(PLAIN)).await_text("joined as machine 1")
+    (staying := run.join(PLAIN)).await_text("joined as node 1")
     leader.send(signal.SIGINT)
     assert [leader.wait(LIMIT), staying.wait(LIMIT)] == [128 + signal.SIGINT, 1]
-    assert staying.last_line() == "machine 0 was ended by SIGINT"
+    assert staying.last_line() == "node 0 was ended by SIGINT"
     assert not any("Traceback" in command.output() for command in run.commands)
 
 
@@ -200,7 +200,7 @@ def test_after_a_long_silence_a_machine_of_an_elastic_run_dials_again_and_restar
     (run.folder / "rank_1").unlink()
     commands[frozen].send(signal.SIGSTOP)
     if frozen:
-        commands[0].await_text("the connection to machine 1 was lost")
+        commands[0].await_text("the connection to node 1 was lost")
     else:
         until((run.folder / "signal_1").exists)
     commands[frozen].send(signal.SIGCONT)
@@ -214,10 +214,10 @@ def test_an_elastic_run_gives_the_place_of_a_lost_machine_to_another(run):
     leader, lost = run.lead(PLAIN, "elastic"), run.join(PLAIN, "elastic")
     run.ranks(2)
     assert (extra := run.join(PLAIN)).wait() == 1
-    assert extra.last_line() == "the run has no free place for a machine with 1 rank(s)"
+    assert extra.last_line() == "the run has no free place for a node with 1 rank(s)"
     (run.folder / "rank_1").unlink()
     lost.send(signal.SIGKILL)
-    leader.await_text("the connection to machine 1 was lost")
+    leader.await_text("the connection to node 1 was lost")
     again = run.join(PLAIN, "elastic")
     run.ranks(2)
     run.finish(leader, again)
@@ -229,20 +229,20 @@ def test_another_version_and_missing_machines_are_named(run, monkeypatch):
     monkeypatch.setattr(relay, "time", clock)
     leader = run.lead("--wait", 600, PLAIN, machines=3)
     kind, text = json.loads(run.say("join", "0.0.1", "token", 1, "laptop").readline())
-    assert (kind, text) == ("end", f"laptop has lightning-gossip 0.0.1, machine 0 {__version__}. Install the same")
+    assert (kind, text) == ("end", f"laptop has lightning-gossip 0.0.1, node 0 {__version__}. Install the same")
     member = run.join(PLAIN)
     leader.await_text("has joined, 2 of 3")
     run.touch("late")
     for command in (leader, member):
         assert command.wait() == 1
-        assert command.last_line().startswith("only 2 of 3 machines have joined within 600 s. Check that the others")
+        assert command.last_line().startswith("only 2 of 3 nodes have joined within 600 s. Check that the others")
     assert text in leader.output()
 
 
 @pytest.mark.parametrize(
     ("arguments", "join", "message"),
     [
-        ([PLAIN], "", "give machine 0 `--machines`"),
+        ([PLAIN], "", "give node 0 `--machines`"),
         ([PLAIN], f"{SECRET}@HOST:29500", "SECRET@HOST:PORT with its address"),
         ([PLAIN], f"{SECRET}@127.0.0.1:70000", "SECRET@HOST:PORT"),
         (["--machines", 2, "--timeout", 0, PLAIN], "", "`--timeout` must be"),

@@ -1,4 +1,4 @@
-"""``lightning-gossip run`` on machines with the same private address, behind routers that pass only their TCP."""
+"""``lightning-gossip run`` on nodes with the same private address, behind routers that pass only their TCP."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ print("weight", model.lm_head.weight.sum().item())
 
 
 class Homes:
-    """Machine ``k`` of ``count`` has the router ``count + k``, and its own folder. Only router 0 maps a port."""
+    """Node ``k`` of ``count`` has the router ``count + k``, and its own folder. Only router 0 maps a port."""
 
     def __init__(self, machines, count, stack):
         self.machines, self.count, self.stack, self.folder = machines, count, stack, machines.folder
@@ -82,12 +82,12 @@ class Homes:
         return command
 
     def start_all(self, *program, ranks=(1, 1, 1), order=(1, 2), **options):
-        """Start the machines in that ``order``, and machine 0 after the first of them."""
+        """Start the nodes in that ``order``, and node 0 after the first of them."""
         commands = []
         for k in order[: self.count - 1]:
             commands.append(member := self.start(k, "--ranks", ranks[k], *program, **options))
             if len(commands) == 1:
-                member.await_text("cannot reach machine 0")
+                member.await_text("cannot reach node 0")
                 commands.insert(0, self.start(0, "--machines", self.count, "--ranks", ranks[0], *program, **options))
             member.await_text("joined as")
         return commands
@@ -178,7 +178,7 @@ def test_a_cut_and_a_pause_lose_nothing_and_the_line_shows_no_weights(tmp_path):
         homes.cut(2, 15)
         homes.await_steps(commands)
         (tmp_path / "pause").touch()
-        time.sleep(20)  # the router of machine 1 forgets sooner
+        time.sleep(20)  # the router of node 1 forgets sooner
         (tmp_path / "pause").unlink()
         homes.await_steps(commands)
         results = homes.results(commands)
@@ -221,7 +221,7 @@ def test_with_min_replicas_the_others_continue_until_ctrl_c(tmp_path):
         homes.await_steps(commands[:2])
         interrupted.send(signal.SIGINT)
         assert [first.wait(), interrupted.wait()] == [1, 128 + signal.SIGINT]
-        assert "machine 1 was ended by SIGINT" in first.output()
+        assert "node 1 was ended by SIGINT" in first.output()
         homes.await_no_process()
 
 
@@ -246,7 +246,7 @@ def test_a_signal_leaves_no_rank_and_no_shard(tmp_path, machine, ending):
         homes.await_steps(commands)
         commands[machine].send(signal.Signals[ending])
         assert all(command.wait() for command in commands)
-        assert f"machine {machine} was " in commands[1 - machine].last_line()
+        assert f"node {machine} was " in commands[1 - machine].last_line()
         homes.await_no_process()
 
 
@@ -296,7 +296,7 @@ def map_port(homes, k):
 
 
 def start_direct(homes, *program):
-    """Start machines 1 and 2 with a mapped port, and any further ones without."""
+    """Start nodes 1 and 2 with a mapped port, and any further ones without."""
     commands = [homes.start(0, "--machines", homes.count, "--direct", *program)]
     commands[0].await_text("lightning-gossip run --direct")
     for k in range(1, homes.count):
@@ -323,15 +323,15 @@ def test_nodes_connect_directly_where_they_can_and_check_shows_it(tmp_path):
         homes.machines.run(4, "tc qdisc replace dev eth0 root tbf rate 4mbit burst 16kb latency 50ms")
         commands = start_direct(homes, tmp_path / "check.py")
         for k in (1, 2):
-            commands[3].await_text(f"connections to machine {k} ")
+            commands[3].await_text(f"connections to node {k} ")
         (tmp_path / "go").touch()
         assert [command.wait() for command in commands] == [0] * 4
     rows = re.findall(r"^(\d) +(\d) .* (\S+) Mbit/s +(\w+)$", commands[0].output(), re.MULTILINE)
     assert {source + target for source, target, _, path in rows if path == "relay"} == {"13", "23"}
     beyond_the_relay = {source + target for source, target, rate, _ in rows if float(rate) > 8 and target != "0"}
     assert beyond_the_relay == {"12", "21", "31", "32"}
-    assert "connections to machine 2 are direct" in commands[1].output()
-    assert "connections to machine 3 go through the relay" in commands[1].output()
+    assert "connections to node 2 are direct" in commands[1].output()
+    assert "connections to node 3 go through the relay" in commands[1].output()
 
 
 def test_a_node_behind_nat_trains_with_direct_ones_of_which_one_is_cut_off_and_returns(tmp_path):
@@ -341,11 +341,11 @@ def test_a_node_behind_nat_trains_with_direct_ones_of_which_one_is_cut_off_and_r
         homes.await_steps(commands)
         assert [len(homes.machines.run(k, "ss -Hltn not src 127.0.0.0/8").splitlines()) for k in range(4)] == [1] * 4
         homes.machines.set_link(homes.count + 2, False)
-        commands[0].await_text("the connection to machine 2 was lost")
+        commands[0].await_text("the connection to node 2 was lost")
         until(lambda: not homes.machines.run(1, "ss -Htn state established dst 203.0.113.3"), look=0.2)
         homes.machines.set_link(homes.count + 2, True)
         commands[2].await_text("reconnecting")
         homes.await_steps(commands)
         assert len(homes.results(commands)) == 4
-    assert commands[1].output().count("connections to machine 2 are direct") == 2
+    assert commands[1].output().count("connections to node 2 are direct") == 2
     assert not any("never retrieved" in command.output() for command in commands)

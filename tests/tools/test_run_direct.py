@@ -28,7 +28,7 @@ def answer_to(port, context):
 
 
 def test_every_port_refuses_a_client_without_the_secret(run):
-    run.lead("--direct", PLAIN, run.folder, machines=4)  # no rank starts while a machine is missing
+    run.lead("--direct", PLAIN, run.folder, machines=4)  # no rank starts while a node is missing
     members = [run.join("--direct", "--port", run.port, PLAIN, run.folder) for _ in range(2)]
     for member in members:
         member.await_text("are direct")

@@ -66,11 +66,11 @@ def test_a_trainers_export_outlasts_the_failure_of_another_node(run):
     program = (GATED, "lg.LocalSGDStrategy(period=2)")
     leader, member = run.lead(*program), run.join(*program)
     assert member.wait(LIMIT) == 1
-    leader.await_text("Waiting for this machine's ranks")
+    leader.await_text("Waiting for this node's ranks")
     (run.folder / "hold_export_0").unlink()
     assert leader.wait() == 1
     assert (run.folder / "exported_0").exists()
-    assert leader.last_line() == "rank 1 has ended with code 1 on machine 1"
+    assert leader.last_line() == "rank 1 has ended with code 1 on node 1"
 
 
 @pytest.mark.long
@@ -80,7 +80,7 @@ def test_a_trainer_learns_of_a_lost_node_without_an_exchange(run):
     run.await_files("train_0", "train_1")
     member.send(signal.SIGKILL)
     assert leader.wait(LIMIT) == 1
-    assert "RunStopped: the connection to machine 1 was lost" in leader.output()
+    assert "RunStopped: the connection to node 1 was lost" in leader.output()
     assert torch.load(run.folder / "checkpoints/last.ckpt")["global_step"] >= 3
 
 
@@ -110,11 +110,11 @@ def test_all_nodes_finish_saving_after_a_signal_and_a_further_sighup(run, monkey
     run.await_files(f"save_{node}")
     commands[node].send(signal.SIGHUP)
     for k, command in enumerate(commands):
-        command.await_text("Waiting for this machine's ranks")
+        command.await_text("Waiting for this node's ranks")
         (run.folder / f"hold_save_{k}").unlink()
     assert [commands[node].wait(), commands[1 - node].wait()] == [128 + signal.Signals[sent], 1]
     assert [(run.folder / f"saved_{k}").read_text() for k in (node, 1 - node)] == [received, ""]
-    assert (run.folder / f"save_{1 - node}").read_text().startswith(f"machine {node} was ended by {sent}")
+    assert (run.folder / f"save_{1 - node}").read_text().startswith(f"node {node} was ended by {sent}")
 
 
 @pytest.mark.long
@@ -134,7 +134,7 @@ def test_a_rank_finishes_saving_after_node_0_and_its_neighbour_are_gone(run):
     (run.folder / "hold_save_1").unlink()
     assert member.wait() == 1
     assert (run.folder / "saved_1").read_text() == ""
-    assert (run.folder / "save_1").read_text() == member.last_line() == "the connection to machine 0 was lost"
+    assert (run.folder / "save_1").read_text() == member.last_line() == "the connection to node 0 was lost"
 
 
 @pytest.mark.cases("0")
@@ -144,7 +144,7 @@ def test_an_export_has_no_time_limit(run, exporting):
     commands = [start("--shutdown-timeout", 0, STAGED) for start in (run.lead, run.join)]
     run.await_files("export_0", "export_1")
     run.touch(f"fail_export_{1 - exporting}")
-    commands[exporting].await_text("Waiting for this machine's ranks")
+    commands[exporting].await_text("Waiting for this node's ranks")
     time.sleep(0.5)  # in which nothing may happen
     (run.folder / f"hold_export_{exporting}").unlink()
     assert [command.wait() for command in commands] == [1, 1]
@@ -187,7 +187,7 @@ def test_min_replicas_is_mentioned_only_where_it_would_have_helped(run, phase, f
     }
     faults[fault]()
     assert leader.wait() == 1
-    assert "machine 1" in leader.last_line()
+    assert "node 1" in leader.last_line()
     assert ("min_replicas" in leader.last_line()) == helps
 
 
@@ -200,4 +200,4 @@ def test_an_exception_is_recognized_if_the_launcher_sees_the_exit_first(run):
     until(lambda: not runs(int((run.folder / "load_1").read_text())), look=0.2)
     member.send(signal.SIGCONT)
     assert leader.wait() == 1
-    assert leader.last_line() == "rank 1 has ended with code 3 on machine 1"
+    assert leader.last_line() == "rank 1 has ended with code 3 on node 1"

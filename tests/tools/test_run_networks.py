@@ -69,7 +69,7 @@ def test_a_trainer_resumes_or_rejoins_after_its_ssh_tunnel_was_down(run, min_rep
     program = (GATED, f"lg.LocalSGDStrategy(period='auto', {min_replicas=})")
     leader = run.start("--machines", 2, "--host", "127.0.0.1", *program, join=SECRET, fork=partial(machines.fork, 0))
     member = run.start(*program, join=f"{SECRET}@127.0.0.1:29500", fork=partial(machines.fork, 1))
-    member.await_text("joined as machine 1")
+    member.await_text("joined as node 1")
     run.await_files("train_0", "train_1")
     tunnel.kill()
     member.await_text("tunnel to it is down" if min_replicas else "is interrupted")
@@ -83,7 +83,7 @@ def test_a_trainer_resumes_or_rejoins_after_its_ssh_tunnel_was_down(run, min_rep
 @pytest.mark.faults
 def test_a_node_stops_reconnecting_after_the_timeout_and_names_both_causes(run):
     leader, member = run.lead(PLAIN, machines=3), run.join("--timeout", 5, PLAIN)  # not a hang guard
-    member.await_text("joined as machine 1")
+    member.await_text("joined as node 1")
     leader.send(signal.SIGKILL)
     assert member.wait() == 1
     assert "after 5 s (`--timeout`). Either it has exited, or the network or tunnel" in member.last_line()
@@ -113,7 +113,7 @@ def test_a_dead_ipv6_address_falls_back_to_ipv4(run, monkeypatch):
     leader = run.lead(PLAIN)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_: records)
     member = run.start(PLAIN, join=f"{SECRET}@localhost:{run.port}")
-    member.await_text("joined as machine 1")
+    member.await_text("joined as node 1")
     run.finish(leader, member)
 
 

@@ -94,10 +94,10 @@ def test_queued_data_and_a_low_bandwidth_cause_no_reconnect(run):
 def test_a_connection_moves_to_the_relay_when_its_direct_path_dies(run, monkeypatch):
     proxy, dial = proxy_to(run, port := free_port()), direct.dial
     commands = [run.lead(PLAIN, machines=3), run.join("--direct", "--port", port, PLAIN)]
-    commands[1].await_text("joined as machine 1")
+    commands[1].await_text("joined as node 1")
     monkeypatch.setattr(direct, "dial", lambda host, _, *rest: dial(host, proxy.port, *rest))
     commands.append(join_apart(run, run.port, "--direct", "--port", free_port(), PLAIN))
-    commands[2].await_text("machine 1 are direct")
+    commands[2].await_text("node 1 are direct")
     echo(connection := connect(run, run.ranks(3), 2, 1))
     proxy.reset()
     echo(connection)
@@ -114,7 +114,7 @@ def test_a_new_launcher_replaces_a_killed_one_without_waiting_for_the_timeout(ru
     run.ranks(2)
     killed.send(signal.SIGKILL)
     leader.await_text("is interrupted")
-    (again := run.join(PLAIN)).await_text("joined as machine 1")
+    (again := run.join(PLAIN)).await_text("joined as node 1")
     run.finish(leader, again)
 
 
@@ -238,4 +238,4 @@ def test_a_node_sleeps_for_longer_than_the_timeout(run, elastic):
     else:
         assert 0 not in (leader.wait(), sleeper.wait())
         assert all("Saved an emergency checkpoint" in command.output() for command in (leader, sleeper))
-        assert re.search("stayed silent for 20 s|connection to machine 1 was lost", leader.output())
+        assert re.search("stayed silent for 20 s|connection to node 1 was lost", leader.output())

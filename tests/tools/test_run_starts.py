@@ -121,7 +121,7 @@ def test_a_trainer_waits_beyond_its_timeout_for_a_node_that_loads_data(run):
     run.touch("hold_load_1")
     program = (GATED, "lg.LocalSGDStrategy(period=2, timeout=timedelta(seconds=15))")
     leader, member = run.lead(*program), run.join(*program)
-    leader.await_text("(`--wait`) for machine 1")
+    leader.await_text("(`--wait`) for node 1")
     time.sleep(18)
     (run.folder / "hold_load_1").unlink()
     finish_with_equal_models(run, leader, member)
@@ -144,9 +144,7 @@ def test_a_node_that_is_too_slow_is_named_with_the_option(run):
     run.touch("hold_load_1")
     leader = run.lead("--wait", 0.5, "--ranks", 2, STAGED, machines=1)
     assert leader.wait() == 1
-    assert re.match(
-        r"machine 0 \(.+\) did not reach the start of training within 0.5 s. Raise `--w", leader.last_line()
-    )
+    assert re.match(r"node 0 \(.+\) did not reach the start of training within 0.5 s. Raise `--w", leader.last_line())
 
 
 @pytest.mark.long

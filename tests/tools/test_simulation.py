@@ -11,7 +11,7 @@ import torch
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.tools.plan.simulation import (
     TCP_SHARE,
-    Machine,
+    Hardware,
     all_reduce_step,
     gossip_distances,
     gossip_times,
@@ -49,24 +49,24 @@ def test_a_delayed_exchange_is_applied_when_it_is_due() -> None:
     ],
 )
 def test_the_time_per_step_of_two_ranks(period: int, delay: int, expected: float) -> None:
-    machine = Machine(compute=1.0, speeds=(1.0, 1.0), payload=2.0 / 8, bandwidth=1 / TCP_SHARE, latency=0.0)
+    machine = Hardware(compute=1.0, speeds=(1.0, 1.0), payload=2.0 / 8, bandwidth=1 / TCP_SHARE, latency=0.0)
     assert machine.transfer == pytest.approx(2.0)
     times = gossip_times(machine, period, delay, 16 * period)
     assert growth(times.mean(axis=1)) == pytest.approx(expected, rel=0.02)
 
 
 def test_a_permanently_slow_rank_sets_the_pace_of_all() -> None:
-    machine = Machine(compute=1.0, payload=0.0, bandwidth=1.0, latency=0.0, speeds=(3.0, 1.0, 1.0, 1.0))
+    machine = Hardware(compute=1.0, payload=0.0, bandwidth=1.0, latency=0.0, speeds=(3.0, 1.0, 1.0, 1.0))
     times = gossip_times(machine, period=8, delay=0, steps=1600)
     assert growth(times.mean(axis=1)) == pytest.approx(3.0, rel=0.01)
     assert np.ptp(times[-1]) < 8 * 8 * 3.0, "the other ranks stay at most some rounds ahead"
 
 
 def test_synchronous_training_waits_for_the_slowest() -> None:
-    machine = Machine(compute=1.0, speeds=(1.0, 3.0, 1.0, 1.0), payload=0.0, bandwidth=1.0, latency=0.0)
+    machine = Hardware(compute=1.0, speeds=(1.0, 3.0, 1.0, 1.0), payload=0.0, bandwidth=1.0, latency=0.0)
     assert all_reduce_step(machine, 4) == pytest.approx(3.0)
 
 
 def test_ring_all_reduce_moves_twice_the_payload() -> None:
-    machine = Machine(compute=0.0, speeds=(1.0,) * 4, payload=1.0 / 8, bandwidth=1 / TCP_SHARE, latency=0.01)
+    machine = Hardware(compute=0.0, speeds=(1.0,) * 4, payload=1.0 / 8, bandwidth=1 / TCP_SHARE, latency=0.01)
     assert math.isclose(all_reduce_step(machine, 4), 2 * 3 / 4 + 6 * 0.01)

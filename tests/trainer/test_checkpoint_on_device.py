@@ -53,7 +53,7 @@ def test_a_hook_can_combine_the_checkpoint_with_tensors_on_the_device(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize(("evaluate", "plugins"), [("consensus", [AsyncCheckpointIO]), ("replica", [])])
 def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, monkeypatch, evaluate, plugins):
-    monkeypatch.setattr("lightning_gossip.replica.tensors._BLOCKS", 4)  # scaled down, as the pieces are
+    monkeypatch.setattr("lightning_gossip.replica.tensors._BLOCKS", 4)  # scaled down, as the chunks are
 
     def train():
         strategy = DiLoCoStrategy(period=4, delay=3, outer_warmup=0, evaluate=evaluate, start_method="fork")

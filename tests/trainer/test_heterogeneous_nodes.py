@@ -1,4 +1,4 @@
-"""Machines with different numbers of ranks train together, and ranks with different settings say what differs."""
+"""Nodes with different numbers of ranks train together, and ranks with different settings say what differs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": 
 
 
 def under_torchrun(counts, body):
-    """Run one agent of torchrun for each machine; ``body`` gets the number of ranks on its machine."""
+    """Run one agent of torchrun for each node; ``body`` gets the number of ranks on its node."""
     endpoint = f"127.0.0.1:{free_port()}"
 
     def agent(node):

@@ -137,7 +137,7 @@ class Rows(Linear):
 @pytest.mark.long
 @pytest.mark.faults
 @pytest.mark.parametrize("epoch_ends", ["all", pytest.param("first", marks=pytest.mark.long)])
-@pytest.mark.parametrize("rows", [240, 193], ids=["equal shares", "unequal shares"])
+@pytest.mark.parametrize("rows", [240, 193], ids=["equal shards", "unequal shards"])
 def test_a_joining_rank_ends_the_epoch_with_its_donor(tmp_path: Path, rows: int, epoch_ends: Any) -> None:
     seen = run(
         tmp_path,

@@ -49,7 +49,7 @@ def assert_fitted_twice(ended: Ended, strategy: str) -> None:
     ranks = ended.results(strategy)
     made = [rank["step"] for rank in ranks]
     assert sum(made) == 2 * 48, "the step counter continues in the second fit"
-    assert strategy == "downpour" or made == [48] * 2, "all other strategies give each rank equal shares"
+    assert strategy == "downpour" or made == [48] * 2, "all other strategies give each rank equal shards"
     for rank in ranks:
         assert rank["state"] == ranks[0]["state"], "all hold the consensus model"
         assert rank["accuracy"] == ranks[0]["accuracy"]

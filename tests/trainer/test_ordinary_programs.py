@@ -119,7 +119,7 @@ class Reduces(Walk):
 @pytest.mark.parametrize(
     ("module", "devices", "options"),
     [(Reduces, 2, {"dealt": True}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
-    ids=["collective", "fixed shares", "replica_size"],
+    ids=["collective", "fixed data shards", "replica_size"],
 )
 def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
     strategy = strategy_of("local sgd, auto", timeout=TIMEOUT, **options)
@@ -144,10 +144,10 @@ class Uneven(Walk):
         return DataLoader(Subset(Numbered(self.rows), range(self.rows if self.global_rank == 0 else 6)), 2)
 
 
-@pytest.mark.cases("local sgd, auto-validated-True", "unequal shares-saved-False", "downpour-saved-False")
+@pytest.mark.cases("local sgd, auto-validated-True", "unequal shards-saved-False", "downpour-saved-False")
 @pytest.mark.parametrize("dealt", [True, False])
 @pytest.mark.parametrize("seen", ["saved", "validated"])
-@pytest.mark.parametrize("scheme", [*OWN_PACE, "elastic, period", "unequal shares"])
+@pytest.mark.parametrize("scheme", [*OWN_PACE, "elastic, period", "unequal shards"])
 def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, dealt):
     interval, callbacks, options = timedelta(seconds=0.2), [StopsAfterTwo(seen)], {"max_epochs": 1}
     if seen == "saved":
@@ -155,7 +155,7 @@ def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, dealt)
     else:
         options["val_check_interval"] = interval
     module = Walk(8000)
-    if scheme == "unequal shares":
+    if scheme == "unequal shards":
         module, scheme, options["use_distributed_sampler"] = Uneven(8000), "elastic, period", False
     module.pauses = (0.005, 0.005)
     strategy = strategy_of(scheme, dealt=True if dealt and scheme in OWN_PACE else None)

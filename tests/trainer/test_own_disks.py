@@ -1,4 +1,4 @@
-"""Checkpoints on machines that share no disk, and checkpoints that are moved, copied or written late."""
+"""Checkpoints on nodes that share no disk, and checkpoints that are moved, copied or written late."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run on several machines says about its gain over the fastest one alone."""
+"""What a run on several nodes says about its gain over the fastest one alone."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
         {"machine": 1, "samples": 900, "steps": 72, "waiting": 8} | times | {"seconds_round_trips": 3.6},
     ]
     assert speedup.summary(speedup.metrics_of(sheets)).splitlines() == [
-        "Samples: machine 0 40%, machine 1 60%.",
-        "Time on machine 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
+        "Samples: node 0 40%, node 1 60%.",
+        "Time on node 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
         " 90 round trips at barriers took 3.6 s.",
-        "Speed: 15.0 samples/s, 1.20 times the 12.5 of machine 1 alone (estimated).",
+        "Speed: 15.0 samples/s, 1.20 times the 12.5 of node 1 alone (estimated).",
     ]
 
 
@@ -75,8 +75,8 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
 
     assert fork(become, 2) == [0, 0]
     said = (tmp_path / "said.txt").read_text()
-    assert said.count("Machine 0 alone would be faster") == said.count("period='auto'") == 1
-    assert said.index("alone would be faster") < said.index("Samples: machine 0 50%, machine 1 50%.")
+    assert said.count("Node 0 alone would be faster") == said.count("period='auto'") == 1
+    assert said.index("alone would be faster") < said.index("Samples: node 0 50%, node 1 50%.")
     events = EventAccumulator(str(tmp_path / "lightning_logs" / "version_0")).Reload()
     logged = {tag.removeprefix("gain/"): events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
     assert logged["speedup"] < 1

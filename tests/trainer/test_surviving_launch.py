@@ -238,7 +238,7 @@ for number, strategy in enumerate((
     trainer = pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, logger=False,
         enable_checkpointing=False, enable_progress_bar=False)
     trainer.fit(Linear(), DataLoader(regression(), 4), DataLoader(regression(), 4))
-    sys.stdout.write(f"trained {number} on {trainer.global_rank}\\n")  # in one piece: the other rank writes there too
+    sys.stdout.write(f"trained {number} on {trainer.global_rank}\\n")  # in one chunk: the other rank writes there too
 """
 
 

@@ -1,4 +1,4 @@
-"""The guide's commands for WireGuard, as printed: one reachable machine, and two behind routers."""
+"""The guide's commands for WireGuard, as printed: one reachable node, and two behind routers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A machine's link is down for 30 seconds in the middle of an exchange, and returns with another rate."""
+"""A node's link is down for 30 seconds in the middle of an exchange, and returns with another rate."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from helpers.waiting import LIMIT, until
 pytestmark = [pytest.mark.forks, pytest.mark.long, pytest.mark.faults]
 
 CUT, OUTAGE = 2, 30
-"""The machine, and the seconds."""
+"""The node, and the seconds."""
 
 
 def train_with_outage(folder, strategy, **options):

@@ -27,10 +27,10 @@ needs_shared_memory = pytest.mark.linux
 
 
 class Runtime:
-    """A machine with several GPUs.
+    """A node with several GPUs.
 
     A thread starts with the first GPU. Each call opens a context on the thread's GPU. An error of a call remains until
-    the thread's next kernel. Only ``limit`` pieces of memory can be page-locked.
+    the thread's next kernel. Only ``limit`` chunks of memory can be pinned.
     """
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ def runtime(monkeypatch: pytest.MonkeyPatch) -> Iterator[Runtime]:
     pinned_memory._warn.cache_clear()
     yield made
     gc.collect()
-    assert not made.registered, "memory is still page-locked"
+    assert not made.registered, "memory is still pinned"
 
 
 @needs_shared_memory
@@ -99,7 +99,7 @@ def test_a_refused_page_lock_does_not_fail_the_next_kernel(runtime: Runtime, cap
     runtime.limit = 0
     for slot in range(2):
         LocalBuffer(100, readers=2, gpu=OWN).payload(slot, 100)
-    assert caplog.text.count("Cannot page-lock host memory (error 2)") == 1
+    assert caplog.text.count("Cannot pin host memory (error 2)") == 1
     runtime.launch_kernel()
 
 

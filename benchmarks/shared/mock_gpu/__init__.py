@@ -1,7 +1,7 @@
-"""A stand-in for a GPU, on which the package's code for streams and NCCL runs unchanged.
+"""A mock GPU, on which the package's code for streams and NCCL runs unchanged.
 
 * ``device.cpp`` keeps tensors in host memory, counts their bytes, and refuses to mix devices
-* :mod:`.streams`: streams, events, a clock and counters; :mod:`.memory`: page-locked memory, and the check for races
+* :mod:`.streams`: streams, events, a clock and counters; :mod:`.memory`: pinned memory, and the check for races
 * :mod:`.tracer` follows torch's operations for these; :mod:`.nccl` has NCCL's rules
 
 It cannot show speed, the driver's limits, or whether NCCL connects. It has no convolutions, and autocast does nothing.
@@ -64,9 +64,9 @@ def take_peak() -> int:
     return most
 
 
-def use_pieces_of(numel: int) -> None:
+def use_chunks_of(numel: int) -> None:
     """Shrink the package's buffers of a fixed size, which would hold all of a small model; within :func:`run`."""
-    chunks.DEVICE_PIECE = mean.MESSAGE = compressed_mean.MESSAGE = numel
+    chunks.DEVICE_CHUNK = mean.MESSAGE = compressed_mean.MESSAGE = numel
     host_copies.BUFFER_BYTES = 64 * numel
 
 
@@ -140,7 +140,7 @@ def library() -> Path:
 
 def _compile(target: Path) -> None:
     if COMPILER is None:
-        raise RuntimeError("The stand-in device needs a C++ compiler. Install g++, or name another in CXX.")
+        raise RuntimeError("The mock GPU needs a C++ compiler. Install g++, or name another in CXX.")
     home = Path(torch.__file__).parent
     with tempfile.TemporaryDirectory(dir=target.parent) as folder:
         flags = "-std=c++20", "-shared", "-fPIC", f"-I{home}/include", f"-L{home}/lib", f"-Wl,-rpath,{home}/lib"

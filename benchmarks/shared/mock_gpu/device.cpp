@@ -33,7 +33,7 @@ struct Allocator : c10::Allocator {
   }
   c10::DataPtr allocate(size_t nbytes) override {
     auto* memory = static_cast<char*>(aligned_alloc(HEAD, (nbytes + 2 * HEAD - 1) / HEAD * HEAD));
-    TORCH_CHECK(memory, "the stand-in device cannot allocate ", nbytes, " bytes");
+    TORCH_CHECK(memory, "the mock GPU cannot allocate ", nbytes, " bytes");
     *reinterpret_cast<int64_t*>(memory) = nbytes;
     int64_t now = allocated_bytes += nbytes, peak = peak_bytes;
     while (now > peak && !peak_bytes.compare_exchange_weak(peak, now)) {

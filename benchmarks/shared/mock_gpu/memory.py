@@ -1,10 +1,10 @@
-"""Who uses which memory of the stand-in device, and which page-locked memory. These races are reported:
+"""Who uses which memory of the mock GPU, and which pinned memory. These races are reported:
 
 * two streams use the same memory without an order between them, and one writes
-* the host uses page-locked memory, or unlocks it, before it has waited for a ``non_blocking`` copy
+* the host uses pinned memory, or unlocks it, before it has waited for a ``non_blocking`` copy
 * a stream allocates after memory of its own was freed that another stream may still use
 
-The target of a ``non_blocking`` copy to page-locked memory begins with nonsense until the host has waited. So readers
+The target of a ``non_blocking`` copy to pinned memory begins with nonsense until the host has waited. So readers
 that torch does not see, such as NumPy or another process, get wrong values.
 """
 
@@ -60,7 +60,7 @@ class _Block:
 
 
 _blocks: dict[int, _Block] = {}  # of the device, by storage
-_copies: list[_Access] = []  # of streams to page-locked memory, for which the host has not waited
+_copies: list[_Access] = []  # of streams to pinned memory, for which the host has not waited
 _locked: dict[int, tuple[int, int]] = {}  # by address: the size, and the bytes that it takes
 
 
@@ -106,7 +106,7 @@ def _free(key: int) -> None:
 
 
 def launch(reads: list[Tensor], writes: list[Tensor], on: Stream | None = None) -> list[_Access]:
-    """Note a kernel, or a copy between the device and page-locked memory; return its accesses to the host."""
+    """Note a kernel, or a copy between the device and pinned memory; return its accesses to the host."""
     on, place, of_host = on or current_stream(), where(), []
     with lock:
         on.clock[on.number] += 1
@@ -133,19 +133,19 @@ def used_by_host(tensors: list[Tensor], writes: bool) -> None:
 
 
 def is_locked(address: int) -> bool:
-    """Whether ``address`` is in page-locked memory."""
+    """Whether ``address`` is in pinned memory."""
     return any(begin <= address < begin + size for begin, (size, _) in list(_locked.items()))
 
 
 def locked_bytes() -> int:
-    """Return how much memory this process has page-locked now."""
+    """Return how much memory this process has pinned now."""
     return sum(taken for _, taken in list(_locked.values()))
 
 
 def _lock_pages(address: int, nbytes: int, taken: int) -> int:
     streams.needs_context("page-locking")
     _locked[address] = nbytes, taken
-    counts["all"]["page-locked bytes"] = max(counts["all"]["page-locked bytes"], locked_bytes())
+    counts["all"]["pinned bytes"] = max(counts["all"]["pinned bytes"], locked_bytes())
     return 0
 
 

@@ -1,4 +1,4 @@
-"""The collectives of the stand-in device: gloo's, and NCCL's rules on top of gloo, as its documentation gives them.
+"""The collectives of the mock GPU: gloo's, and NCCL's rules on top of gloo, as its documentation gives them.
 
 * NCCL is the default for the device. A group with no other backend refuses tensors of the CPU.
 * Sends and receives run on a stream of their own. Nothing tells a rank that its partner has left or ended.

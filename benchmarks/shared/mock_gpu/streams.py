@@ -1,4 +1,4 @@
-"""Streams and events of the stand-in device, as in ``torch.cuda``; the counters; and the findings.
+"""Streams and events of the mock GPU, as in ``torch.cuda``; the counters; and the findings.
 
 Operations run at once. A stream has a vector clock, which tells what it has waited for, and a time: see :func:`busy`.
 All threads of a process count as one host: after any of them has waited for a stream, all may use its results.
@@ -28,8 +28,8 @@ QUEUE = 1024
 
 counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
 """Of this process. For the ``training`` thread and for all ``other`` ones: ``kernels``, ``waits``, ``copies``, and
-``pageable`` or ``page-locked`` ``bytes to the host`` or ``to the device``. For ``all``: ``NCCL calls``, and the most
-``page-locked bytes`` at one time."""
+``pageable`` or ``pinned`` ``bytes to the host`` or ``to the device``. For ``all``: ``NCCL calls``, and the most
+``pinned bytes`` at one time."""
 
 Clock = dict[int, int]
 
@@ -76,7 +76,7 @@ def where() -> str:
         if (module := frame.f_globals.get("__name__", "")).startswith("lightning_gossip."):
             lines.append(f"{module.removeprefix('lightning_gossip.').replace('.', '/')}.py:{frame.f_lineno}")
         frame = frame.f_back
-    return " < ".join(lines) or "the program"
+    return " < ".join(lines) or "the script"
 
 
 def busy(seconds: float, kernels: int = 1) -> None:

@@ -28,7 +28,7 @@ _NO_DATA = {aten.set_, aten.is_set_to, aten._unsafe_view, aten._has_compatible_s
 
 
 def is_there(value: Any) -> bool:
-    """Whether ``value`` is a tensor of the stand-in."""
+    """Whether ``value`` is a tensor of the mock GPU."""
     return isinstance(value, Tensor) and value.device.type == NAME
 
 
@@ -76,7 +76,7 @@ class Tracer(TorchDispatchMode):
         if not changed:  # the allocating stream may still use new memory
             writes += _tensors(result if isinstance(result, tuple) else [result])
         if any(map(is_there, reads + writes)):
-            if named.get("generator") is not None:  # the stand-in has none of its own
+            if named.get("generator") is not None:  # the mock GPU has none of its own
                 raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
             launch(list(filter(is_there, reads)), list(filter(is_there, writes)))
             count("kernels", kind not in _NO_KERNEL and kind is not aten._local_scalar_dense)

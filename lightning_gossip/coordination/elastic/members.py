@@ -93,7 +93,7 @@ at a barrier, before its result       the barrier continues without it: the resu
 at a barrier, after its result        the result may name it: the next collective fails, and is repeated
 within a collective                   all end it, vote, and repeat it from unchanged inputs unless it succeeded on all
                                       remaining ranks
-while it saves                        its replica file is not used: the remaining ranks repeat the save
+while it saves                        its replica file is not used: the remaining ranks repeat the checkpoint
 ====================================  =================================================================================
 
 **Replicas of several ranks** (``replica_size``) are members as a whole: an entry about one rank is about all ranks of

@@ -6,9 +6,9 @@ when the lock is open. So a snapshot is taken in one of two ways, by any thread:
 ===========================  ==========================================================================================
 snapshot                     order on the device
 ===========================  ==========================================================================================
-for this rank's exchange     packed on the training's stream, and so between two updates; then it travels as in
+for this rank's exchange     packed on the training stream, and so between two updates; then it travels as in
                              synchronous gossip (:mod:`~lightning_gossip.replica.snapshots.staging`)
-others, of which there may   copied to the host on another stream, after the training's work so far; the lock stays open
+others, of which there may   copied to the host on another stream, after the training work so far; the lock stays open
 be several at a time         until the copy is complete
 ===========================  ==========================================================================================
 """

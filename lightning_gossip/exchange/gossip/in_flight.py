@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.anchor import Anchor
-from lightning_gossip.replica.snapshots.chunks import HOST, piece_size
+from lightning_gossip.replica.snapshots.chunks import HOST, chunk_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
@@ -86,5 +86,5 @@ class InFlight:
 def new_scratch(dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a buffer of a fixed size for the differences in :meth:`InFlight.mix`."""
     # a GPU is waited for once for each buffer full, and mixing holds few others
-    size = mixing.CHUNK if device == HOST else 3 * piece_size(device)
+    size = mixing.CHUNK if device == HOST else 3 * chunk_size(device)
     return torch.empty(size, dtype=dtype, device=device)

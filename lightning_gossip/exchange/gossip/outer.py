@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.outer_state import OuterState
-from lightning_gossip.replica.snapshots.chunks import HOST, Pieces, batches, piece_size, ranges
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chunk_size, ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.trained import Trained
@@ -47,7 +47,7 @@ class OuterGossip:
         """Make the outer step, and write its result to ``snapshot``, rounded to the wire dtype.
 
         Args:
-            step: current step of the training.
+            step: current step of the run.
             parameters: exchanged parameters θ(t), by name.
             snapshot: buffer that partners receive.
             anchor: see :meth:`FlatBuffer.pack`.
@@ -59,10 +59,10 @@ class OuterGossip:
         others = self._trained.without_optimizer(parameters)
         device, proposals = next((p.device for p in parameters.values()), HOST), exact.views
         with overlapped():
-            for batch in batches(proposals, piece_size(device)):
-                with Pieces(device) as pieces:
-                    own = pieces.read_all(parameters, batch), pieces.changed_all(proposals, batch, reads=False)
-                    state = self.state.changed(pieces, batch)
+            for batch in batches(proposals, chunk_size(device)):
+                with Chunks(device) as chunks:
+                    own = chunks.read_all(parameters, batch), chunks.changed_all(proposals, batch, reads=False)
+                    state = self.state.changed(chunks, batch)
                     for (name, _), theta, y, start, velocity in zip(batch, *own, *state, strict=True):
                         if name in others:
                             y.copy_(theta)
@@ -100,16 +100,16 @@ class OuterGossip:
         replaced = self.state.new_among(parameters)  # since the snapshot
 
         def move(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
-            """Apply the outer step to a piece, and then the mixing if that is finite; None leaves either out."""
-            with Pieces(parameters[name].device) as pieces:
-                theta = pieces.changed(parameters[name], where)
-                [start], [velocity] = self.state.changed(pieces, [(name, where)])
+            """Apply the outer step to a chunk, and then the mixing if that is finite; None leaves either out."""
+            with Chunks(parameters[name].device) as chunks:
+                theta = chunks.changed(parameters[name], where)
+                [start], [velocity] = self.state.changed(chunks, [(name, where)])
                 if proposals is not None:
                     theta.add_(start)
-                    start.copy_(pieces.read(proposals[name], where))
+                    start.copy_(chunks.read(proposals[name], where))
                 if weight is None:
                     return False
-                mine, *theirs = (pieces.read(views[name], where) for views in snapshots)
+                mine, *theirs = (chunks.read(views[name], where) for views in snapshots)
                 mixing = sum_of_differences(mine, theirs, torch.empty_like(start)).mul_(weight)
                 if finite := is_finite(mixing):
                     self.state.step.absorb(mixing, theta, start, None if name in others else velocity)
@@ -121,7 +121,7 @@ class OuterGossip:
             if name not in replaced
             for where in ranges(view.numel(), parameters[name].device)
         ]
-        mixed = 0  # pieces before the first one that is not finite
+        mixed = 0  # chunks before the first one that is not finite
         with overlapped():
             for number, place in enumerate(places):
                 mixed += move(*place, proposed, -weight if received and mixed == number else None)

@@ -1,4 +1,4 @@
-"""Rounds by the clock, ``period="auto"``: replicas train at their own pace, and no step waits for another replica.
+"""The adaptive sync interval, ``period="auto"``: replicas train at their own pace, and no step waits.
 
 1. When a round is due (:mod:`~lightning_gossip.rules.sync_interval`), a replica takes its pseudo-gradient, reports its
 samples
@@ -15,10 +15,10 @@ With ``wire_dtype="auto"`` the same holds for the code.
 A round that has not reached 2 at a barrier is cancelled: nothing has changed, and it is due again.
 
 Before a validation, the mean of the replicas has to cross the link anyway. Without an outer step it does so as a round
-*at rest*, from which all replicas continue. Then the consensus model costs nothing, and a checkpoint has it once.
-A round that would be due shortly before it, or before the end of the training, is left out.
-Signs leave a rest in the replicas, so there is no round at rest: the consensus model travels in the same code.
-The final one replaces the replicas with their residuals, so it takes the most precise code that the run has time for.
+as a *blocking sync*, from which all replicas continue. Then the consensus model costs nothing, and a checkpoint has it
+once. A round that would be due shortly before it, or before the end of the run, is left out. Signs leave a residual in
+the replicas, so there is no blocking sync: the consensus model travels in the same code. The final one replaces the
+replicas with their residuals, so it takes the most precise code that the run has time for.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from lightning_gossip.transport.interface import Blame
 log = logging.getLogger(__name__)
 
 
-class ClockRounds(Rounds):
+class AdaptiveRounds(Rounds):
     """Rounds of one rank that follow the clock.
 
     Args:
@@ -125,7 +125,7 @@ class ClockRounds(Rounds):
     def pause(self) -> None:
         """Wait until the other ranks can see whether this one has posted; :meth:`resume` completes the round.
 
-        To cancel it here would prevent all rounds of a training that has a barrier in every step.
+        To cancel it here would prevent all rounds of a run that has a barrier in every step.
         """
         if self._posted:
             self._wait(self._posted[0].looked)
@@ -147,13 +147,13 @@ class ClockRounds(Rounds):
 
     @override
     def expect_rest(self, batches: float) -> None:
-        self._timer.to_rest = batches
+        self._timer.to_blocking_sync = batches
 
     @override
-    def post_at_rest(self) -> None:
+    def post_blocking_sync(self) -> None:
         codec = codec_at(self._timer.request) if self._timer.request else codec_for(self.wire_dtype)
         if (tensors := self._tracked_parameters()) and not aggregation_for(codec).keeps_residual:
-            self._arrive(tensors, at_rest=not (self._timer.request is None and self._timer.code))
+            self._arrive(tensors, is_blocking=not (self._timer.request is None and self._timer.code))
 
     @override
     def expect_adoption(self) -> None:
@@ -250,21 +250,21 @@ class ClockRounds(Rounds):
             self._timer = Timer(self.world_size, votes=self._timer.votes)
         return tensors
 
-    def _arrive(self, tensors: dict[str, Tensor], at_rest: bool = False) -> None:
-        """Post a round. Parameters that were added to the training get common global values in one of their own."""
+    def _arrive(self, tensors: dict[str, Tensor], is_blocking: bool = False) -> None:
+        """Post a round. Parameters that were added to the run get common global values in one of their own."""
         watch = Stopwatch(next(iter(tensors.values())).device)
         new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
-        first, end = WHOLE if at_rest or new else self._timer.next_range()
+        first, end = WHOLE if is_blocking or new else self._timer.next_range()
         rows = None if (first, end) == WHOLE else rows_of(shapes, first, end, PARTS)
         if not rows:  # also if one row is longer than the range
             (first, end), rows = WHOLE, None
-        code = 0 if at_rest or new else self._timer.code
+        code = 0 if is_blocking or new else self._timer.code
         samples, self._scale = max(self._unsent[first:end]), PARTS / (end - first)
         self._buffers = {part: kept for part, kept in self._buffers.items() if not part}  # others are from a resume
         round_ = None if new else self._prepare(0, tensors, weight_of(samples), rows, code)
         if round_ is not None:
-            round_.at_rest = at_rest
+            round_.is_blocking = is_blocking
         content = zlib.crc32(repr((list(tensors), list(new), round_ and sorted(round_.averaged))).encode())
         report = self._timer.report() | {"samples": samples, "at": self.step, "content": content}
         report |= {"range": [first, end], "code": code, "round_trip": self._rendezvous.round_trip}
@@ -286,7 +286,7 @@ class ClockRounds(Rounds):
             self._new.make_common(new, step, number, members)
         else:
             round_.step = step
-            # the weights are all 0 if the only ranks that had trained were lost before a round at rest
+            # the weights are all 0 if the only ranks that had trained were lost before a blocking sync
             weights = [weight_of(report["samples"]) for report in reports.values()]
             round_.scale = len(reports) / (total := sum(weights) or 1)
             round_.weights = [weight / total for weight in weights]

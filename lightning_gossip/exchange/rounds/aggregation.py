@@ -17,7 +17,7 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.generators import Key, encoding
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Pieces, beside_training, empty_bytes
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.flat import FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import Segment
@@ -66,10 +66,10 @@ class ReducedMean(Aggregation):
     def encode(self, round_: Round, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
         buffers, weight = round_.buffers, round_.weight
         kept = None if buffers.rounded is buffers.pseudo_gradient else buffers.pseudo_gradient.views
-        for batch, sent in buffers.rounded.pieces(buffers.device, fills=True):
-            with Pieces(buffers.device) as pieces:
-                starts, thetas = pieces.read_all(global_parameters, batch), pieces.read_all(parameters, batch)
-                changes = sent if kept is None else pieces.changed_all(kept, batch, reads=False)
+        for batch, sent in buffers.rounded.chunks(buffers.device, fills=True):
+            with Chunks(buffers.device) as chunks:
+                starts, thetas = chunks.read_all(global_parameters, batch), chunks.read_all(parameters, batch)
+                changes = sent if kept is None else chunks.changed_all(kept, batch, reads=False)
                 for start, theta, change, place in zip(starts, thetas, changes, sent, strict=True):
                     torch.sub(start.to(theta.dtype), theta, out=change)
                     if weight is not None:
@@ -112,9 +112,9 @@ class GatheredSum(Aggregation):
     @torch.no_grad()
     @overlapped()
     def encode(self, round_: Round, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
-        pieces = Pieces(round_.buffers.device)
-        for batch, sent in round_.buffers.rounded.pieces(pieces.device, fills=True):
-            _subtract(pieces.read_all(global_parameters, batch), pieces.read_all(parameters, batch), sent)
+        chunks = Chunks(round_.buffers.device)
+        for batch, sent in round_.buffers.rounded.chunks(chunks.device, fills=True):
+            _subtract(chunks.read_all(global_parameters, batch), chunks.read_all(parameters, batch), sent)
 
     @override
     def collective(self, round_: Round) -> tuple[Tensor, None]:
@@ -143,14 +143,14 @@ class GatheredSum(Aggregation):
                     add(payload, -weight)
                 self._move_global(round_, state, batch, totals)
                 add(payloads[own], 1.0)
-                with Pieces(buffers.device) as pieces:
-                    torch._foreach_copy_(pieces.changed_all(moves, batch, reads=False), totals)
+                with Chunks(buffers.device) as chunks:
+                    torch._foreach_copy_(chunks.changed_all(moves, batch, reads=False), totals)
 
     def _move_global(self, round_: Round, state: OuterState, batch: Batch, totals: list[Tensor]) -> None:
         """Make the outer step on one chunk; ``totals`` hold −Δ before, and a' − a afterwards."""
         outer = state.step.at(round_.step)
-        with Pieces(round_.buffers.device) as pieces:
-            starts, velocities = state.changed(pieces, batch)
+        with Chunks(round_.buffers.device) as chunks:
+            starts, velocities = state.changed(chunks, batch)
             if state.step.is_plain:
                 torch._foreach_add_(starts, totals)
                 return

@@ -1,4 +1,4 @@
-"""When the next round by the clock is due, and what it carries, from the times that all replicas have reported."""
+"""When the next adaptive round is due, and what it carries, from the times that all replicas have reported."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class Timer:
         transfer, own: duration of a transfer lately, and of this replica's own work for the last round, both scaled
             to the whole model. After signs, ``transfer`` is what 4 bits would take.
         elements: number of elements that may be divided into parts.
-        to_rest: number of batches until a round at rest is expected. It may be set at any time; the countdown samples
-            it once in each step.
+        to_blocking_sync: number of batches until a blocking sync is expected. It may be set at any time; the countdown
+            samples it once in each step.
         request: the code that suits this replica's last transfers; None before the first, or if the code is fixed.
             One from a checkpoint serves for the consensus model only: the link may be another one by now.
     """
@@ -41,8 +41,8 @@ class Timer:
         self._bit_seconds: deque[float] = deque(maxlen=3)  # of the last transfers
         self.steps = self.elements = 0
         self.transfer = self.own = self._least_own = 0.0
-        self.to_rest = math.inf
-        self._countdown: deque[float] = deque(maxlen=LEAST_STEPS)  # `to_rest` at the last steps
+        self.to_blocking_sync = math.inf
+        self._countdown: deque[float] = deque(maxlen=LEAST_STEPS)  # `to_blocking_sync` at the last steps
         self._durations: deque[float] = deque(maxlen=LEAST_STEPS)
         self._transfers: deque[float] = deque(maxlen=3)
         self._began: float | None = None  # of the last step
@@ -56,11 +56,11 @@ class Timer:
         idle = 0.0 if self._interrupted is None else now - self._interrupted
         if self._began is not None:
             self._durations.append(max(0.0, now - self._began - idle - own))
-        self._met += min(idle, max(0.0, now - self._met))  # a round at rest begins within the pause
+        self._met += min(idle, max(0.0, now - self._met))  # a blocking sync begins within the pause
         self._began, self._interrupted = now, None
-        if self._countdown and not self.to_rest <= self._countdown[-1] < math.inf:
+        if self._countdown and not self.to_blocking_sync <= self._countdown[-1] < math.inf:
             self._countdown.clear()
-        self._countdown.append(self.to_rest)
+        self._countdown.append(self.to_blocking_sync)
 
     def note_transfer(self, seconds: float, scale: float = 1.0) -> None:
         """Note the duration of a transfer, of which the model has ``scale``. A single slow one soon counts no more."""
@@ -165,7 +165,7 @@ class Timer:
         return now + step > self._met + rule.seconds_between_rounds(steps, transfer, own, parts)
 
     def _rests_within(self, seconds: float, step: float) -> bool:
-        """Whether a round at rest comes this soon, if batches are trained as fast as in the last steps."""
+        """Whether a blocking sync comes this soon, if batches are trained as fast as in the last steps."""
         if len(self._countdown) < 2:
             return False
         per_step = (self._countdown[0] - self._countdown[-1]) / (len(self._countdown) - 1)

@@ -1,4 +1,4 @@
-"""Layers, optimizers and distributed parameters that need all their ranks to train one model."""
+"""Raises errors for layers, optimizers and distributed parameters that need all ranks to train one model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mean of the replicas from rounded differences to a reference c, which all ranks have: c + Σ w_i round(θ_i − c).
+"""The consensus model with compression: c + Σ w_i quantize(θ_i − c), for reference weights c that all ranks have.
 
 Two ranks send each other their differences. Of more ranks, each sums one part and sends the rounded sum to all, so that
 the bytes of a rank do not grow with their number; signs go from each to all. All ranks compute the result from the

@@ -15,7 +15,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Pieces, beside_training, piece_size
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, chunk_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
 from lightning_gossip.replica.tensors import wide
@@ -38,13 +38,13 @@ class EncodedSegment(Segment):
         # the CPU encodes only if both are on the host
         device = tensors[self.names[0]].device if payload.device == HOST else payload.device
         for chunk, (values, scratch) in self._with_buffers(2, device):
-            sources = Pieces(device).read_all(tensors, chunk.batch)
+            sources = Chunks(device).read_all(tensors, chunk.batch)
             if not anchor and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
                 values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
             else:
                 torch._foreach_copy_(places := chunk.to_fill(values), sources)
                 if anchor:
-                    torch._foreach_sub_(places, Pieces(device).read_all(anchor, chunk.batch))
+                    torch._foreach_sub_(places, Chunks(device).read_all(anchor, chunk.batch))
             self._encode(values, payload, chunk.where, scratch)
 
     @override
@@ -63,7 +63,7 @@ class EncodedSegment(Segment):
     @override
     def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
         def add(where: slice, total: Tensor, scratch: Tensor, payload: Tensor, weight: float) -> None:
-            self.codec.add_to(total, Pieces(device).read(payload, where).view(len(total), -1), weight, scratch)
+            self.codec.add_to(total, Chunks(device).read(payload, where).view(len(total), -1), weight, scratch)
 
         for chunk, (total, scratch) in self._with_buffers(2, device):
             yield chunk.batch, chunk.views(total.zero_()), partial(add, chunk.where, total, scratch)
@@ -86,8 +86,8 @@ class EncodedSegment(Segment):
                         torch.sub(mine, other, out=moves)
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
-                with Pieces(device) as pieces:
-                    torch._foreach_add_(pieces.changed_all(tensors, chunk.batch), chunk.views(moves), alpha=-weight)
+                with Chunks(device) as chunks:
+                    torch._foreach_add_(chunks.changed_all(tensors, chunk.batch), chunk.views(moves), alpha=-weight)
         return True
 
     @override
@@ -106,14 +106,14 @@ class EncodedSegment(Segment):
                 self._encode(total.div_(len(terms)), out, where, values)
 
     def _encode(self, values: Tensor, payload: Tensor, where: slice, scratch: Tensor) -> None:
-        with Pieces(values.device) as pieces:
-            self.codec.encode_into(values, pieces.overwritten(payload, where).view(len(values), -1), scratch)
+        with Chunks(values.device) as chunks:
+            self.codec.encode_into(values, chunks.overwritten(payload, where).view(len(values), -1), scratch)
 
     def _decode(self, payload: Tensor, where: slice, values: Tensor) -> None:
-        self.codec.decode_into(Pieces(values.device).read(payload, where).view(len(values), -1), values)
+        self.codec.decode_into(Chunks(values.device).read(payload, where).view(len(values), -1), values)
 
     def _frames_at_once(self, device: torch.device) -> int:
-        return max(1, piece_size(device) // self.codec.frame_size)
+        return max(1, chunk_size(device) // self.codec.frame_size)
 
     def _buffers(self, count: int, frames: int, device: torch.device) -> Tensor:
         return torch.empty(count, frames, self.codec.frame_size, dtype=wide(self.dtype), device=device)

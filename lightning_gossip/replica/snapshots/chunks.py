@@ -1,14 +1,14 @@
-"""Arithmetic on the parameters' device with tensors in host memory, one piece at a time.
+"""Arithmetic on the parameters' device with tensors in host memory, one chunk at a time.
 
 A replica may fill its device, so other copies of the model stay on the host. One core of the host would need seconds to
-compute with them, so pieces of a fixed size are brought to the device, and results are written back::
+compute with them, so chunks of a fixed size are brought to the device, and results are written back::
 
     with overlapped():
-        for batch in batches(parameters, piece_size(device)):
-            with Pieces(device) as pieces:
-                torch._foreach_add_(pieces.changed_all(on_host, batch), pieces.read_all(parameters, batch))
+        for batch in batches(parameters, chunk_size(device)):
+            with Chunks(device) as chunks:
+                torch._foreach_add_(chunks.changed_all(on_host, batch), chunks.read_all(parameters, batch))
 
-The CPU takes the same path. There a piece is a view, and small enough to stay in the cache.
+The CPU takes the same path. There a chunk is a view, and small enough to stay in the cache.
 """
 
 from __future__ import annotations
@@ -28,33 +28,33 @@ from lightning_gossip.transport.gpu import selected
 
 Tensors = Mapping[Any, Tensor] | Sequence[Tensor]
 Batch = Sequence[tuple[Any, slice]]
-"""Pieces that are copied together, each as the name or index of a tensor and a range of its elements."""
+"""Chunks that are copied together, each as the name or index of a tensor and a range of its elements."""
 
 HOST = torch.device("cpu")
 
-CPU_PIECE = 2**19
-"""Number of elements of a piece on the CPU. Smaller ones cost more in calls than they save in the cache."""
+CPU_CHUNK = 2**19
+"""Number of elements of a chunk on the CPU. Smaller ones cost more in calls than they save in the cache."""
 
-DEVICE_PIECE = 2**20
-"""Number of elements of a piece off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
+DEVICE_CHUNK = 2**20
+"""Number of elements of a chunk off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
 
 _ALIGNMENT = 2**21  # bytes of a huge page; the memory before the first one is never touched
 _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
 
-def piece_size(device: torch.device) -> int:
+def chunk_size(device: torch.device) -> int:
     """Return the number of elements that ``device`` processes at a time."""
-    return CPU_PIECE if device.type == "cpu" else DEVICE_PIECE
+    return CPU_CHUNK if device.type == "cpu" else DEVICE_CHUNK
 
 
 def ranges(numel: int, device: torch.device) -> list[slice]:
-    """Divide ``numel`` elements into the pieces that ``device`` processes at a time."""
-    size = piece_size(device)
+    """Divide ``numel`` elements into the chunks that ``device`` processes at a time."""
+    size = chunk_size(device)
     return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
 def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
-    """Yield the pieces of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
+    """Yield the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
     batch, size = list[tuple[str, slice]](), 0
     for name, tensor in tensors.items():
         for start in range(0, tensor.numel(), most):
@@ -68,21 +68,21 @@ def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
         yield batch
 
 
-class Pieces:
-    """Brings pieces of tensors to a device. As a context, it writes the changed ones back at its end.
+class Chunks:
+    """Brings chunks of tensors to a device. As a context, it writes the changed ones back at its end.
 
-    A piece is a range of a tensor's elements in row-major order, 1-D. The tensor may be on any device, and need not be
+    A chunk is a range of a tensor's elements in row-major order, 1-D. The tensor may be on any device, and need not be
     contiguous. Copies are complete when a call returns, except within :func:`~.host_copies.overlapped`.
 
     Args:
-        device: on which the pieces are needed.
+        device: on which the chunks are needed.
     """
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._writes: list[Callable[[], object]] = []
 
-    def __enter__(self) -> Pieces:
+    def __enter__(self) -> Chunks:
         return self
 
     def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
@@ -90,11 +90,11 @@ class Pieces:
             self._writes.pop()()
 
     def read(self, tensor: Tensor, where: slice) -> Tensor:
-        """Return a piece that the caller does not change."""
+        """Return a chunk that the caller does not change."""
         return self.read_all([tensor], [(0, where)])[0]
 
     def changed(self, tensor: Tensor, where: slice) -> Tensor:
-        """Return a piece that the caller changes in place; within one context, once for each tensor."""
+        """Return a chunk that the caller changes in place; within one context, once for each tensor."""
         return self.changed_all([tensor], [(0, where)])[0]
 
     def overwritten(self, tensor: Tensor, where: slice) -> Tensor:
@@ -102,24 +102,24 @@ class Pieces:
         return self.changed_all([tensor], [(0, where)], reads=False)[0]
 
     def read_all(self, tensors: Tensors, batch: Batch) -> list[Tensor]:
-        """As :meth:`read`, for all pieces of a batch."""
+        """As :meth:`read`, for all chunks of a batch."""
         return list(to_device([self._flat(tensors[key], where, False) for key, where in batch], self.device))
 
     def changed_all(self, tensors: Tensors, batch: Batch, reads: bool = True) -> list[Tensor]:
-        """As :meth:`changed` for all pieces of a batch; as :meth:`overwritten` without ``reads``."""
-        pieces = [self._flat(tensors[key], where, True) for key, where in batch]
-        if all(piece.device == self.device for piece in pieces):
-            return pieces
-        copies = to_device(pieces, self.device) if reads else [torch.empty_like(p, device=self.device) for p in pieces]
-        self._writes.append(partial(write_back, pieces, copies))
+        """As :meth:`changed` for all chunks of a batch; as :meth:`overwritten` without ``reads``."""
+        chunks = [self._flat(tensors[key], where, True) for key, where in batch]
+        if all(chunk.device == self.device for chunk in chunks):
+            return chunks
+        copies = to_device(chunks, self.device) if reads else [torch.empty_like(p, device=self.device) for p in chunks]
+        self._writes.append(partial(write_back, chunks, copies))
         return list(copies)
 
     def _flat(self, tensor: Tensor, where: slice, is_written: bool) -> Tensor:
-        """Return a piece on the tensor's own device."""
+        """Return a chunk on the tensor's own device."""
         if not tensor.is_contiguous():
             rows, where = _rows(tensor, where)
             tensor = rows.contiguous()
-            if is_written:  # on the host, the piece may still be arriving
+            if is_written:  # on the host, the chunk may still be arriving
                 self._writes.append(
                     partial(to_host, tensor, rows.copy_) if rows.is_cpu else partial(rows.copy_, tensor)
                 )
@@ -128,7 +128,7 @@ class Pieces:
 
 @torch.no_grad()
 def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
-    """Write to ``targets`` the sources with their names and shapes; between the host and a device, in pieces."""
+    """Write to ``targets`` the sources with their names and shapes; between the host and a device, in chunks."""
     devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
     # in torch 2.9 and 2.10, CUDA writes mixed targets wrongly: https://github.com/pytorch/pytorch/issues/173383
     by_dtype: dict[torch.dtype, dict[str, Tensor]] = {}
@@ -138,9 +138,9 @@ def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> No
         if len(devices) == 1:
             torch._foreach_copy_(list(alike.values()), [sources[name] for name in alike])
             continue
-        for batch in batches(alike, DEVICE_PIECE):
-            with Pieces(next(device for device in devices if device != HOST)) as pieces:
-                torch._foreach_copy_(pieces.changed_all(alike, batch, reads=False), pieces.read_all(sources, batch))
+        for batch in batches(alike, DEVICE_CHUNK):
+            with Chunks(next(device for device in devices if device != HOST)) as chunks:
+                torch._foreach_copy_(chunks.changed_all(alike, batch, reads=False), chunks.read_all(sources, batch))
 
 
 def copy_one(target: Tensor, source: Tensor) -> Tensor:
@@ -158,7 +158,7 @@ def _rows(tensor: Tensor, where: slice) -> tuple[Tensor, slice]:
 
 @contextmanager
 def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
-    """Return the context in which a helper thread computes with pieces, without waiting for the training's kernels.
+    """Return the context in which a helper thread computes with chunks, without waiting for the training kernels.
 
     It does wait for what the stream ``after`` was given so far.
     """

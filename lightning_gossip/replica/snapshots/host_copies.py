@@ -1,10 +1,10 @@
 """Copies between the host and a device, for which the host seldom waits.
 
 A copy from or to ordinary memory blocks the host until the device has done all earlier work. Within :func:`overlapped`,
-values pass through two page-locked buffers instead. The host fills or empties one while the device copies and computes
-with the other, and waits only when it changes them. Memory that is page-locked itself is copied directly.
+values pass through two pinned buffers instead. The host fills or empties one while the device copies and computes
+with the other, and waits only when it changes them. Memory that is pinned itself is copied directly.
 
-Copies run on the current stream. On one of their own, they would keep a buffer's worth of pieces on the device.
+Copies run on the current stream. On one of their own, they would keep a buffer's worth of chunks on the device.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from torch import Tensor
 from lightning_gossip.transport.gpu import selected
 
 BUFFER_BYTES = 2**26
-"""Size of a page-locked buffer; a power of two, to which torch would round it."""
+"""Size of a pinned buffer; a power of two, to which torch would round it."""
 
 
 class _Buffers:
-    """Two page-locked buffers, which one thread fills in turn; each is created at its first use."""
+    """Two pinned buffers, which one thread fills in turn; each is created at its first use."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -109,16 +109,16 @@ def _buffers_for(device: torch.device) -> _Buffers | None:
     return _thread.buffers[device]
 
 
-def to_device(pieces: Sequence[Tensor], device: torch.device) -> Sequence[Tensor]:
-    """Return ``pieces`` (1-D) on ``device``; those of the host share one copy if they can."""
-    buffers = _buffers_for(device) if any(piece.device != device for piece in pieces) else None
-    if buffers is None or not pieces[0].is_cpu or pieces[0].is_pinned():
-        return [piece.to(device, non_blocking=buffers is not None) for piece in pieces]
-    if not _are_alike(pieces):
-        return [to_device([piece], device)[0] for piece in pieces]
-    sizes = list(map(len, pieces))
-    place = buffers.take(sum(sizes), pieces[0].dtype)
-    torch._foreach_copy_(place.split(sizes), [piece.detach() for piece in pieces])
+def to_device(chunks: Sequence[Tensor], device: torch.device) -> Sequence[Tensor]:
+    """Return ``chunks`` (1-D) on ``device``; those of the host share one copy if they can."""
+    buffers = _buffers_for(device) if any(chunk.device != device for chunk in chunks) else None
+    if buffers is None or not chunks[0].is_cpu or chunks[0].is_pinned():
+        return [chunk.to(device, non_blocking=buffers is not None) for chunk in chunks]
+    if not _are_alike(chunks):
+        return [to_device([chunk], device)[0] for chunk in chunks]
+    sizes = list(map(len, chunks))
+    place = buffers.take(sum(sizes), chunks[0].dtype)
+    torch._foreach_copy_(place.split(sizes), [chunk.detach() for chunk in chunks])
     return place.to(device, non_blocking=True).split(sizes)
 
 
@@ -145,5 +145,5 @@ def to_host(value: Tensor, use: Callable[[Tensor], object]) -> None:
     use(value.cpu())
 
 
-def _are_alike(pieces: Sequence[Tensor]) -> bool:
-    return len({(piece.dtype, piece.device) for piece in pieces}) == 1
+def _are_alike(chunks: Sequence[Tensor]) -> bool:
+    return len({(chunk.dtype, chunk.device) for chunk in chunks}) == 1

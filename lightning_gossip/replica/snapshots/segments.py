@@ -14,7 +14,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import Batch, Pieces, batches, copy_all, piece_size
+from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, copy_all
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
 
@@ -68,7 +68,7 @@ class Segment(ABC):
     def chunks(
         self, payload: Tensor, views: Named, device: torch.device, fills: bool
     ) -> Iterator[tuple[Batch, list[Tensor]]]:
-        """Yield the values on ``device`` in chunks; see :meth:`~.flat.FlatBuffer.pieces`."""
+        """Yield the values on ``device`` in chunks; see :meth:`~.flat.FlatBuffer.chunks`."""
 
     @abstractmethod
     def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
@@ -107,17 +107,17 @@ class PlainSegment(Segment):
     def chunks(
         self, payload: Tensor, views: Named, device: torch.device, fills: bool
     ) -> Iterator[tuple[Batch, list[Tensor]]]:
-        for batch in batches(views, piece_size(device)):
-            with Pieces(device) as pieces:
-                yield batch, pieces.changed_all(views, batch, reads=False) if fills else pieces.read_all(views, batch)
+        for batch in batches(views, chunk_size(device)):
+            with Chunks(device) as chunks:
+                yield batch, chunks.changed_all(views, batch, reads=False) if fills else chunks.read_all(views, batch)
 
     @override
     def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
         def add(payload: Tensor, weight: float) -> None:
-            total.add_(Pieces(device).read(payload, elements).to(total.dtype) * weight)
+            total.add_(Chunks(device).read(payload, elements).to(total.dtype) * weight)
 
         elements = slice(0, 0)
-        for batch in batches(self.views(torch.empty(self.numel, device="meta")), piece_size(device)):
+        for batch in batches(self.views(torch.empty(self.numel, device="meta")), chunk_size(device)):
             sizes = [where.stop - where.start for _, where in batch]
             elements = slice(elements.stop, elements.stop + sum(sizes))
             total = torch.zeros(sum(sizes), dtype=wide(self.dtype), device=device)

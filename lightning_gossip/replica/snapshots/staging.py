@@ -10,7 +10,7 @@ training thread    waits only for links, in ``end_step()``, never for a stream
 =================  ===========================================================================================
 
 Received payloads stay on the host. The sum needs no more memory than the snapshot only if nothing is rounded. Without
-it, the training thread brings the payloads to the GPU in pieces while it mixes.
+it, the training thread brings the payloads to the GPU in chunks while it mixes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import Pieces, ranges
+from lightning_gossip.replica.snapshots.chunks import Chunks, ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 from lightning_gossip.rules.mixing import sum_of_differences
@@ -64,7 +64,7 @@ class Staging:
 
         Args:
             snapshot: on the device.
-            buffer: 1-D, uint8, page-locked.
+            buffer: 1-D, uint8, pinned.
             summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """
         # blocking: a waiting thread sleeps instead of occupying a core
@@ -84,7 +84,7 @@ class Staging:
         with selected(self.device), self._streams.stream(self._stream), overlapped():
             for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
                 for where in ranges(own.numel(), device):
-                    theirs = (Pieces(device).read(other, where) for other in others)
+                    theirs = (Chunks(device).read(other, where) for other in others)
                     own[where] = sum_of_differences(own[where], theirs, torch.empty_like(own[where]))
                     to_host(own[where].isfinite().all(), lambda found: finite.append(bool(found)))
         return all(finite)

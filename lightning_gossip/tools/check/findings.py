@@ -16,8 +16,8 @@ _MEMORY = 1.0
 
 
 @dataclass(frozen=True)
-class Machine:
-    """What a machine says about itself.
+class NodeInfo:
+    """What a node says about itself.
 
     Attributes:
         name: of the host.
@@ -42,7 +42,7 @@ class Machine:
 
 @dataclass
 class Route:
-    """The way from one machine to another.
+    """The way from one node to another.
 
     Attributes:
         error: why there is no connection; empty if there is one.
@@ -61,19 +61,19 @@ class Route:
 
 @dataclass(frozen=True)
 class Findings:
-    """All results, the same on every machine that took part.
+    """All results, the same on every node that took part.
 
     Attributes:
-        nodes: number of machines that were expected.
+        nodes: number of nodes that were expected.
         main, port: where the store listens.
-        machines: by node rank.
+        infos: by node rank.
         routes: by the node ranks of source and target.
     """
 
     nodes: int
     main: str
     port: int
-    machines: dict[int, Machine]
+    infos: dict[int, NodeInfo]
     routes: dict[tuple[int, int], Route]
 
     def problems(self) -> list[str]:
@@ -81,7 +81,7 @@ class Findings:
         return [*self._missing(), *self._unreachable(), *self._stalled(), *self._versions(), *self._resources()]
 
     def _missing(self) -> Iterator[str]:
-        if not (missing := [node for node in range(self.nodes) if node not in self.machines]):
+        if not (missing := [node for node in range(self.nodes) if node not in self.infos]):
             return
         remedy = f"Read the check's output there, and open TCP port {self.port} on node 0."
         if is_loopback(self.main):
@@ -92,14 +92,14 @@ class Findings:
         yield f"{_nodes(missing)} did not reach the store at {self.main}:{self.port}. {remedy}"
 
     def _unreachable(self) -> Iterator[str]:
-        for node, machine in self.machines.items():
+        for node, info in self.infos.items():
             errors = {source: route.error for (source, to), route in self.routes.items() if to == node and route.error}
             if not errors:
                 continue
-            text = f"{_nodes(list(errors))} cannot connect to node {node} at {machine.address}:{machine.port}"
+            text = f"{_nodes(list(errors))} cannot connect to node {node} at {info.address}:{info.port}"
             text += f" ({', '.join(sorted(set(errors.values())))})"
-            if machine.interface != machine.towards_main:
-                yield f"{text}, which is on {machine.interface}. Set {INTERFACE}={machine.towards_main} on node {node}."
+            if info.interface != info.towards_main:
+                yield f"{text}, which is on {info.interface}. Set {INTERFACE}={info.towards_main} on node {node}."
                 continue
             if not any(self.routes[node, source].error for source in errors):
                 text += ", but the other direction works"
@@ -110,46 +110,46 @@ class Findings:
             if not route.error and not route.mbit:
                 yield (
                     f"small messages from node {source} reach node {target}, but a transfer stalls. Try a lower MTU"
-                    f" on node {source}: `ip link set {self.machines[source].interface} mtu 1280`."
+                    f" on node {source}: `ip link set {self.infos[source].interface} mtu 1280`."
                 )
 
     def _versions(self) -> Iterator[str]:
-        for node, machine in self.machines.items():
-            if len({machine.system, self.machines[0].system} - {""}) > 1:
+        for node, info in self.infos.items():
+            if len({info.system, self.infos[0].system} - {""}) > 1:
                 yield (
-                    f"node {node} runs {machine.system}, node 0 runs {self.machines[0].system}, and gloo is reported"
+                    f"node {node} runs {info.system}, node 0 runs {self.infos[0].system}, and gloo is reported"
                     " not to connect different systems. Run Linux on both, for example in a container."
                 )
-        for package, first in self.machines[0].versions.items():
+        for package, first in self.infos[0].versions.items():
             release = first.partition("+")[0]  # builds for the CPU and for CUDA work together
-            for node, machine in self.machines.items():
-                if (own := machine.versions.get(package, "none")).partition("+")[0] != release:
+            for node, info in self.infos.items():
+                if (own := info.versions.get(package, "none")).partition("+")[0] != release:
                     yield f"node {node} has {package} {own}, node 0 has {first}. Install the same version on both."
 
     def _resources(self) -> Iterator[str]:
-        for node, machine in self.machines.items():
+        for node, info in self.infos.items():
             if abs(ahead := self.routes.get((0, node), Route()).ahead) > _CLOCKS:
                 yield (
                     f"the clock of node {node} differs by {ahead:+.0f} s from that of node 0, and so will the times"
                     " in its logs. Run `timedatectl set-ntp true` on both."
                 )
-            if machine.free_gib < _MEMORY:
-                yield f"node {node} has only {machine.free_gib:.1f} GiB of free memory. Stop other processes there."
+            if info.free_gib < _MEMORY:
+                yield f"node {node} has only {info.free_gib:.1f} GiB of free memory. Stop other processes there."
 
     def as_text(self) -> str:
         """Return the tables, the arguments for ``lightning-gossip plan``, and the problems."""
-        packages = list(self.machines[0].versions)
-        machines = [["node", "host", "interface", "address", *packages, "clock", "free memory"]]
-        for node, machine in self.machines.items():
+        packages = list(self.infos[0].versions)
+        infos = [["node", "host", "interface", "address", *packages, "clock", "free memory"]]
+        for node, info in self.infos.items():
             route = self.routes.get((0, node), Route())
-            row = [str(node), machine.name, machine.interface, machine.address]
-            row += [machine.versions.get(package, "none") for package in packages]
-            machines.append([*row, "?" if route.error else f"{route.ahead:+z.2f} s", f"{machine.free_gib:.1f} GiB"])
+            row = [str(node), info.name, info.interface, info.address]
+            row += [info.versions.get(package, "none") for package in packages]
+            infos.append([*row, "?" if route.error else f"{route.ahead:+z.2f} s", f"{info.free_gib:.1f} GiB"])
         routes = [["from", "to", "round trip", "bandwidth", "path" * any(route.path for route in self.routes.values())]]
         for (source, target), route in sorted(self.routes.items()):
             measured = [f"{1000 * route.round_trip:.2f} ms", f"{route.mbit:.1f} Mbit/s"]
             routes.append([str(source), str(target), *([route.error, ""] if route.error else measured), route.path])
-        parts = [f"store: {self.main}:{self.port}; ranks use any free TCP port at these addresses", _table(machines)]
+        parts = [f"store: {self.main}:{self.port}; ranks use any free TCP port at these addresses", _table(infos)]
         if self.routes:
             parts.append(_table(routes))
         if slowest := min((route.mbit for route in self.routes.values()), default=0):
@@ -157,7 +157,7 @@ class Findings:
             parts.append(
                 f"Latency cost with period='auto': {START_TRIPS} round trips at startup"
                 f" ({START_TRIPS * one_way / 500:.1f} s), {VALIDATION_TRIPS} per validation and checkpoint"
-                f" ({VALIDATION_TRIPS * one_way / 500:.1f} s), and none in a training step."
+                f" ({VALIDATION_TRIPS * one_way / 500:.1f} s), and none in a run step."
             )
             parts.append(
                 "For a speedup estimate (slowest link, one rank per node), add --parameters, --step-ms and --steps:\n"

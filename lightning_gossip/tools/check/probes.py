@@ -1,4 +1,4 @@
-"""Measurements between two machines for ``lightning-gossip check``: TCP to a port that the system chooses, as links."""
+"""Measurements between two nodes for ``lightning-gossip check``: TCP to a port that the system chooses, as links."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _NUMBER = struct.Struct("!d")
 _CHUNK = 1 << 18
 
 Target = tuple[str, int, str]
-"""Address and port of a machine's server, and the token that tells it from other servers."""
+"""Address and port of a node's server, and the token that tells it from other servers."""
 
 
 @contextmanager
 def answering(address: str) -> Iterator[Target]:
-    """Return a context in which this machine answers probes at ``address``."""
+    """Return a context in which this node answers probes at ``address``."""
     token = secrets.token_hex(8)
 
     class Server(socketserver.ThreadingTCPServer):
@@ -69,7 +69,7 @@ def round_trip(target: Target) -> tuple[float, float]:
     """Return the shortest of five round trips, and how far the other clock is ahead, both in seconds.
 
     Raises:
-        OSError: if the machine does not answer.
+        OSError: if the node does not answer.
     """
     trips = []
     with _connect(target) as connection:

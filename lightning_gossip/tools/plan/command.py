@@ -10,12 +10,12 @@ from lightning_gossip.arguments import NICKNAMES, check_integer, make_folder
 from lightning_gossip.tools.extras import without_missing
 from lightning_gossip.tools.plan import inputs as plan_inputs
 from lightning_gossip.tools.plan import recommend as plan
-from lightning_gossip.tools.plan import speedup as plan_gain
+from lightning_gossip.tools.plan import speedup
 from lightning_gossip.tools.plan.predict import Workload
 
 
 def run_plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
-    """Print the gain over one machine if the length of the run is given, else the schemes; return the exit status."""
+    """Print the speedup over one node if the length of the run is given, else the schemes; return the exit status."""
     out = arguments.out
     try:
         workload = _workload(arguments)
@@ -29,9 +29,9 @@ def run_plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> 
     if training is None:
         _compare_schemes(workload, out)
         return 0
-    print(plan_gain.as_text(workload, training))
+    print(speedup.as_text(workload, training))
     if out is not None:
-        plan_gain.write_csv(plan_gain.gains(workload, training), out / "plan.csv")
+        speedup.write_csv(speedup.speedups(workload, training), out / "plan.csv")
         print(f"\n{out / 'plan.csv'}")
     return 0
 
@@ -57,7 +57,7 @@ def _workload(arguments: argparse.Namespace) -> Workload:
     return replace(workload, step_ms=plan_inputs.measure_step(parameters)) if arguments.measure else workload
 
 
-def _training(arguments: argparse.Namespace, workload: Workload) -> plan_gain.Training | None:
+def _training(arguments: argparse.Namespace, workload: Workload) -> speedup.Training | None:
     names = ("validations", "validation_seconds")
     given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
     step_ms = arguments.step_ms or []
@@ -67,10 +67,10 @@ def _training(arguments: argparse.Namespace, workload: Workload) -> plan_gain.Tr
         if workload.wire_dtype == "auto":
             raise ValueError("`steps` is needed with `wire_dtype='auto'`. Give the length of the run, or a dtype.")
         return None
-    check_integer("ranks", workload.ranks, low=2, high=plan_gain.MOST_MACHINES, why="with `steps`")
+    check_integer("ranks", workload.ranks, low=2, high=speedup.MOST_NODES, why="with `steps`")
     if len(step_ms) <= 1:
         step_ms = [workload.step_ms] * (workload.ranks - 1) + [workload.step_ms * workload.straggler]
-    return plan_gain.Training(step_ms, arguments.steps, **given)
+    return speedup.Training(step_ms, arguments.steps, **given)
 
 
 def _compare_schemes(workload: Workload, out: Path | None) -> None:

@@ -32,7 +32,7 @@ and after it. The rest is for copies into and out of the kernel, which overlap w
 
 
 @dataclass(frozen=True)
-class Machine:
+class Hardware:
     """Model of time.
 
     Args:
@@ -89,35 +89,35 @@ def gossip_distances(start: Tensor, noise: float, period: int, delay: int, steps
     return distances
 
 
-def gossip_times(machine: Machine, period: int, delay: int, steps: int) -> np.ndarray:
+def gossip_times(hardware: Hardware, period: int, delay: int, steps: int) -> np.ndarray:
     """Return the time in seconds at which each rank ends each step; shape ``(steps, ranks)``.
 
     A transfer starts when both ranks are ready, and a rank waits for it when it is due.
     """
-    ranks = len(machine.speeds)
+    ranks = len(hardware.speeds)
     now, times = np.zeros(ranks), []
     for partners, is_due in _steps(ranks, period, delay, steps):
         if partners is not None:
             is_paired = partners != np.arange(ranks)
-            own = machine.exchange * is_paired
+            own = hardware.exchange * is_paired
             ready = now + SNAPSHOT_SHARE * own
-            arrival = (np.maximum(ready, ready[partners]) + machine.latency + machine.transfer) * is_paired
+            arrival = (np.maximum(ready, ready[partners]) + hardware.latency + hardware.transfer) * is_paired
             now = now + own - MIXING_SHARE * own
-        now = now + machine.compute * np.array(machine.speeds)
+        now = now + hardware.compute * np.array(hardware.speeds)
         if is_due:
             now = np.maximum(now, arrival) + MIXING_SHARE * own
         times.append(now)
     return np.stack(times)
 
 
-def all_reduce_step(machine: Machine, ranks: int) -> float:
+def all_reduce_step(hardware: Hardware, ranks: int) -> float:
     """Return the duration in seconds of a step with synchronous training and a ring all-reduce.
 
     All ranks wait for the slowest. Then 2·N·(n − 1)/n bytes pass each link in 2·(n − 1) rounds. This overlaps with the
     backward pass, as with DDP's buckets. A step is never shorter than its forward pass and the all-reduce.
     """
-    transfer = 2 * machine.transfer * (ranks - 1) / ranks + 2 * (ranks - 1) * machine.latency
-    slowest = machine.compute * max(machine.speeds)
+    transfer = 2 * hardware.transfer * (ranks - 1) / ranks + 2 * (ranks - 1) * hardware.latency
+    slowest = hardware.compute * max(hardware.speeds)
     return (1 - BACKWARD_SHARE) * slowest + max(BACKWARD_SHARE * slowest, transfer)
 
 

@@ -158,7 +158,7 @@ def _tags(runs: Mapping[str, Run], name: str) -> dict[str, str]:
 
 
 def _drawable(curves: Mapping[str, pd.DataFrame | None]) -> dict[str, pd.DataFrame]:
-    # a curve has only nan if the training diverged at once
+    # a curve has only nan if the run diverged at once
     return {label: curve for label, curve in curves.items() if curve is not None and curve["mean"].notna().any()}
 
 

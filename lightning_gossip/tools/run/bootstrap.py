@@ -23,7 +23,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell script's background jobs inherit SIG_IGN
     if int(os.environ["WORLD_SIZE"]) > 1:
         sys.meta_path.insert(0, AfterImport(_SINGLE_DEVICE, _warn_of_single_device))
-    forwarding.run_program()
+    forwarding.run_script()
 
 
 def _warn_of_single_device(module: ModuleType) -> None:

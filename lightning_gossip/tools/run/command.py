@@ -29,7 +29,7 @@ from lightning_gossip.tools.run.relay import Relay
 from lightning_gossip.tools.run.streams import dial, dial_within, spawn
 
 JOIN = "LIGHTNING_GOSSIP_JOIN"
-"""Environment variable with ``SECRET@HOST:PORT``; other users of a machine could read an argument."""
+"""Environment variable with ``SECRET@HOST:PORT``; other users of a node could read an argument."""
 
 _SHARED = ("ranks", "wait", "timeout", "shutdown_timeout")
 """Options that each node reads for itself. The join command repeats those that node 0 was given."""
@@ -45,7 +45,7 @@ def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None)
             raise ValueError(f"the secret in {JOIN} needs 32 characters, got {len(secret)}. Use `openssl rand -hex 16`")
         shared = [name for name in _SHARED if getattr(job, name) != default_of(name)]
         _complete(job)
-        launcher = _join(job, secret) if job.machines is None else _lead(job, secret, shared)
+        launcher = _join(job, secret) if job.nodes is None else _lead(job, secret, shared)
     except (OSError, ValueError) as error:
         tell(str(error))
         return 1
@@ -55,7 +55,7 @@ def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None)
 
 
 def _complete(job: Namespace) -> None:
-    """Check the arguments that all machines have, and add what follows from them."""
+    """Check the arguments that all nodes have, and add what follows from them."""
     job.words = job.program = ["-m"] * job.module + job.program
     if job.words[0] == "check":
         job.program, job.ranks = ["-m", "lightning_gossip", *job.words], 1
@@ -66,8 +66,8 @@ def _complete(job: Namespace) -> None:
     check_number("--timeout", job.timeout, low=5)
     check_number("--shutdown-timeout", job.shutdown_timeout, low=0)
     if job.advertise is not None:
-        if not job.direct or job.machines is not None:
-            raise ValueError("`--advertise` needs `--direct`, and is not for machine 0, whose address the others know")
+        if not job.direct or job.nodes is not None:
+            raise ValueError("`--advertise` needs `--direct`, and is not for node 0, whose address the others know")
         job.advertise = parse_advertised(job.advertise)
     if job.direct:
         check_integer("--port", job.port, low=1, high=65535)
@@ -81,13 +81,13 @@ def _console_script(name: str) -> str:
         if head.startswith(b"#!") and b"python" in head:
             return path
     hint = f". Leave out `{name}`" if name.startswith("python") else ""
-    raise ValueError(f"the program must be a Python file, a Python console script or `check`, got {name!r}{hint}")
+    raise ValueError(f"the script must be a Python file, a Python console script or `check`, got {name!r}{hint}")
 
 
 def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
-    check_integer("--machines", job.machines, low=1, high=64)
-    if job.min_machines is not None:
-        check_integer("--min-machines", job.min_machines, low=1, high=job.machines)
+    check_integer("--machines", job.nodes, low=1, high=64)
+    if job.min_nodes is not None:
+        check_integer("--min-machines", job.min_nodes, low=1, high=job.nodes)
         shared = list(dict.fromkeys(["ranks", *shared]))
     check_integer("--max-restarts", job.max_restarts, low=0)
     check_integer("--port", job.port, low=1, high=65535)
@@ -97,7 +97,7 @@ def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
         options = [word for name in shared for word in (f"--{name.replace('_', '-')}", f"{getattr(job, name):g}")]
         command = shlex.join(["lightning-gossip", "run", *options, *["--direct"] * job.direct, *job.words])
         line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} {command}"
-        tell(f"run this on each other machine, with the address and port at which it reaches this one:\n{line}")
+        tell(f"run this on each other node, with the address and port at which it reaches this one:\n{line}")
         tls, restarts = context_of(secret, is_server=True), 0
         while (launcher := asyncio.run(_attempt(job, listener, tls, restarts))).rejoins and restarts < job.max_restarts:
             restarts += 1
@@ -115,9 +115,9 @@ async def _attempt(job: Namespace, listener: socket.socket, tls: SSLContext, res
 def _join(job: Namespace, secret: str) -> Launcher:
     host, _, port = job.place.rpartition(":")
     if host in ("", "HOST") or not (secret and port.isdecimal() and 0 < int(port) < 65536):
-        raise ValueError(f"give machine 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
-    if job.min_machines is not None or job.max_restarts:
-        tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of machine 0 apply to all")
+        raise ValueError(f"give node 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
+    if job.min_nodes is not None or job.max_restarts:
+        tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of node 0 apply to all")
     job.client_tls = context_of(secret, is_server=False)
     job.server_tls = context_of(secret, is_server=True) if job.direct else None
     connect = partial(dial, host.strip("[]"), int(port), job.timeout, job.client_tls)

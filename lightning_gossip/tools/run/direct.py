@@ -122,7 +122,7 @@ class DirectPaths:
         if await line.hear(_PATIENCE):
             return line
         line.abort()
-        tell(f"machine {node} has not answered directly, so one connection to it goes through the relay")
+        tell(f"node {node} has not answered directly, so one connection to it goes through the relay")
         return None
 
     async def _open(self, peer: _Peer) -> Stream | None:
@@ -140,7 +140,7 @@ class DirectPaths:
         if peer.is_direct != (line is not None):
             tried = " or ".join(f"{host}:{port}" for host, port in peer.addresses)
             path = "are direct" if line else f"go through the relay, because it does not answer at {tried}"
-            tell(f"connections to machine {peer.node} {path}")
+            tell(f"connections to node {peer.node} {path}")
         peer.is_direct, peer.tried_at = line is not None, time.monotonic()
         return line
 

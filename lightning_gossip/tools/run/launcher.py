@@ -1,4 +1,4 @@
-"""What every node does: it joins the relay, runs its ranks, and passes messages and signals on to them."""
+"""The launcher process of a node: it joins the relay, runs its ranks, and passes messages and signals on to them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lightning_gossip.tools.run.sessions import RETRY, Opening, Session, Session
 from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, is_refusal, spawn, stream_pair, until
 from lightning_gossip.tools.run.tunnels import Tunnels, nodes_on_this_host, ports_at
 
-LOST = "the connection to machine 0 was lost"
+LOST = "the connection to node 0 was lost"
 
 _POLL = 0.1
 """Seconds between two checks of the ranks."""
@@ -117,9 +117,9 @@ class Launcher:
             try:
                 return await self._dial()
             except ssl.SSLCertVerificationError:
-                raise OSError(f"the run at {job.place} has another secret. Copy the line of machine 0") from None
+                raise OSError(f"the run at {job.place} has another secret. Copy the line of node 0") from None
             except OSError as error:
-                text = f"cannot reach machine 0 at {job.place} ({str(error) or 'no answer'})"
+                text = f"cannot reach node 0 at {job.place} ({str(error) or 'no answer'})"
                 limits = [(began + job.wait, f"{job.wait:g} s (`--wait`)")]
                 if self._is_back and is_refusal(error):
                     limits.append((refused_since + job.timeout, f"{job.timeout:g} s (`--timeout`)"))
@@ -183,7 +183,7 @@ class Launcher:
                     case ["end", last]:
                         break
                     case _:
-                        last = "machine 0 runs another revision of lightning-gossip. Install the same on all machines"
+                        last = "node 0 runs another revision of lightning-gossip. Install the same on all nodes"
                         break
         finally:
             self._end(last)
@@ -212,7 +212,7 @@ class Launcher:
         await self._tunnels.mirror(self._ports)
         self._control.say("seen", state.sent)
         if state.node != self._state.node:
-            tell(f"joined as machine {state.node}")
+            tell(f"joined as node {state.node}")
         if state.notice and state.notice != self._state.notice:
             tell(state.notice)
         self._state = state
@@ -257,7 +257,7 @@ class Launcher:
     async def _report_failure(self, rank: Rank) -> None:
         """Tell the relay of a rank's exit, after its last message, which distinguishes an exception from a kill."""
         await until(lambda: not rank.watches, _LAST_MESSAGE, look=0.002)
-        self._control.say("failed", f"{rank.failure} on machine {self._state.node}", rank.status.is_training)
+        self._control.say("failed", f"{rank.failure} on node {self._state.node}", rank.status.is_training)
 
     async def _answer(self, stream: Stream) -> None:
         """Serve a request of :mod:`~lightning_gossip.host.forwarding`."""
@@ -306,7 +306,7 @@ class Launcher:
             self._task.cancel()
         elif not self.signal:
             is_training = any(rank.trainings for rank in self._ranks.running)
-            cause = f"machine {node} was ended by {number.name}"
+            cause = f"node {node} was ended by {number.name}"
             if node == 0 or (number == signal.SIGINT and is_training):
                 self._control.say("interrupted", cause)
             else:
@@ -342,4 +342,4 @@ class Launcher:
 
     def _tell_of_wait(self, remedy: str) -> None:
         if any(rank.is_connected for rank in self._ranks.running):
-            tell(f"{self.cause}. Waiting for this machine's ranks, which may be saving. {remedy}")
+            tell(f"{self.cause}. Waiting for this node's ranks, which may be saving. {remedy}")

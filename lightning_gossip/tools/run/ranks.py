@@ -43,7 +43,7 @@ class Rank:
     Attributes:
         stage, min_ranks: see :class:`~.messages.RankStatus`.
         is_connected: whether it has passed a start-up stage with the other ranks.
-        trainings: the number of training runs that it has entered and not left.
+        runs: the number of training runs that it has entered and not left.
         watches: the number of those whose connection has not closed, and may hold an unread message.
         restarts, max_restarts: how often the rank has been restarted, and how often it may be.
         restart_at: when it is due to be restarted, after a failure.

@@ -1,4 +1,4 @@
-"""What only machine 0 does: it gives machines their places, holds the store, and splices their connections.
+"""The relay on node 0: it numbers the nodes that join, hosts the store, and forwards their connections.
 
 A launcher begins each connection with one of these messages:
 
@@ -7,10 +7,10 @@ A launcher begins each connection with one of these messages:
   status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; and that
   it has ``left``. It may also send its addresses for ``direct`` connections. The relay's last word is ``end``.
   Launchers of other nodes send all this within a session, for which ``join`` has an opening in place of the token.
-* ``call``: a connection on which it will name a machine, and then say what the relay passes on to that machine.
+* ``call``: a connection on which it will name a node, and then say what the relay passes on to that node.
 * ``offer``: a connection on which the relay will pass on a call.
 * ``recall``: a call that resumes a session. The waiting offers may have broken unnoticed too, so the relay asks that
-  machine to ``dial`` a new connection, which begins with the ticket of that request.
+  node to ``dial`` a new connection, which begins with the ticket of that request.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, admit, dial_wi
 
 
 @dataclass
-class _Machine:
-    """A machine that has joined; ``token`` names its launcher, also after it has dialed again."""
+class _Node:
+    """A node that has joined; ``token`` names its launcher, also after it has dialed again."""
 
     token: str
     host: str
@@ -65,13 +65,13 @@ class _Machine:
 
 
 class Relay:
-    """The middle of a run. The first machine that joins is its own."""
+    """The middle of a run. The first node that joins is its own."""
 
     def __init__(self, job: Namespace, restart_count: int = 0) -> None:
         self._job, self._network = job, f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"  # one for each run
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
-        self._machines: dict[int, _Machine] = {}
-        self._sizes, self._ports = [0] * job.machines, {0: [self._store.port]}
+        self._nodes: dict[int, _Node] = {}
+        self._sizes, self._ports = [0] * job.nodes, {0: [self._store.port]}
         self._listeners: dict[int, list[Any]] = {}
         self._departures: Counter[int] = Counter()
         self._tickets: dict[str, asyncio.Future[Stream]] = {}
@@ -85,21 +85,21 @@ class Relay:
         self._restart_count, self._restarts_all = restart_count, restart_count < job.max_restarts
 
     async def serve(self, listener: socket, tls: SSLContext) -> None:
-        """Admit machines, and keep this one until no other needs the store and the relay."""
+        """Admit nodes, and keep this one until no other needs the store and the relay."""
         job, began = self._job, time.monotonic()
-        await until(lambda: self._machines)
+        await until(lambda: self._nodes)
         self._admitting = spawn(admit(listener, self.greet, job.timeout, tls))
         try:
-            while not await until(lambda: self._has_own_left and len(self._machines) == 1, 1):
+            while not await until(lambda: self._has_own_left and len(self._nodes) == 1, 1):
                 if not self._has_begun and time.monotonic() - began > job.wait:
-                    late = f"only {len(self._machines)} of {job.machines} machines have joined within {job.wait:g} s"
+                    late = f"only {len(self._nodes)} of {job.nodes} nodes have joined within {job.wait:g} s"
                     self._stop(f"{late}. Check that the others reach TCP port {job.port} here, or raise `--wait`")
                 self._update()
             await until(lambda: all(session.task.done() for session in self._leaving), PATIENCE)
             self._dismiss(0)
         finally:
-            for machine in self._machines.values():  # this process may live on, for a restart
-                machine.control.abort()
+            for node in self._nodes.values():  # this process may live on, for a restart
+                node.control.abort()
 
     async def greet(self, stream: Stream, session: Session | None = None, address: str = "") -> None:
         """Serve a connection whose other end has proved the secret, or one that ``session`` carries."""
@@ -107,15 +107,15 @@ class Relay:
             case ["join", self._job.version, [name, attempt, is_new], _]:
                 return self._accept_session(stream, Opening(name, attempt, is_new))
             case ["join", self._job.version, token, ranks, host]:
-                await self._follow(_Machine(token, host, stream, session, address), ranks)
+                await self._follow(_Node(token, host, stream, session, address), ranks)
             case ["join", version, *_, host]:
-                tell(text := f"{host} has lightning-gossip {version}, machine 0 {self._job.version}. Install the same")
+                tell(text := f"{host} has lightning-gossip {version}, node 0 {self._job.version}. Install the same")
                 stream.say("end", text)
-            case [kind, number, token] if (machine := self._machines.get(number)) and machine.token == token:
-                machine.control.dependents.add(stream)
+            case [kind, number, token] if (node := self._nodes.get(number)) and node.token == token:
+                node.control.dependents.add(stream)
                 stream.say("accepted")
                 if kind == "offer":
-                    return machine.offers.append(stream)
+                    return node.offers.append(stream)
                 if (ticket := self._tickets.pop(kind, None)) is not None:
                     return ticket.set_result(stream)
                 if kind in ("call", "recall"):
@@ -131,52 +131,52 @@ class Relay:
         line.say("accepted")
         session = self.sessions.accept(line, opening, lambda: dial_within(greet))
 
-    async def _pass_on(self, caller: Stream, offer_of: Callable[[_Machine], Awaitable[Stream | None]]) -> None:
+    async def _pass_on(self, caller: Stream, offer_of: Callable[[_Node], Awaitable[Stream | None]]) -> None:
         call = await caller.hear()
-        if call and (callee := self._machines.get(call[0])) and (offer := await offer_of(callee)):
+        if call and (callee := self._nodes.get(call[0])) and (offer := await offer_of(callee)):
             offer.say(*call[1:])
             await splice(caller, offer)
 
-    async def _waiting_offer(self, callee: _Machine) -> Stream | None:
+    async def _waiting_offer(self, callee: _Node) -> Stream | None:
         await until(lambda: callee.has_offer() or callee.control.is_closed(), HANDSHAKE, 0.005)
         return callee.offers.popleft() if callee.offers else None
 
-    async def _new_offer(self, callee: _Machine) -> Stream | None:
+    async def _new_offer(self, callee: _Node) -> Stream | None:
         callee.control.say("dial", ticket := secrets.token_hex(8))
         offer = self._tickets[ticket] = asyncio.get_running_loop().create_future()
         await asyncio.wait([offer], timeout=HANDSHAKE)
         self._tickets.pop(ticket, None)
         return offer.result() if offer.done() else None
 
-    async def _follow(self, machine: _Machine, ranks: int) -> None:
-        """Give a machine a place, and answer it until it leaves."""
-        control, number = machine.control, self._place(machine.token, ranks)
+    async def _follow(self, node: _Node, ranks: int) -> None:
+        """Give a node a place, and answer it until it leaves."""
+        control, number = node.control, self._place(node.token, ranks)
         if self._cause and self._restarts_all:
             return control.close()  # it connects again, and reaches the next relay
         if self._cause or number is None:
             return control.say("end", self._cause or self._why_no_place(ranks))
-        self._machines[number], self._sizes[number] = machine, ranks
-        if (session := machine.session) is not None:
-            session.node, session.on_resume = number, machine.drop_offers
-            session.is_dispensable = lambda: self._cause or self._spares_machines()
-        count = f"{len(self._machines)} of {len(self._sizes)}"
-        news = f"machine {number} ({machine.host}, {ranks} rank(s)) has joined, {count}"
-        if not self._has_begun and len(self._machines) >= (self._job.min_machines or self._job.machines):
+        self._nodes[number], self._sizes[number] = node, ranks
+        if (session := node.session) is not None:
+            session.node, session.on_resume = number, node.drop_offers
+            session.is_dispensable = lambda: self._cause or self._spares_nodes()
+        count = f"{len(self._nodes)} of {len(self._sizes)}"
+        news = f"node {number} ({node.host}, {ranks} rank(s)) has joined, {count}"
+        if not self._has_begun and len(self._nodes) >= (self._job.min_nodes or self._job.nodes):
             # the world size is fixed from here on, so nodes that join later must have as many ranks as node 0
-            self._sizes = [size if k in self._machines else self._sizes[0] for k, size in enumerate(self._sizes)]
+            self._sizes = [size if k in self._nodes else self._sizes[0] for k, size in enumerate(self._sizes)]
             self._has_begun = True
         self._send_state()
-        while (message := await control.hear(self._silence(number))) and self._machines.get(number) is machine:
+        while (message := await control.hear(self._silence(number))) and self._nodes.get(number) is node:
             match message:
                 case ["seen", sent]:
-                    if number and not machine.seen:
+                    if number and not node.seen:
                         tell(f"{news}; round trip {1000 * (time.monotonic() - sent):.0f} ms")
-                    machine.seen = sent
+                    node.seen = sent
                 case ["ports", ports, lost_after, request]:
                     self._ports[number], self._lost_after = ports, max(self._lost_after, lost_after)
-                    spawn(self._confirm(machine, request))
+                    spawn(self._confirm(node, request))
                 case ["direct", name, addresses]:
-                    seen_as = machine.address
+                    seen_as = node.address
                     self._listeners[number] = [name, sorted({(host or seen_as, port) for host, port in addresses})]
                     self._send_state()
                 case ["ranks", statuses]:
@@ -190,29 +190,29 @@ class Relay:
                     self._dismiss(number)
                 case ["left"]:
                     self._has_own_left = True
-        return self._dismiss(number, is_lost=True) if self._machines.get(number) is machine else None
+        return self._dismiss(number, is_lost=True) if self._nodes.get(number) is node else None
 
     def _place(self, token: str, ranks: int) -> int | None:
-        """Return the number for a machine that joins: its earlier one, or a free one that fits."""
-        for number, machine in self._machines.items():
-            if machine.token == token:
+        """Return the number for a node that joins: its earlier one, or a free one that fits."""
+        for number, node in self._nodes.items():
+            if node.token == token:
                 self._dismiss(number, is_lost=True)
                 return number
-        if len(self._machines) == len(self._sizes) and (self._restarts_all or self._spares_machines()):
-            for number, machine in self._machines.items():
-                if machine.session is not None and machine.session.was_reset:  # the new launcher replaces a killed one
+        if len(self._nodes) == len(self._sizes) and (self._restarts_all or self._spares_nodes()):
+            for number, node in self._nodes.items():
+                if node.session is not None and node.session.was_reset:  # the new launcher replaces a killed one
                     self._dismiss(number, is_lost=True)
                     break
         fitting = (number for number, size in enumerate(self._sizes) if size == ranks or not self._has_begun)
-        return next((number for number in fitting if number not in self._machines and self._spares_machines()), None)
+        return next((number for number in fitting if number not in self._nodes and self._spares_nodes()), None)
 
     def _why_no_place(self, ranks: int) -> str:
-        text = f"the run has no free place for a machine with {ranks} rank(s)"
-        free = [size for number, size in enumerate(self._sizes) if number not in self._machines]
-        return f"{text}. Join with `--ranks {free[0]}`" if free and self._spares_machines() else text
+        text = f"the run has no free place for a node with {ranks} rank(s)"
+        free = [size for number, size in enumerate(self._sizes) if number not in self._nodes]
+        return f"{text}. Join with `--ranks {free[0]}`" if free and self._spares_nodes() else text
 
     def _silence(self, number: int) -> float | None:
-        """Return after how many seconds without a word the relay and a machine give each other up, as ranks do."""
+        """Return after how many seconds without a word the relay and a node give each other up, as ranks do."""
         return (self._lost_after + PATIENCE if self._lost_after else self._job.timeout) if number else None
 
     def _update(self) -> None:
@@ -221,7 +221,7 @@ class Relay:
             # no restart of all ranks is possible after one has finished, or needed if each can rejoin on its own
             if self._lost_after or any(status.exit_code == 0 for status in self._statuses.values()):
                 self._restarts_all = False
-            hosts = {number: machine.host for number, machine in self._machines.items()}
+            hosts = {number: node.host for number, node in self._nodes.items()}
             try:
                 self._barrier.update(self._statuses, self._sizes, hosts, time.monotonic())
             except StartFailed as error:
@@ -229,7 +229,7 @@ class Relay:
         self._send_state()
 
     def _send_state(self) -> float:
-        """Send the state of the run to all machines; return the time by which they confirm it."""
+        """Send the state of the run to all nodes; return the time by which they confirm it."""
         state = State(
             network=self._network,
             sent=time.monotonic(),
@@ -239,50 +239,50 @@ class Relay:
             absent=self._barrier.absent,
             notice=self._barrier.notice,
             is_training=any(status.is_training and status.exit_code is None for status in self._statuses.values()),
-            tolerates_failures=self._spares_machines(),
+            tolerates_failures=self._spares_nodes(),
             restart_count=self._restart_count,
             max_restarts=self._job.max_restarts,
             restarts_all=self._restarts_all,
             cause=self._cause,
         )
-        for number, machine in self._machines.items():
-            ports, listeners = machine.news("ports", self._ports), machine.news("listeners", self._listeners)
+        for number, node in self._nodes.items():
+            ports, listeners = node.news("ports", self._ports), node.news("listeners", self._listeners)
             own = state._replace(node=number, silence=self._silence(number), ports=ports, listeners=listeners)
-            machine.control.say("state", *own._replace(departures=machine.news("departures", self._departures)))
+            node.control.say("state", *own._replace(departures=node.news("departures", self._departures)))
         return state.sent
 
-    async def _confirm(self, asker: _Machine, request: float) -> None:
-        """Answer when the other machines have opened the current ports, or are lost."""
+    async def _confirm(self, asker: _Node, request: float) -> None:
+        """Answer when the other nodes have opened the current ports, or are lost."""
         sent = self._send_state()
-        await until(lambda: all(other is asker or other.seen >= sent for other in self._machines.values()), look=0.002)
+        await until(lambda: all(other is asker or other.seen >= sent for other in self._nodes.values()), look=0.002)
         asker.control.say("opened", request)
 
-    def _spares_machines(self) -> bool:
+    def _spares_nodes(self) -> bool:
         """Whether the run continues without a failed node, and lets another one take its place."""
         is_elastic = self._lost_after or any(status.min_ranks for status in self._statuses.values())
-        is_gathering = not self._has_begun or (self._job.min_machines and not self._barrier.stage)
+        is_gathering = not self._has_begun or (self._job.min_nodes and not self._barrier.stage)
         return bool(is_elastic or is_gathering)
 
     def _dismiss(self, number: int, is_lost: bool = False) -> None:
-        """Free the place of a machine, and close its connections and ports."""
-        machine = self._machines.pop(number)
-        control, self._ports[number], self._listeners[number] = machine.control, [], []
+        """Free the place of a node, and close its connections and ports."""
+        node = self._nodes.pop(number)
+        control, self._ports[number], self._listeners[number] = node.control, [], []
         self._departures[number] += 1
         ranks = self._statuses.keys() & ranks_of(number, self._sizes)
         if is_lost:
             was_training = any(self._statuses[rank].is_training for rank in ranks)
-            self._lose(f"the connection to machine {number} was lost", was_training)
+            self._lose(f"the connection to node {number} was lost", was_training)
         else:
             control.say("end", self._cause)
             self._send_state()
-        if machine.session is None or is_lost:
+        if node.session is None or is_lost:
             control.abort()
-            if machine.session is not None:
-                machine.session.end()
+            if node.session is not None:
+                node.session.end()
         else:  # the launcher closes the session when it has read the last word
-            self._leaving = [*(session for session in self._leaving if not session.task.done()), machine.session]
-            machine.session.task.add_done_callback(lambda _: control.abort())
-        if self._spares_machines():
+            self._leaving = [*(session for session in self._leaving if not session.task.done()), node.session]
+            node.session.task.add_done_callback(lambda _: control.abort())
+        if self._spares_nodes():
             self._statuses = {rank: status for rank, status in self._statuses.items() if rank not in ranks}
 
     def _lose(self, cause: str, was_training: bool) -> None:
@@ -295,7 +295,7 @@ class Relay:
         """
         if self._cause:
             return
-        if self._spares_machines():
+        if self._spares_nodes():
             tell(cause)
         else:
             self._cause = cause

@@ -283,4 +283,4 @@ def _say_end(line: Stream) -> None:
 
 
 def _name(node: int | None) -> str:
-    return "a joining machine" if node is None else f"machine {node}"
+    return "a joining node" if node is None else f"node {node}"

@@ -66,9 +66,9 @@ class StartBarrier:
         goal = "the start of training" if stage == Stage.TRAINING else "`init_process_group`"
         if world_size - len(exited) < needed:
             raise StartFailed(f"rank {min(exited)} has exited before {goal}, where the other ranks wait for it")
-        names = ", ".join(f"machine {node} ({hosts.get(node, 'not joined')})" for node in missing)
+        names = ", ".join(f"node {node} ({hosts.get(node, 'not joined')})" for node in missing)
         if is_late:
-            raise StartFailed(f"{names} did not reach {goal} within {self._wait:g} s. Raise `--wait` on machine 0")
+            raise StartFailed(f"{names} did not reach {goal} within {self._wait:g} s. Raise `--wait` on node 0")
         if now - self._since >= self._quiet:
             self.notice = f"waiting up to {self._wait:g} s (`--wait`) for {names} to reach {goal}"
             if stage == Stage.TRAINING and set(missing) - hosts.keys():

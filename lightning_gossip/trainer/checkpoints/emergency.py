@@ -137,7 +137,7 @@ class EmergencySaver:
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
             position = {} if strategy.batches is None else strategy.batches.local_state()
-        if strategy.batches is not None and (parts := strategy.batches.parts) is not None:
+        if strategy.batches is not None and (parts := strategy.batches.context) is not None:
             position[_MISSED] = find_missed(trainer, parts.intervals.is_validated)
 
         def write(path: str, entry: dict[str, Any]) -> None:
@@ -149,4 +149,4 @@ class EmergencySaver:
 def _is_positioned(trainer: pl.Trainer, batches: BatchDistribution) -> bool:
     """Whether the training loader already yields only what a resumed epoch has left."""
     samplers = [getattr(loader, "batch_sampler", None) for loader in tree_leaves(trainer.train_dataloader)]
-    return batches.is_on_demand or batches.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)
+    return batches.is_balanced or batches.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)

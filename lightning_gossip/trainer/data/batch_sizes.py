@@ -1,7 +1,7 @@
-"""Ranks with different batch sizes in a ``fit``: all take every step, and divide its rows in that proportion.
+"""Ranks with different batch sizes in a ``fit``: all take every step, and divide its samples in that proportion.
 
 :mod:`~lightning_gossip.batches.data_shard` has the rule. It applies to the order of a ``DistributedSampler``,
-Lightning's or the program's own. Other loaders stay as they are. Checkpoints record the position in that order, so a
+Lightning's or the script's own. Other loaders stay as they are. Checkpoints record the position in that order, so a
 resumed epoch continues with any batch sizes and any number of ranks.
 """
 
@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DistributedSampler
 
-from lightning_gossip.batches.data_shard import Share
+from lightning_gossip.batches.data_shard import DataShard
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.data.samplers import (
     ResumedBatches,
-    SharedRows,
+    ShardSampler,
     distributed_sampler_of,
     with_batch_sampler,
     with_batches,
@@ -28,7 +28,7 @@ from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl, rank_zero_warn
 
 KEY = "rows"
-"""Key of an epoch's remaining rows in this package's entry in a checkpoint."""
+"""Key of an epoch's remaining samples in this package's entry in a checkpoint."""
 
 _UNKNOWN_SIZE = 50
 """Stands for the size of batches that have none, in advice on their proportion."""
@@ -44,7 +44,7 @@ class BatchSizes:
         resumed: returns what a checkpoint has under a key, if the current epoch continues from it; else empty.
 
     Attributes:
-        differ: whether the ranks divide rows. It stays set while a rank is lost, which may return with its size.
+        differ: whether the ranks divide samples. It stays set while a rank is lost, which may return with its size.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class BatchSizes:
     ) -> None:
         self._trainer, self._membership, self._applies, self._resumed = trainer, membership, applies, resumed
         self.differ = False
-        self._loaders: list[SharedRows | None] = []  # None for one whose rows cannot be divided
+        self._loaders: list[ShardSampler | None] = []  # None for one whose samples cannot be divided
         self._sizes: dict[int, int] = {}  # of the last loader; 0 if unknown
         self._resumed_batches: ResumedBatches | None = None
         self._before = 0  # batches that count as trained before the rest of a resumed epoch
@@ -63,9 +63,9 @@ class BatchSizes:
         self._resumed_batches = None
 
     def divide(self, loader: Any, joins_queue: bool = False) -> Any:
-        """Return a training loader with this rank's share of the rows, if the batch sizes differ; a collective.
+        """Return a training loader with this rank's shard of the samples, if the batch sizes differ; a collective.
 
-        A rank that joins while batches go on demand (``joins_queue``) has the others' size until the epoch ends.
+        A rank that joins while batches are load-balanced (``joins_queue``) has the others' size until the epoch ends.
         """
         if not self._applies:
             return loader
@@ -83,27 +83,27 @@ class BatchSizes:
             self._loaders.append(None)
             return loader
         self.differ = len(set(self._sizes.values())) > 1 or any(each["differ"] for each in found)
-        share = Share.among(rank, self._sizes | {rank: size})
-        self._loaders.append(rows := SharedRows(sampler, found[0]["seed"], share, loader.batch_sampler.drop_last))
+        shard = DataShard.among(rank, self._sizes | {rank: size})
+        self._loaders.append(sharded := ShardSampler(sampler, found[0]["seed"], shard, loader.batch_sampler.drop_last))
         if not self.differ:
             return with_batches(loader, batch_size=found[0]["size"]) if joins_queue else loader
         if "epoch" in found[0] and not self._membership.joining:
-            rows.rest = found[0]
-        return with_batches(loader, sampler=rows)
+            sharded.rest = found[0]
+        return with_batches(loader, sampler=sharded)
 
     def continue_epoch(self, loader: Any) -> Any:
         """Return a loader for equal steps and equal batch sizes that skips what a resumed epoch has trained."""
-        rows = self._loaders[0] if len(self._loaders) == 1 else None
+        sharded = self._loaders[0] if len(self._loaders) == 1 else None
         rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
-        if rows is None or not rest.get("first") or self._membership.joining:
+        if sharded is None or not rest.get("first") or self._membership.joining:
             return loader
-        if any(map(loaders.is_stateful, (loader, loader.batch_sampler, loaders.wrapped_by(rows.sampler)))):
+        if any(map(loaders.is_stateful, (loader, loader.batch_sampler, loaders.wrapped_by(sharded.sampler)))):
             return loader  # it restores its own position
-        total = len(rows.sampler.dataset)
+        total = len(sharded.sampler.dataset)
         if rest.get("samples", total) != total:
             return loader  # the position refers to another dataset
-        rows.rest, rows.seed = rest | {"rows": total}, rest["seed"]
-        self._resumed_batches = ResumedBatches(loader.batch_sampler, rows)
+        sharded.rest, sharded.seed = rest | {"rows": total}, rest["seed"]
+        self._resumed_batches = ResumedBatches(loader.batch_sampler, sharded)
         return with_batch_sampler(loader, self._resumed_batches)
 
     @property
@@ -120,10 +120,10 @@ class BatchSizes:
                 " `DistributedSampler`, or give each rank samples in proportion to its batch size."
             )
 
-    def advice(self, seconds: Mapping[int, float], reason: str, may_deal: bool) -> str:
+    def advice(self, seconds: Mapping[int, float], reason: str, may_balance: bool) -> str:
         """Return a warning with the batch sizes that suit the ``seconds`` of each rank's steps; empty if these do.
 
-        A step keeps its number of rows, so that the training keeps its steps and its learning rate.
+        A step keeps its number of samples, so that the run keeps its steps and its learning rate.
         """
         sizes = {rank: self._sizes.get(rank) or _UNKNOWN_SIZE for rank in seconds}
         step = sum(sizes.values()) / sum(sizes[rank] / seconds[rank] for rank in seconds)
@@ -134,7 +134,7 @@ class BatchSizes:
         each = ", ".join(f"{size} on rank {rank}" for rank, size in suited.items())
         how = "set `batch_size` to" if any(self._loaders) else "give data and batch sizes in the proportion"
         remedies = [f"{how} {each}"] if suited != sizes else []
-        if may_deal and not self.differ:
+        if may_balance and not self.differ:
             remedies.append("set `dealt=True`")
         remedy = "; or ".join(remedies)
         return remedy and (
@@ -145,51 +145,53 @@ class BatchSizes:
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
     def state(self, queue: Mapping[str, Any] | None = None, batches: Sequence[Sequence[Any]] = ()) -> dict[str, Any]:
-        """Return the remaining rows of the epoch, for a resume with any batch sizes.
+        """Return the remaining samples of the epoch, for a resume with any batch sizes.
 
         Args:
-            queue, batches: the rest of the queue, and the batches that it numbers, if batches go on demand.
+            queue, batches: the rest of the queue, and the batches that it numbers, if batches are load-balanced.
         """
-        rows, epoch = self._loaders[0] if len(self._loaders) == 1 else None, loaders.epoch_of(self._trainer)
+        sharded, epoch = self._loaders[0] if len(self._loaders) == 1 else None, loaders.epoch_of(self._trainer)
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
-        if rows is None or loaders.is_stateful(self._trainer.train_dataloader):
+        if sharded is None or loaders.is_stateful(self._trainer.train_dataloader):
             return {}
         if queue is None:
-            done = (progress.current.processed - self._before) * sum(rows.share.rows)
-            first, left = (rows.rest["first"], rows.rest["left"]) if rows.rest.get("epoch") == epoch else (0, [])
+            done = (progress.current.processed - self._before) * sum(sharded.shard.turn_sizes)
+            first, left = (
+                (sharded.rest["first"], sharded.rest["left"]) if sharded.rest.get("epoch") == epoch else (0, [])
+            )
             first, left, has_ended = first + max(0, done - len(left)), left[done:], progress.is_last_batch
-            if done and not (has_ended or self.differ) and loaders.wrapped_by(rows.sampler) is not None:
+            if done and not (has_ended or self.differ) and loaders.wrapped_by(sharded.sampler) is not None:
                 # the script's own sampler drew from random numbers that a resumed run does not have
-                left = np.asarray([*left, *rows.last_order()[first:]]).tolist()
-                first = len(rows.sampler.dataset)
+                left = np.asarray([*left, *sharded.last_order()[first:]]).tolist()
+                first = len(sharded.sampler.dataset)
         else:
             # only the batches of whole steps cover a contiguous range of the order
             step = math.lcm(queue["shards"], len(self._sizes))
             end = math.ceil(queue["first"] / step) * step
             numbers = [*queue["left"], *range(len(batches))[queue["first"] : end]]
-            left = np.asarray([row for number in numbers for row in batches[number]]).tolist()
-            first, has_ended = end * rows.share.sizes[0], queue["first"] >= len(batches) and not left
-        rest = {"epoch": epoch, "seed": rows.seed, "first": first, "left": left, "differ": self.differ}
-        return {} if has_ended else {KEY: rest | {"samples": len(rows.sampler.dataset)}}
+            left = np.asarray([index for number in numbers for index in batches[number]]).tolist()
+            first, has_ended = end * sharded.shard.sizes[0], queue["first"] >= len(batches) and not left
+        rest = {"epoch": epoch, "seed": sharded.seed, "first": first, "left": left, "differ": self.differ}
+        return {} if has_ended else {KEY: rest | {"samples": len(sharded.sampler.dataset)}}
 
-    def begin_epoch(self, on_demand: bool) -> None:
-        """Set the batch counter of a resumed epoch, which has another length if its steps have more or fewer rows."""
+    def begin_epoch(self, balancer: bool) -> None:
+        """Set the batch counter of a resumed epoch, whose length changes with the number of samples per step."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         self._before, length = 0, self._trainer.num_training_batches
-        if not (self._trainer.fit_loop.restarting and self._loaders and (rows := self._loaders[0])):
+        if not (self._trainer.fit_loop.restarting and self._loaders and (sharded := self._loaders[0])):
             return
-        if rows.rest:
-            self._before, progress.is_last_batch = min(self._skipped(rows), int(length) - 1), False
+        if sharded.rest:
+            self._before, progress.is_last_batch = min(self._skipped(sharded), int(length) - 1), False
             progress.current.increment_by(self._before - progress.current.processed)
-        elif progress.is_last_batch and not on_demand:
+        elif progress.is_last_batch and not balancer:
             progress.current.increment_by(int(length) - progress.current.processed)
 
-    def _skipped(self, rows: SharedRows) -> int:
+    def _skipped(self, sharded: ShardSampler) -> int:
         """Return the number of batches that count as trained when a resumed epoch continues."""
         trainer, resumed = self._trainer, self._resumed_batches
         if resumed is None:
-            order = range(rows.rest["rows"])
-            return len(rows.steps(order, None)) - len(rows.steps(order, rows.rest["epoch"]))
+            order = range(sharded.rest["rows"])
+            return len(sharded.steps(order, None)) - len(sharded.steps(order, sharded.rest["epoch"]))
         if isinstance(limit := trainer.limit_train_batches, int) and limit < len(resumed):
             # the epoch has this many steps on any number of ranks
             progress: Any = trainer.fit_loop.epoch_loop.batch_progress.current

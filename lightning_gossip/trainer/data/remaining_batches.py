@@ -1,7 +1,7 @@
 """Training data of a rank that joins during an epoch: from its donor's position, as many batches as the donor has left.
 
 Ranks that make their steps together must finish an epoch at the same step, or agree in advance that they do not. The
-other ranks have already agreed. The joining rank therefore uses the share of its own rank slot, but only as many
+other ranks have already agreed. The joining rank therefore uses the data shard of its own rank slot, but only as many
 batches of it as its donor has left.
 """
 

@@ -11,25 +11,25 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from lightning_gossip.batches.data_shard import Share, SharedBatches
+from lightning_gossip.batches.data_shard import DataShard, ShardedBatches
 from lightning_gossip.batches.sampler import drawn, is_plain, padded
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
 
 
 @dataclass
-class SharedRows:
-    """A sampler of one rank's share of the rows.
+class ShardSampler:
+    """A sampler of one rank's shard of the samples.
 
     Args:
         sampler: gives the order, with ``seed`` in place of its own.
         drop_last: whether a short last step is left out.
-        rest: of a resumed ``epoch``: the rows in ``left``, and the order from the place ``first`` on.
+        rest: of a resumed ``epoch``: the samples in ``left``, and the order from the place ``first`` on.
     """
 
     sampler: Any
     seed: int
-    share: Share
+    shard: DataShard
     drop_last: bool
     rest: Mapping[str, Any] = field(default_factory=dict)
 
@@ -40,8 +40,8 @@ class SharedRows:
     def __len__(self) -> int:
         total = len(self.sampler.dataset)
         if self._pads:
-            total += -total % len(self.share.sizes)
-        return self.share.count(total, self.drop_last)
+            total += -total % len(self.shard.sizes)
+        return self.shard.count(total, self.drop_last)
 
     @property
     def _pads(self) -> bool:
@@ -49,7 +49,7 @@ class SharedRows:
         return self.drop_last and not self.sampler.drop_last
 
     def __iter__(self) -> Iterator[Any]:
-        yield from chain.from_iterable(SharedBatches(self.steps(self.order(), self.sampler.epoch), self.share))
+        yield from chain.from_iterable(ShardedBatches(self.steps(self.order(), self.sampler.epoch), self.shard))
 
     def order(self) -> list[Any]:
         """Draw the samples of all ranks in the sampler's current epoch."""
@@ -69,16 +69,16 @@ class SharedRows:
     def remaining(self, order: Sequence[Any]) -> list[Any]:
         """Return the samples that the resumed epoch has left, and enough others for the step that ends an epoch."""
         samples = [*self.rest["left"], *order[self.rest["first"] :]]
-        needed = sum(self.share.rows) if self.drop_last else 1
+        needed = sum(self.shard.turn_sizes) if self.drop_last else 1
         return [*samples, *order[: max(0, needed - len(samples))]]
 
     def steps(self, order: Sequence[Any], epoch: int | None) -> BatchSampler:
-        """Return the rows of all ranks in each step that an epoch has left; at least one step."""
-        size = sum(self.share.rows)
+        """Return the samples of all ranks in each step that an epoch has left; at least one step."""
+        size = sum(self.shard.turn_sizes)
         if self.rest and self.rest["epoch"] == epoch:
             order = self.remaining(order)
         if self._pads:
-            order = padded(order, len(self.share.sizes))
+            order = padded(order, len(self.shard.sizes))
         return BatchSampler(order, size, self.drop_last)
 
 
@@ -89,11 +89,11 @@ class ResumedBatches:
 
     Args:
         batches: the original batch sampler.
-        rows: the order of its sampler, with the ``rest`` from the checkpoint.
+        sharded: the order of its sampler, with the ``rest`` from the checkpoint.
     """
 
-    def __init__(self, batches: Any, rows: SharedRows) -> None:
-        self._batches, self._rows = batches, rows
+    def __init__(self, batches: Any, sharded: ShardSampler) -> None:
+        self._batches, self._sharded = batches, sharded
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -104,28 +104,28 @@ class ResumedBatches:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[Any]:
-        rows = self._rows
-        if rows.sampler.epoch != rows.rest["epoch"]:
+        sharded = self._sharded
+        if sharded.sampler.epoch != sharded.rest["epoch"]:
             yield from self._batches
         elif is_plain(self._batches):
-            yield from self._remaining(rows.order())
+            yield from self._remaining(sharded.order())
         else:  # it may reorder the samples, so only its own batches tell which were trained
             yield from islice(self._batches, self.skipped, None)
 
     @property
     def skipped(self) -> int:
         """Number of batches by which the resumed epoch is shorter than a whole one."""
-        rows = self._rows
+        sharded = self._sharded
         if is_plain(self._batches):
-            return len(self) - len(self._remaining(range(rows.rest["rows"])))
-        return int(rows.rest["first"] - len(rows.rest["left"])) // sum(rows.share.rows)
+            return len(self) - len(self._remaining(range(sharded.rest["rows"])))
+        return int(sharded.rest["first"] - len(sharded.rest["left"])) // sum(sharded.shard.turn_sizes)
 
     def _remaining(self, order: Sequence[Any]) -> BatchSampler:
-        rows, ranks = self._rows, len(self._rows.share.sizes)
-        samples = rows.remaining(order)
-        each = max(1, len(samples) // ranks) if rows.sampler.drop_last else -(-len(samples) // ranks)
-        own = islice(chain(samples, cycle(order)), rows.share.rank, each * ranks, ranks)
-        return BatchSampler(list(own), self._batches.batch_size, rows.drop_last)
+        sharded, ranks = self._sharded, len(self._sharded.shard.sizes)
+        samples = sharded.remaining(order)
+        each = max(1, len(samples) // ranks) if sharded.sampler.drop_last else -(-len(samples) // ranks)
+        own = islice(chain(samples, cycle(order)), sharded.shard.rank, each * ranks, ranks)
+        return BatchSampler(list(own), self._batches.batch_size, sharded.drop_last)
 
 
 def distributed_sampler_of(loader: Any, membership: Membership) -> Any:

@@ -1,4 +1,4 @@
-"""Distribution of the batches of an epoch over ranks: fixed shares, or batches on demand."""
+"""Distribution of the batches of an epoch over ranks: fixed data shards, or load balancing."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from lightning_gossip.batches.sampler import length_of, place_in
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.data.batch_sizes import BatchSizes
 from lightning_gossip.trainer.data.remaining_batches import TrainingData
-from lightning_gossip.trainer.epochs.context import Parts
+from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.epochs.logged_values import LoggedValues
-from lightning_gossip.trainer.epochs.modes import OnDemand
+from lightning_gossip.trainer.epochs.modes import LoadBalanced
 from lightning_gossip.trainer.internals import counters, hooks, interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import MisconfigurationException, pl, rank_zero_info
-from lightning_gossip.trainer.load_balancing.balancer import EpochsOnDemand
+from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 from lightning_gossip.trainer.load_balancing.eligibility import NO_LENGTH, Placed, choose
 from lightning_gossip.trainer.load_balancing.script_analysis import analyze
 from lightning_gossip.trainer.options import CommonOptions
-from lightning_gossip.trainer.speedup import Gain, samples_in
+from lightning_gossip.trainer.speedup import SpeedupMeter, samples_in
 
 log = logging.getLogger(__name__)
 
@@ -43,13 +43,13 @@ class BatchDistribution:
         entry: returns this package's entry in the checkpoint that training continues from, if there is one.
 
     Attributes:
-        parts, decisions: what the ways through an epoch use, and their choice; None before :meth:`begin_fit`.
-        gain: measures a run on several machines, or one whose ranks could run ahead; else None.
+        context, decisions: what the epoch modes use, and their choice; None before :meth:`begin_fit`.
+        speedup: measures a run on several nodes, or one whose ranks could run ahead; else None.
         logged_values: reduces what the module logs with ``sync_dist=True``.
         loading: loads the training data.
-        sizes: divides the rows among ranks with different batch sizes.
-        reason: why every rank takes every step, as a clause; empty on demand, and if the scheme has no own pace.
-        may_deal: whether the loader would go on demand with ``dealt=True``.
+        sizes: divides the samples among ranks with different batch sizes.
+        reason: why every rank takes every step, as a clause; empty with load balancing or a synchronous scheme.
+        may_balance: whether the loader would be load-balanced with ``dealt=True``.
     """
 
     def __init__(
@@ -57,31 +57,31 @@ class BatchDistribution:
     ) -> None:
         self._trainer, self._options, self._run, self._entry = trainer, options, run, entry
         self._membership, self._synchronous = run.membership, run.scheme.synchronous
-        self.runs_ahead = run.scheme.by_the_clock or not self._synchronous
+        self.runs_ahead = run.scheme.is_adaptive or not self._synchronous
         self.logged_values = LoggedValues(trainer, run.closing, run.membership, self.runs_ahead)
         self.sizes = BatchSizes(trainer, run.membership, self.runs_ahead and not options.dealt, self._resumed)
         self._data = TrainingData()
-        run.closing.callback(self._data.begin_loading)  # restores the program's loaders
+        run.closing.callback(self._data.begin_loading)  # restores the script's loaders
         self._among: tuple[int, ...] = ()  # the members that share the data of the current epoch
         self._loaded_for: dict[bool, object] = {}  # the processes that share the data, by whether it is for training
         self._donors: tuple[int, list[int | None]] = 0, []  # of a joining rank: the batches taken, and the lengths
-        self.parts: Parts | None = None
-        self.gain: Gain | None = None
+        self.context: EpochContext | None = None
+        self.speedup: SpeedupMeter | None = None
         self.decisions: EpochDecisions | None = None
         self._placed: Placed = None  # the sampler that Lightning has made for the next loader
-        self._own_lengths: list[int | None] = []  # of the program's loaders
-        self._resumed_epoch: int | None = None  # set while batches go on demand only to end it
+        self._own_lengths: list[int | None] = []  # of the script's loaders
+        self._resumed_epoch: int | None = None  # set while batches are load-balanced only to end it
         self._has_warned = False
         self._announced: bool | None = None  # whether the last message said that load balancing is on
         self.reason = "`dealt=False`" if options.dealt is False else ""
-        self.may_deal = options.replica_size == 1 and self._membership.backend != "nccl"
-        self._on_demand = self._make_on_demand()
+        self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
+        self._balancer = self._make_balancer()
         self._is_positioned: Callable[[], bool] | None = None  # set if a resumed epoch skips its trained batches
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self._is_stale, self._begin_loading, self._after_loading
         )
 
-    def _make_on_demand(self) -> EpochsOnDemand | None:
+    def _make_balancer(self) -> LoadBalancer | None:
         dealt, membership = self._options.dealt, self._membership
         if not (dealt or (dealt is None and not self._synchronous)) or membership.place.world_size == 1:
             return None
@@ -91,15 +91,15 @@ class BatchDistribution:
                 raise _cannot_distribute(self.reason, "Set `process_group_backend='gloo'`")
             return None
         loaders.note_placed_samplers(self._trainer, self._run.closing, self._note_sampler)
-        return EpochsOnDemand(self._trainer, self._run, self._resumed, self._initial_ranks)
+        return LoadBalancer(self._trainer, self._run, self._resumed, self._initial_ranks)
 
     def _initial_ranks(self) -> int:
         """Return the number of ranks with which the run began, before any failure or resume."""
-        known = 0 if self.parts is None else self.parts.schedules.initial_ranks
+        known = 0 if self.context is None else self.context.schedules.initial_ranks
         return known or len(self._membership.members)
 
     def _resumed(self, key: str = _KEY) -> dict[str, Any]:
-        """Return what the checkpoint has left of the current epoch: its batches on demand, or its divided rows."""
+        """Return what the checkpoint has left of the current epoch: its queue of batches, or its remaining samples."""
         state: dict[str, Any] = (self._entry() or {}).get(key, {})
         return state if state.get("epoch") == loaders.epoch_of(self._trainer) else {}
 
@@ -110,23 +110,25 @@ class BatchDistribution:
         trainer, membership, ends_first = self._trainer, self._membership, self._options.epoch_ends == "first"
         advice = self._advice if self.runs_ahead and trainer.world_size > 1 and not self._options.dealt else None
         if trainer.num_nodes > 1 or advice:
-            self.gain = Gain(trainer, self._run, trainer.node_rank, advice)
+            self.speedup = SpeedupMeter(trainer, self._run, trainer.node_rank, advice)
         if hooks.is_resuming(trainer):
             # load the data for the epoch of the checkpoint, as a replica's state does
             reloads = (self.runs_ahead or self._options.dealt) and "state" not in (self._entry() or {})
         else:  # `estimated_stepping_batches` has loaded the data before there were optimizers and schedulers
-            reloads = self.is_on_demand and any(membership.gather(analyze(trainer).doubt())) and not self._options.dealt
+            reloads = self.is_balanced and any(membership.gather(analyze(trainer).doubt())) and not self._options.dealt
         if reloads:
             self.loading.reload()
         rates = None
         if self.runs_ahead and not self._options.dealt:
             remedy = "Use `trainer.estimated_stepping_batches` as its length."
             rates = LearningRateCheck(membership.place.connect, membership.place.rank, remedy)
-        self.parts = Parts(trainer, self._run, self.logged_values, ends_first, self._on_demand, self.gain, rates)
-        self.decisions = EpochDecisions(self.parts, lambda: self.sizes.begin_epoch(self.is_on_demand))
+        self.context = EpochContext(
+            trainer, self._run, self.logged_values, ends_first, self._balancer, self.speedup, rates
+        )
+        self.decisions = EpochDecisions(self.context, lambda: self.sizes.begin_epoch(self.is_balanced))
         methods.wrap_iteration_start(trainer, self._run.closing, partial(self._start_iteration, self.decisions))
-        if self.gain is not None or self.runs_ahead:
-            methods.wrap_batch_start(trainer, self._run.closing, partial(self._start_batch, self.parts))
+        if self.speedup is not None or self.runs_ahead:
+            methods.wrap_batch_start(trainer, self._run.closing, partial(self._start_batch, self.context))
         return self.decisions
 
     def skip_trained_batches(self, is_positioned: Callable[[], bool]) -> None:
@@ -138,7 +140,7 @@ class BatchDistribution:
 
     def have_members_changed(self, training: bool = False) -> bool:
         """Whether the data for ``training``, or for validation, was loaded for other members; then a collective."""
-        if not self._membership.elastic or self.parts is None:
+        if not self._membership.elastic or self.context is None:
             return False
         self._membership.barrier("the distribution of the data")  # even without a loader: a joining rank has none yet
         return self._loaded_for.get(training, self._processes) != self._processes
@@ -158,18 +160,18 @@ class BatchDistribution:
         self._own_lengths, self._resumed_epoch = list(map(length_of, own)), None
         self._data.begin_loading()
         self.sizes.begin_loading()
-        if self._on_demand is not None:
-            self._on_demand.begin_loading()
+        if self._balancer is not None:
+            self._balancer.begin_loading()
 
     def _after_loading(self) -> None:
         if self.decisions is not None:
-            self.decisions.after_loading(self.may_deal, self.sizes.differ)
+            self.decisions.after_loading(self.may_balance, self.sizes.differ)
             self._announce_choice()
 
     def _announce_choice(self) -> None:
         """Log the automatic choice of load balancing once, and again only if it changes."""
-        is_on = self.is_on_demand and not self.reason
-        if self._options.dealt is not None or self._on_demand is None or is_on == self._announced:
+        is_on = self.is_balanced and not self.reason
+        if self._options.dealt is not None or self._balancer is None or is_on == self._announced:
             return
         self._announced = is_on
         if is_on:
@@ -178,15 +180,15 @@ class BatchDistribution:
                 " counts steps. Set `dealt=False` to make every rank take every step."
             )
         elif self.reason:
-            remedy = " Set `dealt=True` to turn it on anyway." if self.may_deal and not self.sizes.differ else ""
+            remedy = " Set `dealt=True` to turn it on anyway." if self.may_balance and not self.sizes.differ else ""
             rank_zero_info(f"Dynamic load balancing is off, so every rank takes every step: {self.reason}.{remedy}")
 
     def _note_sampler(self, placed: Placed, loader: Any) -> None:
         self._placed = placed
         if (self._options.dealt or self._resumed()) and length_of(loader) is not None:
-            self._set_share(placed, whole=True)  # before Lightning creates the program's own batch sampler with it
+            self._set_shard(placed, whole=True)  # before Lightning creates the script's own batch sampler with it
 
-    def _set_share(self, placed: Placed, whole: bool) -> None:
+    def _set_shard(self, placed: Placed, whole: bool) -> None:
         members = (self._membership.place.rank,) if whole else self._membership.members
         if placed is not None:
             place_in(placed, len(members), members.index(self._membership.place.rank))
@@ -198,32 +200,32 @@ class BatchDistribution:
             return loader
         placed, self._placed = self._placed, None
         taken, lengths = self._donors if self._membership.joining else (0, [])
-        self._set_share(placed, whole=False)
+        self._set_shard(placed, whole=False)
         loader = self.sizes.divide(loader, joins_queue=self._membership.joining and not lengths)
         if self.sizes.differ:
             self.reason = "the batch sizes differ"
-        elif self._on_demand is None:
-            self.may_deal &= len(self._own_lengths) == 1 and None not in self._own_lengths
-            self.may_deal &= loaders.may_replace_samplers(self._trainer)
-        elif not self._data.lengths and self._goes_on_demand(self._on_demand, loader, placed):
-            loader, placed = self._on_demand.attach(loader, placed, in_turn=self._resumed_epoch is not None), None
+        elif self._balancer is None:
+            self.may_balance &= len(self._own_lengths) == 1 and None not in self._own_lengths
+            self.may_balance &= loaders.may_replace_samplers(self._trainer)
+        elif not self._data.lengths and self._is_eligible(self._balancer, loader, placed):
+            loader, placed = self._balancer.attach(loader, placed, in_turn=self._resumed_epoch is not None), None
         elif len(self._own_lengths) == 1:
             loader = self.sizes.continue_epoch(loader)
-        self._set_share(placed, whole=False)
+        self._set_shard(placed, whole=False)
         self._among = self._membership.members
         return self._data.position_loader(loader, taken, lengths)
 
-    def _goes_on_demand(self, on_demand: EpochsOnDemand, loader: Any, placed: Placed) -> bool:
+    def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
         """Decide with all ranks whether they take the batches of the first loader from the queue."""
         trainer, required, lengths = self._trainer, bool(self._options.dealt), self._own_lengths
         saved = bool(self._resumed())
-        self._set_share(placed, whole=True)
+        self._set_shard(placed, whole=True)
         obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)
         is_stream = set(lengths) == {None} and not self._synchronous and loaders.may_be_endless(trainer)
-        self.may_deal = is_stream or not obstacle
+        self.may_balance = is_stream or not obstacle
         if required and is_stream:
-            on_demand.count_streams()
-        self.reason = "" if required and self.may_deal else obstacle or doubt
+            balancer.count_streams()
+        self.reason = "" if required and self.may_balance else obstacle or doubt
         if required and self.reason == NO_LENGTH:
             self._warn(
                 f"`dealt=True` has no effect on this loader: {NO_LENGTH}. Give it `__len__`, or set `max_steps`."
@@ -247,9 +249,9 @@ class BatchDistribution:
     # -- steps --------------------------------------------------------------------------------------------------------
 
     def _advice(self, seconds: Mapping[int, float]) -> str:
-        """Return a warning if a slow rank holds up equal shares, given the ``seconds`` of each rank's steps."""
-        is_even = self.parts is not None and self.parts.progress.even
-        return self.sizes.advice(seconds, self.reason if is_even else "", self.may_deal)
+        """Return a warning if a slow rank holds up equal shards, given the ``seconds`` of each rank's steps."""
+        is_even = self.context is not None and self.context.progress.even
+        return self.sizes.advice(seconds, self.reason if is_even else "", self.may_balance)
 
     def _start_iteration(self, decisions: EpochDecisions, start: Callable[[Any], None], fetcher: Any) -> None:
         def start_and_skip(fetcher: Any) -> None:
@@ -257,57 +259,62 @@ class BatchDistribution:
             if self._is_positioned is not None:
                 interruptions.skip_trained_batches(self._trainer, self._is_positioned)
 
-        if self._on_demand is not None and isinstance(decisions.way, OnDemand):
-            self._on_demand.begin_epoch(start_and_skip, fetcher)
+        if self._balancer is not None and isinstance(decisions.mode, LoadBalanced):
+            self._balancer.begin_epoch(start_and_skip, fetcher)
         else:
             start_and_skip(fetcher)
 
-    def _start_batch(self, parts: Parts, hook: Callable[..., None], batch: Any, *others: Any) -> None:
+    def _start_batch(self, context: EpochContext, hook: Callable[..., None], batch: Any, *others: Any) -> None:
         """Report the learning rates, the samples of the batch, and the batches until the next consensus model."""
-        if parts.learning_rates is not None and self.sizes.are_unequal and parts.progress.even and not parts.ends_first:
-            parts.learning_rates.add(self._trainer.global_step, self._trainer.optimizers)
+        if (
+            context.learning_rates is not None
+            and self.sizes.are_unequal
+            and context.progress.even
+            and not context.ends_first
+        ):
+            context.learning_rates.add(self._trainer.global_step, self._trainer.optimizers)
         hook(batch, *others)
-        if self.gain is None and not self._run.scheme.by_the_clock:
+        if self.speedup is None and not self._run.scheme.is_adaptive:
             return
         self._run.exchange.count(samples := samples_in(batch))
-        if self.gain is not None:
-            self.gain.count(samples)
-        if parts.rests:
-            self._run.exchange.expect_rest(parts.until_consensus())
+        if self.speedup is not None:
+            self.speedup.count(samples)
+        if context.syncs_before_consensus:
+            self._run.exchange.expect_rest(context.until_consensus())
 
     def before_collective(self, reason: str) -> None:
         """Give every rank the same number of batches if a training step contains a collective."""
         in_batch = self._trainer.training and loaders.is_in_batch(self._trainer)
-        if self.parts is not None and reason in _IN_STEPS and in_batch and not self._membership.actions.is_running:
-            self.parts.found_collective(f"`{reason}`")
+        if self.context is not None and reason in _IN_STEPS and in_batch and not self._membership.actions.is_running:
+            self.context.found_collective(f"`{reason}`")
 
     @property
-    def is_on_demand(self) -> bool:
-        """Whether the batches of the current epoch go on demand."""
-        return self._on_demand is not None and self._on_demand.active
+    def is_balanced(self) -> bool:
+        """Whether the batches of the current epoch are load-balanced."""
+        return self._balancer is not None and self._balancer.active
 
     # -- checkpoints and joining ranks ---------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         """Return the remaining batches of the epoch for a checkpoint, the same on all ranks; a collective."""
-        state = None if self._on_demand is None else self._on_demand.state()
-        if state is None or self._on_demand is None:
+        state = None if self._balancer is None else self._balancer.state()
+        if state is None or self._balancer is None:
             return self.sizes.state()
-        return {_KEY: state} | self.sizes.state(state, self._on_demand.batches)
+        return {_KEY: state} | self.sizes.state(state, self._balancer.batches)
 
     def local_state(self) -> dict[str, Any]:
         """Return :meth:`state` as far as this rank knows it, without a collective."""
-        if self._on_demand is None or not self._on_demand.active:
+        if self._balancer is None or not self._balancer.active:
             return self.sizes.state()
-        state = self._on_demand.local_state()
-        return {} if state is None else {_KEY: state} | self.sizes.state(state, self._on_demand.batches)
+        state = self._balancer.local_state()
+        return {} if state is None else {_KEY: state} | self.sizes.state(state, self._balancer.batches)
 
     def position(self) -> dict[str, Any]:
         """Return this rank's position in the epoch, for a joining rank."""
         return {
             "dealt": list(self._among),
             "taken": counters.counts_of(self._trainer).batches,
-            "lengths": [] if self.is_on_demand else list(self._data.lengths),
+            "lengths": [] if self.is_balanced else list(self._data.lengths),
         }
 
     def continue_at(self, position: Mapping[str, Any]) -> None:

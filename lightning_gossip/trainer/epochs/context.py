@@ -1,4 +1,4 @@
-"""The parts that all ways through an epoch use."""
+"""The state that all epoch modes share during a ``fit``: progress, learning-rate schedules and checkpoint triggers."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from lightning_gossip.trainer.epochs.intervals import Intervals
 from lightning_gossip.trainer.epochs.logged_values import LoggedValues
 from lightning_gossip.trainer.epochs.lr_schedules import Schedules
 from lightning_gossip.trainer.epochs.progress import Progress
-from lightning_gossip.trainer.epochs.throttle import Pace
+from lightning_gossip.trainer.epochs.throttle import Throttle
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.load_balancing.balancer import EpochsOnDemand
+from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
-from lightning_gossip.trainer.speedup import Gain
+from lightning_gossip.trainer.speedup import SpeedupMeter
 
 
-class Parts:
-    """What lasts for a whole ``fit`` on one rank, whichever way its epochs go; creating it installs the parts.
+class EpochContext:
+    """What lasts for a whole ``fit`` on one rank, in any epoch mode; creating it installs these objects.
 
     Args:
         trainer: the Trainer, in ``fit``.
         run: of this rank.
         logged_values: of this rank.
-        ends_first: whether an epoch with fixed shares ends for all ranks when the first one has finished.
-        dealing: distributes batches on demand; None if they never go so.
-        gain: measures the speed of the run, if that is of interest.
+        ends_first: whether an epoch with fixed data shards ends for all ranks when the first one has finished.
+        balancer: hands out the batches; None if load balancing is off for the whole ``fit``.
+        speedup: measures the speed of the run, if that is of interest.
         learning_rates: compares those of the ranks, if their batch sizes may differ.
 
     Attributes:
         runs_ahead: whether a fast rank could run ahead of others.
-        rests: whether a blocking sync builds the consensus model.
-        has_collectives: whether batches contain a collective. Only batches on demand can be evened out for it, and only
-            once the epoch has begun, so ``dealing`` has a flag of its own.
+        syncs_before_consensus: whether a blocking sync builds the consensus model.
+        has_collectives: whether batches contain a collective. Only a balancer can even out the ranks for it, and only
+            once the epoch has begun, so ``balancer`` has a flag of its own.
     """
 
     def __init__(
@@ -44,25 +44,25 @@ class Parts:
         run: Run,
         logged_values: LoggedValues,
         ends_first: bool,
-        dealing: EpochsOnDemand | None,
-        gain: Gain | None,
+        balancer: LoadBalancer | None,
+        speedup: SpeedupMeter | None,
         learning_rates: LearningRateCheck | None,
     ) -> None:
-        self.trainer, self.run, self.logged_values, self._dealing = trainer, run, logged_values, dealing
-        self.gain, self.learning_rates = gain, learning_rates
-        if gain is not None:
-            run.closing.callback(gain.close)
-        self.rests = run.scheme.has_rounds_at_rest and run.context is not None
+        self.trainer, self.run, self.logged_values, self._balancer = trainer, run, logged_values, balancer
+        self.speedup, self.learning_rates = speedup, learning_rates
+        if speedup is not None:
+            run.closing.callback(speedup.close)
+        self.syncs_before_consensus = run.scheme.has_blocking_syncs and run.context is not None
         self.runs_ahead = logged_values.runs_ahead and trainer.world_size > 1
         self.ends_first = ends_first and trainer.world_size > 1
         self.has_collectives = False
         self.progress = Progress(trainer, ends_first)
         together, ranks = run.scheme.synchronous, lambda: self.schedules.ranks
-        self._steps = None if dealing is None else TrainingSteps(trainer, dealing, together, ranks)
+        self._steps = None if balancer is None else TrainingSteps(trainer, balancer, together, ranks)
         self.schedules: Schedules = Schedules(trainer, self.progress, self.steps)
         self.intervals = Intervals(trainer, run.closing, run.membership, self.schedules, self.steps)
         self.requests = CheckpointRequests(trainer, run.membership)
-        self.pace = Pace(run.membership) if self.runs_ahead and not ends_first else None
+        self.throttle = Throttle(run.membership) if self.runs_ahead and not ends_first else None
         counts.keep_in_loop_state(trainer, run.closing, self._loop_state, self._load_loop_state)
 
     def _loop_state(self) -> dict[str, Any]:
@@ -75,20 +75,20 @@ class Parts:
         self._forget_collectives()  # no hook tells of the finder's load
 
     def steps(self) -> TrainingSteps | None:
-        """Return the steps of the training while batches go on demand, and else None."""
-        return self._steps if self._dealing is not None and self._dealing.active else None
+        """Return the steps of the run while batches are load-balanced, and else None."""
+        return self._steps if self._balancer is not None and self._balancer.active else None
 
     def found_collective(self, name: str) -> None:
         """Note that batches contain a collective: ranks must then train the same number."""
         self.has_collectives = True
-        if self._dealing is not None and self._dealing.active and not self._dealing.evens_out:
-            self._dealing.even_out(name)
+        if self._balancer is not None and self._balancer.active and not self._balancer.evens_out:
+            self._balancer.even_out(name)
 
     def _forget_collectives(self) -> None:
         """Begin anew after the learning-rate finder, which has a collective in every step and then loads a state."""
         self.has_collectives = False
-        if self._dealing is not None:
-            self._dealing.evens_out = False
+        if self._balancer is not None:
+            self._balancer.evens_out = False
 
     def until_consensus(self) -> float:
         """Return how many batches, of this rank or of all, remain until a consensus model; ``inf`` if unknown."""

@@ -1,6 +1,6 @@
 """Checkpoints, validations and stops that all ranks run between two batches, outside Lightning's own count.
 
-They are due at a step of the training while batches go on demand (:mod:`..load_balancing.steps`), or by the clock of
+They are due at a step of the run while batches are load-balanced (:mod:`..load_balancing.steps`), or by the clock of
 any rank. For the first kind a rank waits at a barrier, at once; the second is a request
 (:mod:`~lightning_gossip.coordination.actions`).
 
@@ -23,7 +23,7 @@ from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.timers import STOP, Timers
 from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
 
-BY_STEPS = "a checkpoint or a validation at a step of the training"
+BY_STEPS = "a checkpoint or a validation at a step of the run"
 BY_CLOCK = "a stop, a checkpoint or a validation by the clock"
 
 _SHOULD_STOP = "should_stop"
@@ -37,7 +37,7 @@ class Intervals:
         closing: ends the ``fit``.
         membership: of this rank.
         schedules: of the learning rates.
-        steps: returns the training's steps while batches go on demand, and else None.
+        steps: returns the run's steps while batches are load-balanced, and else None.
 
     Attributes:
         acts: the validation and the checkpoints by steps, by name.

@@ -1,4 +1,4 @@
-"""Values that a module logs in its training with ``sync_dist=True``, if no rank waits for another in a step.
+"""Values that a module logs during training with ``sync_dist=True``, if no rank waits for another in a step.
 
 A step's value is reduced with the latest values of the other ranks, so it differs between ranks. Before anything
 decides by it, the ranks *settle* it: they reduce their own last values, and correct the tensors that Lightning keeps.

@@ -1,12 +1,12 @@
-"""The ways through an epoch. Each object installs its own patches, which :mod:`.decisions` removes again.
+"""Epoch modes: how Lightning's loop is adapted if ranks have different numbers of batches. Each has its own patches.
 
 ======================  ==========================================  ====================================================
-way                     when                                        what it changes in Lightning
+mode                    when                                        what it changes in Lightning
 ======================  ==========================================  ====================================================
 equal steps: no object  all ranks have the same number of batches   nothing in its counters, schedulers or intervals
-:class:`UnequalShares`  the numbers differ or are unknown, or the   ranks agree on validations, on checkpoints and on
+:class:`UnevenShards`   the numbers differ or are unknown, or the   ranks agree on validations, on checkpoints and on
                         first rank ends the epoch                   the epoch's end; schedulers follow all ranks
-:class:`OnDemand`       see :mod:`..load_balancing.eligibility`                          as above, and counters follow the training's step
+:class:`LoadBalanced`   see :mod:`..load_balancing.eligibility`     as above, and counters follow the global step
 ======================  ==========================================  ====================================================
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.epochs.checkpoint_requests import BY_ALL
-from lightning_gossip.trainer.epochs.context import Parts
+from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.step_collectives import StepCollectives
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals import loaders
@@ -38,24 +38,24 @@ LONG = 0.1
 """Fraction of an epoch that ranks may wait for others without a warning."""
 
 
-class _Way:
+class EpochMode:
     """Ranks get to an epoch's end at different steps. One that is there waits, and takes part in the others' actions.
 
     Args:
-        parts: of this rank's ``fit``.
+        context: of this rank's ``fit``.
         closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
         remedy: advice for ranks that run out of batches while others need them in a collective.
     """
 
-    def __init__(self, parts: Parts, closing: ExitStack, together: bool, remedy: str) -> None:
-        self._parts, self._trainer, self._schedules = parts, parts.trainer, parts.schedules
-        self._membership, self._actions = parts.run.membership, parts.run.membership.actions
+    def __init__(self, context: EpochContext, closing: ExitStack, together: bool, remedy: str) -> None:
+        self._context, self._trainer, self._schedules = context, context.trainer, context.schedules
+        self._membership, self._actions = context.run.membership, context.run.membership.actions
         self.together, self._remedy = together, remedy
         self._all_are_last = False  # whether all ranks are at their last batch of the epoch
-        found = partial(parts.found_collective, "of torch.distributed")
-        self.collectives = StepCollectives(parts.trainer, self._membership, found, remedy)
-        counts.decide_checkpoints(parts.trainer, closing, self._decide, parts.requests.saving_on_all_ranks)
+        found = partial(context.found_collective, "of torch.distributed")
+        self.collectives = StepCollectives(context.trainer, self._membership, found, remedy)
+        counts.decide_checkpoints(context.trainer, closing, self._decide, context.requests.saving_on_all_ranks)
 
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
         """Return whether all ranks do ``what`` now; ``own`` returns whether it is due by this rank's counters."""
@@ -76,14 +76,14 @@ class _Way:
 
     def _await_end(self) -> None:
         """Wait until all ranks have ended their last batch."""
-        values = self._parts.logged_values
+        values = self._context.logged_values
         values.settle()
         values.align(self._wait_for_all("the end of an epoch", values.fingerprint))
         self._all_are_last = False
 
     def _wait_for_all(self, reason: str, own: Callable[[], Any] = tuple) -> list[Any] | None:
         if self._membership.joining:  # its donor had batches left that the other ranks have trained meanwhile
-            self._parts.run.begin_first_step()
+            self._context.run.begin_first_step()
         return self._membership.wait_for_all(reason, self._follow, own)
 
     def _follow(self, what: str) -> None:
@@ -97,34 +97,36 @@ class _Way:
             )
 
 
-class UnequalShares(_Way):
-    """Fixed shares whose lengths differ or are unknown.
+class UnevenShards(EpochMode):
+    """Fixed data shards whose lengths differ or are unknown.
 
     A rank without further batches waits at the end of the epoch, and takes part in each validation and checkpoint of
     the others. If ranks have their own pace, the first one that is due calls the others, and they use its counters. A
     rank that reaches the same count later starts no other barrier. Once all are at their last batch, they continue with
     the largest counters, and one rank that is due is enough. :class:`~.intervals.Intervals` cannot do this: it needs
-    a step of the whole training, which only a queue of batches provides.
+    a step of the whole run, which only a queue of batches provides.
 
     Args:
-        parts: of this rank's ``fit``.
+        context: of this rank's ``fit``.
         closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
-        may_deal: whether the loader would go on demand with ``dealt=True``.
+        may_balance: whether the loader would be load-balanced with ``dealt=True``.
         longest: the most batches that a rank has in an epoch.
     """
 
-    def __init__(self, parts: Parts, closing: ExitStack, together: bool, may_deal: bool, longest: float) -> None:
+    def __init__(
+        self, context: EpochContext, closing: ExitStack, together: bool, may_balance: bool, longest: float
+    ) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
-        super().__init__(parts, closing, together, remedy)
-        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_deal else ""
+        super().__init__(context, closing, together, remedy)
+        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_balance else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
         self._longest = longest
         self._has_ended = False  # by `max_steps`, on all ranks
         self._began, self._waited = time.monotonic(), 0.0  # start of the epoch; seconds of waiting for other ranks
-        for what in parts.intervals.acts:
+        for what in context.intervals.acts:
             self._actions.register(what, partial(self._act, what))
         self._actions.register(LAST_STEP, self._end_by_steps)
 
@@ -148,7 +150,7 @@ class UnequalShares(_Way):
     def _drops_validation(self, batches: int) -> bool:
         """Whether the first rank has ended the epoch after ``batches``, before the epoch's last validation."""
         every = self._trainer.val_check_batch
-        if not (self._parts.ends_first and every and counts.validates_by_fraction(self._trainer)):
+        if not (self._context.ends_first and every and counts.validates_by_fraction(self._trainer)):
             return False
         return batches // every < self._longest // every
 
@@ -194,7 +196,7 @@ class UnequalShares(_Way):
         """Enter the barrier for ``what``, and act with the counters of the first rank on which it is due."""
         if (there := self._ask(what, self._wanted.get(what))) is not None:
             with counts.counting_as(self._trainer, *there):
-                self._parts.intervals.acts[what]()
+                self._context.intervals.acts[what]()
             if what == VALIDATION:
                 self._schedules.check_plateaus()
 
@@ -205,7 +207,7 @@ class UnequalShares(_Way):
 
     def _await_last_batches(self) -> None:
         if not self._all_are_last:
-            finished = time.monotonic() - (self._parts.pace.end_share() if self._parts.pace else 0.0)
+            finished = time.monotonic() - (self._context.throttle.end_shard() if self._context.throttle else 0.0)
             self._meet_at_last_batch()
             self._waited = time.monotonic() - finished
             self._count_most(logged=False)
@@ -221,7 +223,7 @@ class UnequalShares(_Way):
         self._done.clear()
         self._wanted.clear()
         line = who_waited(self._count_most(logged=True), lasted)
-        if line and self._trainer.is_global_zero and not self._parts.ends_first:
+        if line and self._trainer.is_global_zero and not self._context.ends_first:
             log.warning("epoch %d: %s %s", self._trainer.current_epoch, line, self._how_to_gain)
         self._began = time.monotonic()
 
@@ -235,31 +237,31 @@ class UnequalShares(_Way):
         return {rank: waited for _, rank, waited in everybody}
 
 
-class OnDemand(_Way):
-    """Batches on demand: the counters follow the training (:mod:`..load_balancing.steps`), and not this rank's batches.
+class LoadBalanced(EpochMode):
+    """Dynamic load balancing: the counters follow the global step, and not this rank's batches.
 
     The first rank at which an action is due enters the barrier. The others see this
     (:mod:`~lightning_gossip.coordination.pending_barriers`), and join after their current step.
 
     Args:
-        parts: of this rank's ``fit``.
+        context: of this rank's ``fit``.
         closing: ends this way.
-        steps: of the training.
+        steps: of the run.
         together: whether all ranks make their steps together.
     """
 
-    def __init__(self, parts: Parts, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
-        super().__init__(parts, closing, together, "Set `dealt=False` to give all ranks the same number of batches.")
+    def __init__(self, context: EpochContext, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
+        super().__init__(context, closing, together, "Set `dealt=False` to give all ranks the same number of batches.")
         self._steps = steps
-        steps.install(closing, parts.schedules.catch_up)
+        steps.install(closing, context.schedules.catch_up)
 
     def end_batch(self, end: Callable[[], None]) -> None:
-        """Call Lightning's ``end``; then run the actions that are due at the training's step, or at its end."""
+        """Call Lightning's ``end``; then run the actions that are due at the run's step, or at its end."""
         counts.end_batch(trainer := self._trainer, self._decide, end)
         if counts.is_last_batch(trainer) or self._steps.reaches_max_steps or counts.is_stopping(trainer):
             self._await_last_batches(validates=counts.validates_at_end(trainer))
-        elif self.together or self._parts.has_collectives or not counts.is_accumulating(trainer):
-            self._parts.intervals.run_due(self._steps)
+        elif self.together or self._context.has_collectives or not counts.is_accumulating(trainer):
+            self._context.intervals.run_due(self._steps)
         if not (self.together or self._all_are_last):
             self._answer_calls()
         self._schedules.check_plateaus()
@@ -267,9 +269,9 @@ class OnDemand(_Way):
     def _await_last_batches(self, validates: bool = False) -> None:
         """Wait for the last batches of all ranks; ``validates``: whether this one wants a validation after them."""
         if not self._all_are_last:
-            intervals, gather = self._parts.intervals, self._membership.gather
+            intervals, gather = self._context.intervals, self._membership.gather
             votes = self._meet_at_last_batch(vote := partial(intervals.last_vote, self._steps, validates))
-            with self._parts.requests.saving_on_all_ranks():
+            with self._context.requests.saving_on_all_ranks():
                 intervals.end(self._steps, votes or gather(vote(), "the last steps"))
 
     def end_epoch(self) -> None:

@@ -1,4 +1,4 @@
-"""Keeps ranks with fixed shares in step, under schemes in which no rank waits for another.
+"""Keeps ranks with fixed data shards in step, under schemes in which no rank waits for another.
 
 The slowest rank ends the epoch anyway. If a fast one ran ahead, the slow one would train the end of the epoch alone,
 and its data would outweigh the others'. So a rank that is faster and ahead pauses before each batch. A pause is shorter
@@ -27,14 +27,14 @@ def lead_of(done: float, seconds: float, age: float, others: list[tuple[float, f
     """Return the seconds by which a rank is ahead of slower ones; 0 if it is not.
 
     Args:
-        done, seconds: the part of its share that the rank has trained, and how long the whole takes.
+        done, seconds: the part of its shard that the rank has trained, and how long the whole takes.
         age: of ``others``, in seconds.
         others: ``done`` and ``seconds`` of the other ranks.
     """
     return max([0.0, *((done - at) * theirs - age for at, theirs in others if seconds < FASTER * theirs)])
 
 
-class Pace:
+class Throttle:
     """One rank's pace, in a ``fit``.
 
     Args:
@@ -73,7 +73,7 @@ class Pace:
         age = min(now - self._latest.read_at, 2 * POLL) + POLL / 2 + slowest_batch / 2
         return min(lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))), 2 * slowest_batch)
 
-    def end_share(self) -> float:
+    def end_shard(self) -> float:
         """Hold no rank back until the next batch; return the seconds of pauses since the last call."""
         if self._began is not None:
             self._latest.swap("share done", math.inf)

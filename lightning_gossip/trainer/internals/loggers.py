@@ -79,7 +79,7 @@ def wrap_logging(
 
 
 def save_atomically(logger: pl.loggers.Logger, closing: ExitStack, then: Callable[[], None] | None = None) -> None:
-    """Keep a rank that is killed in the logger's ``save`` from losing earlier rows; call ``then`` after each save."""
+    """Keep a rank that is killed in the logger's ``save`` from losing earlier rows; call ``then`` afterwards."""
 
     def save(own: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with _rewriting_a_copy() if isinstance(logger, CSVLogger) else nullcontext():

@@ -75,7 +75,7 @@ def make_up(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) 
 
 
 def run_training_hooks(trainer: pl.Trainer) -> None:
-    """Start and end a training that has no batch left, which Lightning skips with all its hooks."""
+    """Start and end a run that has no batch left, which Lightning skips with all its hooks."""
     trainer.fit_loop.reset()
     trainer.fit_loop.on_run_start()
     trainer.fit_loop.on_run_end()

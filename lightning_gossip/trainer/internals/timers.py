@@ -31,13 +31,13 @@ class Timers:
 
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer
-        timers, saves = callbacks_of(trainer, pl.callbacks.Timer), callbacks_of(trainer, ModelCheckpoint)
+        timers, savers = callbacks_of(trainer, pl.callbacks.Timer), callbacks_of(trainer, ModelCheckpoint)
         self._limits = [timer for timer in timers if timer._duration is not None and timer._interval == "step"]
-        self._saves = [callback for callback in saves if callback._train_time_interval is not None]
+        self._savers = [callback for callback in savers if callback._train_time_interval is not None]
         self._validates_after: float | None = getattr(trainer, "_val_check_time_interval", None)
 
     def __bool__(self) -> bool:
-        return bool(self._limits or self._saves or self._validates_after is not None)
+        return bool(self._limits or self._savers or self._validates_after is not None)
 
     def install(self, closing: ExitStack) -> None:
         """Keep Lightning from acting on its own clock after a batch."""
@@ -52,7 +52,7 @@ class Timers:
 
         for timer in self._limits:
             around(closing, timer, "_check_time_remaining", check_limit)
-        for callback in self._saves:
+        for callback in self._savers:
             within(closing, callback, "on_train_batch_end", partial(changed, callback, _train_time_interval=None))
         if self._validates_after is not None:
             around(closing, self._trainer.fit_loop.epoch_loop, "_should_check_val_fx", check_validation)
@@ -61,7 +61,7 @@ class Timers:
         """Return the names of what is due by this rank's clock."""
         trainer, now = self._trainer, time.monotonic()
         found = {STOP: not trainer.should_stop and any((timer.time_remaining() or 0) <= 0 for timer in self._limits)}
-        for index, callback in enumerate(self._saves):
+        for index, callback in enumerate(self._savers):
             checked, interval = callback._last_time_checked, callback._train_time_interval
             found[str(index)] = (
                 checked is not None and interval is not None and now - checked >= interval.total_seconds()
@@ -77,7 +77,7 @@ class Timers:
             if any(timer._verbose for timer in self._limits):
                 seconds = self._limits[0].time_elapsed()
                 rank_zero_info(f"Time limit reached after {seconds:.0f} s. Signaling Trainer to stop.")
-        for index, callback in enumerate(self._saves):
+        for index, callback in enumerate(self._savers):
             if str(index) in due:
                 assign(callback, _last_time_checked=-math.inf)
                 save_at_step(self._trainer, callback)

@@ -1,4 +1,4 @@
-"""Epochs with batches on demand, on one rank in a ``fit``.
+"""Makes the training DataLoader take its batches from a queue that all ranks share.
 
 :mod:`~lightning_gossip.batches.batch_queue` contains the protocol.
 """
@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from lightning_gossip.batches.batch_queue import BatchQueue
 from lightning_gossip.batches.queue_client import QueueClient
 from lightning_gossip.batches.sampler import (
-    BatchesOnDemand,
+    BalancedBatchSampler,
     check_mark,
     count_batches,
     draw_epoch,
@@ -47,11 +47,11 @@ class _Epoch:
     end: int | None = None
 
 
-class EpochsOnDemand:
-    """Distributes the batches of the training DataLoader on demand; all ranks list them in the same order.
+class LoadBalancer:
+    """Hands out the batches of the training DataLoader from a queue; all ranks list them in the same order.
 
     The batches of an endless stream have no numbers. Each rank reads its own stream, and takes a ticket for every batch
-    only to learn how far the training is.
+    only to learn how far the run is.
 
     Args:
         trainer: the Trainer, in ``fit``.
@@ -73,12 +73,12 @@ class EpochsOnDemand:
         self._queue_client = QueueClient(run.membership.place.connect, run.membership.coordinator)
         run.closing.callback(self._queue_client.close)
         self._prefetched = 0  # batches that the loader fetches before its first step
-        self._dealt: BatchesOnDemand | None = None
+        self._balanced: BalancedBatchSampler | None = None
         self.streams = False
-        self._may_differ = False  # whether the program's own sampler sets the order
+        self._may_differ = False  # whether the script's own sampler sets the order
         self._iterable = False  # whether Lightning itself iterates the loader
         self._epoch: _Epoch | None = None
-        self._begun: BatchesOnDemand | None = None  # the batches with which the current epoch began
+        self._begun: BalancedBatchSampler | None = None  # the batches with which the current epoch began
         self._offset = 0  # batches that count as fetched before this rank's first one of the current iteration
         self._iterations = 0
         self._has_begun = False  # whether an epoch of the current loader has begun
@@ -86,14 +86,14 @@ class EpochsOnDemand:
 
     @property
     def active(self) -> bool:
-        """Whether the batches of the current loader are distributed on demand."""
-        return self._dealt is not None or self.streams
+        """Whether the batches of the current loader are load-balanced."""
+        return self._balanced is not None or self.streams
 
     # -- loaders ----------------------------------------------------------------------------------------------------
 
     def begin_loading(self) -> None:
         """Forget earlier loaders. Called on all ranks before Lightning loads the training data."""
-        self._dealt, self._has_begun, self.streams = None, False, False
+        self._balanced, self._has_begun, self.streams = None, False, False
 
     def count_streams(self) -> None:
         """Let tickets count the batches of each rank's own stream."""
@@ -101,26 +101,26 @@ class EpochsOnDemand:
         self.streams = True
 
     def attach(self, loader: DataLoader[Any], placed: DistributedSampler[Any] | None, in_turn: bool) -> Any:
-        """Return a loader that yields batches on demand.
+        """Return a loader that takes its batches from the queue.
 
         Args:
             loader: as Lightning has made it.
-            placed: the sampler that Lightning has put into it, over the whole dataset; None for the program's own.
+            placed: the sampler that Lightning has put into it, over the whole dataset; None for the script's own.
             in_turn: whether the ranks get the batches in turn, whatever their speed.
         """
         self._queue_client.shuffle()
-        share = len(loader)
+        shard_length = len(loader)
         self._may_differ = placed is None or loaders.wrapped_by(placed) is not None
-        self._prefetched = share * self._trainer.world_size if in_turn else 0
+        self._prefetched = shard_length * self._trainer.world_size if in_turn else 0
         self._prefetched += loader.num_workers * (loader.prefetch_factor or 0)
         draw = partial(draw_epoch, loader, placed is None, source_of(loader))
-        if placed is None:  # Lightning has made no loader of its own, and the program may use this one again
+        if placed is None:  # Lightning has made no loader of its own, and the script may use this one again
             loader = copy.copy(loader)
             vars(loader)["_iterator"] = None
         else:
-            share = math.ceil(count_batches(source_of(loader), self._shards()) / len(self._membership.members))
-        self._dealt = BatchesOnDemand(source_of(loader), draw, placed, share, self._iterate)
-        put_source(loader, self._dealt)
+            shard_length = math.ceil(count_batches(source_of(loader), self._shards()) / len(self._membership.members))
+        self._balanced = BalancedBatchSampler(source_of(loader), draw, placed, shard_length, self._iterate)
+        put_source(loader, self._balanced)
         loader.in_order = True  # the order of the batches tells which ones this rank has trained
         self._iterable = True  # Lightning iterates a loader right after creating it
         return loader
@@ -128,11 +128,11 @@ class EpochsOnDemand:
     def install(self, closing: ExitStack) -> None:
         """Let Lightning's loop, and its fetcher of the loaded data, find this rank's last batch."""
         loaders.end_epochs_at_last_batch(self._trainer, closing)
-        if self._dealt is not None:
+        if self._balanced is not None:
             loaders.measure_fetcher(loaders.fetcher_of(self._trainer), closing, self._length)
 
     def end_stream(self) -> None:
-        """Keep fixed shares from the next epoch on, because a stream has ended. Called on all ranks."""
+        """Keep fixed data shards from the next epoch on, because a stream has ended. Called on all ranks."""
         self.streams = False
         rank_zero_warn(
             "A stream has ended, so every rank takes every step from now on. Remove `dealt=True` to keep the ranks in"
@@ -175,22 +175,22 @@ class EpochsOnDemand:
         end = None if self._epoch is None else self._epoch.end
         return loaders.UNKNOWN if end is None else self._offset + end
 
-    def _iterate(self, dealt: BatchesOnDemand) -> Iterator[Any]:
-        if not self._iterable or dealt is not self._dealt:
-            return self._share_of(dealt)
+    def _iterate(self, balanced: BalancedBatchSampler) -> Iterator[Any]:
+        if not self._iterable or balanced is not self._balanced:
+            return self._shard_of(balanced)
         number = loaders.epoch_of(self._trainer)
-        if self._epoch is not None and self._begun is dealt and self._epoch.number == number:
+        if self._epoch is not None and self._begun is balanced and self._epoch.number == number:
             self._queue_client.issue_again(self.trained)
             self._epoch.end = None
         else:
-            self._begun, self._epoch = dealt, _Epoch(number, self._open(dealt, number))
+            self._begun, self._epoch = balanced, _Epoch(number, self._open(balanced, number))
         self._offset = 0
         self._iterations += 1
         return self._batches(self._epoch, self._iterations)
 
-    def _open(self, dealt: BatchesOnDemand, epoch: int) -> list[Any]:
+    def _open(self, balanced: BalancedBatchSampler, epoch: int) -> list[Any]:
         """Open the batch queue of the epoch; return its batches."""
-        order, resumed = dealt.all(epoch), self._resumed()
+        order, resumed = balanced.all(epoch), self._resumed()
         # a checkpoint without the key numbers the batches of the undivided dataset
         shards = resumed.get("shards", 1) if resumed else self._shards()
         batches = order.batches(shards)
@@ -200,7 +200,7 @@ class EpochsOnDemand:
             batches = order.batches(queue.shards)
         if not self._may_differ or len(batches) < queue.total:
             remedy = (
-                "Use the same dataset and batch sampler on all ranks, or set `dealt=False` to give each rank a share of"
+                "Use the same dataset and batch sampler on all ranks, or set `dealt=False` to give each rank a shard of"
                 " its own data. For unequal batch sizes, leave out `dealt=True`."
             )
             check_mark(batches, queue.mark, self._rank, epoch, remedy)
@@ -233,10 +233,10 @@ class EpochsOnDemand:
         if (fetcher := loaders.fetcher_of(self._trainer)) is not None:
             fetcher.length = self._length()
 
-    def _share_of(self, dealt: BatchesOnDemand) -> Iterator[Any]:
-        """Return an equal share of the batches, for iterations of the loader outside Lightning's loop."""
+    def _shard_of(self, balanced: BalancedBatchSampler) -> Iterator[Any]:
+        """Return an equal shard of the batches, for iterations of the loader outside Lightning's loop."""
         members = self._membership.members
-        batches = dealt.all(loaders.epoch_of(self._trainer)).batches(self._shards())
+        batches = balanced.all(loaders.epoch_of(self._trainer)).batches(self._shards())
         return iter(batches[members.index(self._rank) :: len(members)])
 
     # -- position --------------------------------------------------------------------------------------------------
@@ -301,7 +301,7 @@ class EpochsOnDemand:
         return {"epoch": self._epoch.number, "shards": queue.shards, "first": max(queue.first, last + 1), "left": left}
 
     def state(self) -> dict[str, Any] | None:
-        """Return the remaining batches of the epoch, the same on all ranks, if they go on demand; a collective."""
+        """Return the remaining batches of the epoch, the same on all ranks, if they are load-balanced; a collective."""
         client, epoch = self._queue_client, self._epoch if self.active else None
         own = ([], 0) if epoch is None else (client.held(self.trained), client.count())
         held, counts = zip(*self._membership.gather(own, "the remaining batches of the epoch"), strict=True)

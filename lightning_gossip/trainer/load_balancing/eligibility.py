@@ -1,7 +1,7 @@
-"""Whether the batches of a loader go on demand, and why not. All ranks decide alike, each time that data is loaded.
+"""Decides whether a DataLoader is load-balanced, and why not. All ranks decide alike whenever data is loaded.
 
-With ``dealt=None`` they do only for a program of a known kind (:mod:`.script_analysis`). ``dealt=True`` asks for it
-whatever the program does. An epoch that was saved with batches on demand ends in that way, because only its queue knows
+With ``dealt=None`` they do only for a script of a known kind (:mod:`.script_analysis`). ``dealt=True`` asks for it
+whatever the script does. An epoch that was saved with load balancing ends in that way, because only its queue knows
 which rows are left.
 """
 
@@ -44,11 +44,11 @@ def choose(
         loader: the first training loader, as Lightning has made it.
         count: number of training loaders.
         placed: the sampler that Lightning has put into the loader, set to the whole dataset.
-        required: whether batches go on demand in spite of a doubt.
-        resumes: whether this rank's epoch was saved with batches on demand.
+        required: whether batches are load-balanced in spite of a doubt.
+        resumes: whether this rank's epoch was saved with load balancing.
 
     Returns:
-        The obstacle: why no rank can load any batch. The doubt: why the program may depend on taking every step. Each
+        The obstacle: why no rank can load any batch. The doubt: why the script may depend on taking every step. Each
         is a clause, and empty if there is none. And whether any rank ``resumes``.
     """
     obstacle, mark = _obstacle(trainer, loader, count, placed, len(membership.members)), None
@@ -57,10 +57,10 @@ def choose(
     else:
         sampler = loader.sampler if placed is None else loaders.wrapped_by(placed)
         doubt = analyze(trainer).doubt(loader, sampler)
-        if required or resumes or not doubt:  # else the program's sampler is not even copied
+        if required or resumes or not doubt:  # else the script's sampler is not even copied
             mark = _mark(loader, sampler, placed, membership)
     own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)
-    ranks = [_Findings._make(each) for each in membership.gather(tuple(own), "the way through an epoch")]
+    ranks = [_Findings._make(each) for each in membership.gather(tuple(own), "the epoch mode")]
     obstacle = next((rank.obstacle for rank in ranks if rank.obstacle), "")
     doubt = next((rank.doubt for rank in ranks if rank.doubt), "")
     resumes = any(rank.resumes for rank in ranks)
@@ -90,7 +90,7 @@ def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, rank
 
 
 def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Membership) -> int | None:
-    """Return a checksum of the order in which the program's own sampler draws for all ranks; None if it has none."""
+    """Return a checksum of the order in which the script's own sampler draws for all ranks; None if it has none."""
     if placed is not None:
         return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
     source, place = source_of(loader), membership.place

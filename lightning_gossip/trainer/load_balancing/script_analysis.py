@@ -40,7 +40,7 @@ _STEP_HOOKS = """
 
 _CALLBACKS = "ModelCheckpoint Timer LearningRateMonitor DeviceStatsMonitor TQDMProgressBar RichProgressBar".split()
 _KNOWN = (pl.LightningModule, pl.Callback, *(getattr(pl.callbacks, name) for name in _CALLBACKS))
-"""The classes whose hooks in each step do nothing, or follow the steps of the training."""
+"""The classes whose hooks in each step do nothing, or follow the steps of the run."""
 
 _TORCH_HOOKS = re.compile("(_global)?_(forward|backward|optimizer|optimizer_step)(_pre|_post)?_hooks")
 
@@ -86,7 +86,7 @@ class Script:
 
 
 def _doubt_in_loader(loader: Any, sampler: Any) -> str:
-    """Return why a loader with this sampler of the program is not of a known kind; empty if it is."""
+    """Return why a loader with this sampler of the script is not of a known kind; empty if it is."""
     if type(loader).__iter__ is not data.DataLoader.__iter__:
         return f"`{type(loader).__name__}` has its own `__iter__`"
     known = (type(None), *(getattr(data, f"{name}Sampler") for name in _SAMPLERS))
@@ -205,7 +205,7 @@ def _own_modules(trainer: pl.Trainer) -> Callable[[str], bool]:
 
 
 def _reached(trainer: pl.Trainer, pending: list[Any]) -> Iterator[CodeType]:
-    """Yield the program's code that these functions may run: each name in it is looked up in all objects found."""
+    """Yield the script's code that these functions may run: each name in it is looked up in all objects found."""
     is_own, pending = _own_modules(trainer), list(pending)
     names, seen = {"__call__", "forward"}, {}
     spaces: list[Mapping[str, Any]] = []

@@ -1,4 +1,4 @@
-"""The steps of a training with batches on demand: one batch for each replica, as under DDP, whoever trains it.
+"""``global_step`` with load balancing: a step is one batch per replica, as under DDP, whichever ranks train them.
 
 A batch's ticket tells in which step DDP would train it. Before and after each batch, a rank sets ``global_step`` and
 the loggers' step from it, so a slow rank passes steps and a fast one stays on some. Ranks that make their steps
@@ -21,7 +21,7 @@ from typing import Any
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.load_balancing.balancer import EpochsOnDemand
+from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 
 _KEY = "lightning_gossip_steps"
 """Key of the position in the checkpoint of Lightning's epoch loop."""
@@ -47,11 +47,11 @@ class _Position:
 
 
 class TrainingSteps:
-    """Keeps Lightning's counters of one rank at the training's step, while batches go on demand.
+    """Keeps Lightning's counters of one rank at the run's step, while batches are load-balanced.
 
     Args:
         trainer: the Trainer, in ``fit``.
-        dealing: distributes the batches.
+        balancer: distributes the batches.
         together: whether all ranks make their steps together.
         ranks: returns the number of batches in a step. It stays if ranks are lost, so that schedules keep their length.
 
@@ -60,8 +60,8 @@ class TrainingSteps:
         is_finite: whether the stream of any rank has ended in this epoch.
     """
 
-    def __init__(self, trainer: pl.Trainer, dealing: EpochsOnDemand, together: bool, ranks: Callable[[], int]) -> None:
-        self._trainer, self._dealing, self._together, self._ranks = trainer, dealing, together, ranks
+    def __init__(self, trainer: pl.Trainer, balancer: LoadBalancer, together: bool, ranks: Callable[[], int]) -> None:
+        self._trainer, self._balancer, self._together, self._ranks = trainer, balancer, together, ranks
         self._position = _Position()
         self._is_loaded = self.reaches_max_steps = self.is_finite = False
         self._reached = 0  # the position of this rank's batches, which an action may keep it from
@@ -70,7 +70,7 @@ class TrainingSteps:
 
     def install(self, closing: ExitStack, then: Callable[[], None]) -> None:
         """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
-        self._dealing.install(closing)
+        self._balancer.install(closing)
         counts.follow_batches(
             self._trainer, closing, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
         )
@@ -89,7 +89,7 @@ class TrainingSteps:
         if position.epoch != epoch or self._is_loaded:
             own = counts.counts_of(self._trainer)
             if position.epoch != epoch:  # within it only after a checkpoint of an earlier version
-                done = self._in_steps(self._dealing.queue.begun(None)) if self._dealing.is_open else 0
+                done = self._in_steps(self._balancer.queue.begun(None)) if self._balancer.is_open else 0
                 begun = own.batches - loaders.is_in_batch(self._trainer)
                 before = own.steps - self._steps_at(done), own.logged - self._windows(done), begun - done
                 position = self._position = _Position(epoch, *before, done)
@@ -105,13 +105,13 @@ class TrainingSteps:
         return -(-batches // self._ranks())
 
     @property
-    def share(self) -> int:
+    def shard_length(self) -> int:
         """The last position of the epoch."""
-        return self._in_steps(self._dealing.queue.total) if self._dealing.is_open else loaders.UNKNOWN
+        return self._in_steps(self._balancer.queue.total) if self._balancer.is_open else loaders.UNKNOWN
 
     def _windows(self, position: int) -> int:
         every = self._trainer.accumulate_grad_batches
-        return position // every + bool(position % every and position >= self.share)
+        return position // every + bool(position % every and position >= self.shard_length)
 
     def _steps_at(self, position: int) -> int:
         if self._trainer.lightning_module.automatic_optimization or not self._batches:
@@ -121,22 +121,22 @@ class TrainingSteps:
     def _at(self, steps: int) -> int:
         """Return the first position with this many steps in the epoch; 0 if that is not known yet."""
         if self._trainer.lightning_module.automatic_optimization:
-            return min(self.share, steps * self._trainer.accumulate_grad_batches)
-        return min(self.share, -(-steps * self._batches // self._updates)) if self._updates else 0
+            return min(self.shard_length, steps * self._trainer.accumulate_grad_batches)
+        return min(self.shard_length, -(-steps * self._batches // self._updates)) if self._updates else 0
 
     @property
     def _last(self) -> int:
-        """The last position of the epoch or of the training."""
+        """The last position of the epoch or of the run."""
         most = self._trainer.max_steps
-        return (most != -1 and self._at(most - self._locate().steps)) or self.share
+        return (most != -1 and self._at(most - self._locate().steps)) or self.shard_length
 
     def _of_batch(self, later: int = 0) -> int | None:
         """Return the position after this rank's current batch, or its next one; None if there is none."""
-        begun = self._dealing.begun(later)
-        if begun is not None and (self._together or self._dealing.evens_out):
+        begun = self._balancer.begun(later)
+        if begun is not None and (self._together or self._balancer.evens_out):
             own = counts.counts_of(self._trainer).batches - self._locate().batches + later
-            begun = own * len(self._dealing.queue.members)
-        return None if begun is None else min(self.share, self._in_steps(begun))
+            begun = own * len(self._balancer.queue.members)
+        return None if begun is None else min(self.shard_length, self._in_steps(begun))
 
     def in_epoch(self, with_batch: bool = False) -> int:
         """Return the epoch's steps that are done, or will be ``with_batch``; one for a batch, with any optimizers."""
@@ -148,13 +148,13 @@ class TrainingSteps:
 
     @property
     def stops_early(self) -> bool:
-        """Whether ``max_steps`` ends the training before the end of this epoch."""
-        return self._last < self.share
+        """Whether ``max_steps`` ends the run before the end of this epoch."""
+        return self._last < self.shard_length
 
     # -- a batch ------------------------------------------------------------------------------------------------------
 
     def _begin_batch(self, then: Callable[[], None]) -> None:
-        self._dealing.begin_batch()
+        self._balancer.begin_batch()
         position, after = self._locate(), min(self._of_batch() or 1, self._last)
         while position.done < after - 1 and not (self.pending or self._due_at(position.done + 1)):
             position.done += 1
@@ -201,7 +201,7 @@ class TrainingSteps:
         if trainer.val_check_batch in (None, 0, math.inf):
             return math.inf, 0
         interval = trainer.val_check_interval
-        every = max(1, int(self.share * interval)) if isinstance(interval, float) else interval
+        every = max(1, int(self.shard_length * interval)) if isinstance(interval, float) else interval
         before = counts.batches_before(trainer) + self._position.batches
         return every, before if trainer.check_val_every_n_epoch is None else 0
 
@@ -219,7 +219,7 @@ class TrainingSteps:
         return self._due_at(position.done) if position.done > position.acted else []
 
     def until_consensus(self) -> float:
-        """Return the number of batches of all ranks until a validation or the training's end; ``inf`` if unknown."""
+        """Return the number of batches of all ranks until a validation or the run's end; ``inf`` if unknown."""
         trainer, (every, earlier), done = self._trainer, self._validates_every, self._locate().done
         position = self._last if self.stops_early or trainer.current_epoch + 1 == trainer.max_epochs else math.inf
         if every < math.inf and counts.validates_in_epoch(trainer):
@@ -227,7 +227,7 @@ class TrainingSteps:
             position = due if due <= self._last else position
         if position == math.inf:
             return position
-        return min(position * self._ranks(), self._dealing.queue.total) - (self._dealing.begun() or 0)
+        return min(position * self._ranks(), self._balancer.queue.total) - (self._balancer.begun() or 0)
 
     @property
     def vote(self) -> tuple[int, int, int]:
@@ -247,7 +247,7 @@ class TrainingSteps:
         self._show(position.logged + self._windows(position.done))
         self._log_step()
         there = counts.Counts(position.batches + done, steps, position.logged + self._windows(done) - 1)
-        with counts.counting_as(self._trainer, there, done >= self.share):
+        with counts.counting_as(self._trainer, there, done >= self.shard_length):
             yield
         self.advance()
 
@@ -265,7 +265,7 @@ class TrainingSteps:
     @property
     def stream_has_ended(self) -> bool:
         """Whether this rank's stream has ended, though it has tickets left."""
-        return counts.is_last_batch(self._trainer) and self._dealing.begun(1) is not None and self._dealing.streams
+        return counts.is_last_batch(self._trainer) and self._balancer.begun(1) is not None and self._balancer.streams
 
     def show_end(self) -> None:
         """Set the counters as DDP has them after the last batch of an epoch."""
@@ -278,4 +278,4 @@ class TrainingSteps:
         self.show_end()
         self.reaches_max_steps = False
         if self.is_finite:
-            self._dealing.end_stream()
+            self._balancer.end_stream()

@@ -36,7 +36,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_gossip.transport.borrowed_buffer import Loan
+from lightning_gossip.transport.borrowed_buffer import BorrowedBuffer
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.pinned_memory import lock
 
@@ -108,7 +108,7 @@ class _Mapped:
     def __init__(self, descriptor: int, slot_bytes: int, readers: int, gpu: torch.device | None) -> None:
         memory = mmap.mmap(descriptor, _total_bytes(slot_bytes, readers))
         self.words = np.frombuffer(memory, dtype=np.int64, count=_READERS + readers)
-        # a storage for each, because torch looks at its start to see whether a tensor is page-locked
+        # a storage for each, because torch looks at its start to see whether a tensor is pinned
         starts = range(_slots_start(readers), len(memory), slot_bytes)
         self.slots = tuple(torch.frombuffer(memory, dtype=torch.uint8, count=slot_bytes, offset=at) for at in starts)
         self._gpu = gpu
@@ -122,7 +122,7 @@ class _Mapped:
         fcntl.flock(self._descriptor, fcntl.LOCK_SH)
 
     def payload(self, slot: int, nbytes: int) -> Tensor:
-        """Return the first bytes of a slot. For a GPU they are page-locked now, because the rest may never be used."""
+        """Return the first bytes of a slot. For a GPU they are pinned now, because the rest may never be used."""
         payload, (locked, unlock) = self.slots[slot][:nbytes], self._locked[slot]
         if self._gpu is not None and nbytes > locked:
             unlock()  # one copy cannot span two locked ranges
@@ -154,7 +154,7 @@ class LocalBuffer:
         self._mapped.words[_TOKEN] = token = secrets.randbits(63)
         self.address = Address(os.getpid(), descriptor, token, slot_bytes)
         self._acquired: list[dict[int, int]] = [{} for _ in range(SLOTS)]
-        self._loans = [Loan() for _ in range(SLOTS)]
+        self._loans = [BorrowedBuffer() for _ in range(SLOTS)]
         self.payload = self._mapped.payload
         self.slots = self._mapped.slots
         """The slots, 1-D, uint8; they keep the memory alive."""

@@ -47,7 +47,7 @@ LOADERS = {
 
 
 class Known(Linear):
-    """A program that gets batches on demand if its sizes are equal. Records the rows of each batch, by epoch."""
+    """A program that gets load balancing if its sizes are equal. Records the rows of each batch, by epoch."""
 
     def __init__(self, *sizes, rows=45, loader="shuffled", pauses=(0, 0, 0)):
         super().__init__()
@@ -285,7 +285,7 @@ def test_a_slow_rank_gets_one_warning_with_the_reason_and_the_sizes(tmp_path, mo
         Counting(3, 1, rows=4 * 24, pauses=(0.1, 0.1)),
         Known(2, 2, rows=4 * 40, pauses=(0.03, 0.09)),
     ],
-    ids=["equal machines", "sizes that suit", "on demand"],
+    ids=["equal nodes", "sizes that suit", "on demand"],
 )
 def test_nothing_is_said_if_no_rank_waits(tmp_path, monkeypatch, module):
     monkeypatch.setattr(speedup, "STEP_SECONDS", 0)
@@ -303,7 +303,7 @@ def sizes_with(size, **loader):
 
 def test_the_advice_keeps_the_rows_of_a_step_and_begins_at_a_tenth():
     sizes = sizes_with(32, sampler=DistributedSampler(range(99), 2, 0))
-    assert sizes.advice({0: 0.3, 1: 0.1}, "why", may_deal=False) == (
+    assert sizes.advice({0: 0.3, 1: 0.1}, "why", may_balance=False) == (
         "Waiting for rank 0 costs 50% of the time, because every rank takes every step: why."
         " Set `batch_size` to 16 on rank 0, 48 on rank 1."
     )
@@ -321,5 +321,5 @@ def test_ranks_with_their_own_data_are_told_to_divide_that_too():
 
 def test_the_advice_never_names_the_present_sizes():
     sizes = sizes_with(1, sampler=DistributedSampler(range(99), 2, 0))
-    assert sizes.advice({0: 1, 1: 1.5}, "why", may_deal=True).endswith("why. Set `dealt=True`.")
-    assert sizes.advice({0: 1, 1: 1.5}, "why", may_deal=False) == ""
+    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=True).endswith("why. Set `dealt=True`.")
+    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=False) == ""

@@ -251,7 +251,7 @@ def test_schedules_continue_from_a_checkpoint(tmp_path: Path, devices: int) -> N
 @pytest.mark.faults
 @pytest.mark.parametrize("dealt", [True, None])
 def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path, dealt: Any) -> None:
-    """The other ranks train its share of the next epoch, without additional steps of the schedule."""
+    """The other ranks train its shard of the next epoch, without additional steps of the schedule."""
     strategy = downpour(dealt=dealt, min_replicas=1, restarts=1, lost_after=LOST_AFTER)
     fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=5)
     module = Scheduled(one_cycle, 240, (0.02, 0.02, 0.04))

@@ -1,4 +1,4 @@
-"""Which ranks with fixed shares pause for others."""
+"""Which ranks with fixed data shards pause for others."""
 
 import math
 from types import SimpleNamespace
@@ -26,7 +26,7 @@ class SimulatedRank:
     def __init__(self, rank, values):
         self.place, self.values = SimpleNamespace(rank=rank), values
         self.coordinator = self.latest_values = self
-        self.read_at, self.batches, self.pace = 0.0, 0, throttle.Pace(self)
+        self.read_at, self.batches, self.pace = 0.0, 0, throttle.Throttle(self)
 
     def swap(self, name, value):
         self.values[self.place.rank, name] = value

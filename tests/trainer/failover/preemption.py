@@ -75,13 +75,13 @@ class Node(Profiler):
             samples = trainer._results.batch[-1].tolist()
             self.record("batch", epoch=epoch, samples=samples, smoothing=trainer.lightning_module.smoothing)
         elif hook == "on_train_epoch_end":
-            self.record("epoch", epoch=epoch, step=trainer.global_step, balanced=trainer.strategy.batches.is_on_demand)
+            self.record("epoch", epoch=epoch, step=trainer.global_step, balanced=trainer.strategy.batches.is_balanced)
 
     def stop(self, action_name):
         pass
 
     def _let_rank_return(self):
-        """Hold back each step until the admission needs it, so that the rank returns in this epoch on any machine."""
+        """Hold back each step until the admission needs it, so that the rank returns in this epoch on any node."""
         (self.folder / "restart").touch()
         coordinator, is_first = self.trainer.strategy.coordinator, not self._has_called_back
         self._has_called_back = True

@@ -1,4 +1,4 @@
-"""Epochs with batches on demand that are resumed in the middle, or that lose ranks."""
+"""Epochs with load balancing that are resumed in the middle, or that lose ranks."""
 
 from __future__ import annotations
 

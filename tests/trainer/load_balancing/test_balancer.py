@@ -1,4 +1,4 @@
-"""Batches on demand under Lightning: each sample is used once per epoch, and all ranks end the epoch together."""
+"""Dynamic load balancing under Lightning: each sample is used once per epoch, and all ranks end the epoch together."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_ranks_of_unequal_speed_use_each_sample_once_per_epoch(tmp_path: Path) -
         assert all(result["lasts"][epoch] for result in results), "`is_last_batch` was set at the last batch"
         orders.add(tuple(results[1]["epochs"][epoch][0]))
     assert len(orders) == 3, "each epoch has another order"
-    assert all(result["first"] == 50 for result in results), "an equal share"
+    assert all(result["first"] == 50 for result in results), "an equal shard"
     assert [epoch for epoch, _ in results[0]["validated"]] == [0, 1, 2]
     assert len({tuple(result["validated"]) for result in results}) == 1
 
@@ -279,7 +279,7 @@ def test_bad_arguments(strategy: Any) -> None:
         strategy(dealt="yes")
     with pytest.raises(ValueError, match=r"`epoch_ends` must be .*'all'.*'first'.*'last'"):
         strategy(epoch_ends="last")
-    with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed shares.*`dealt=True`"):
+    with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`dealt=True`"):
         strategy(dealt=True, epoch_ends="first")
     values = strategy(dealt=False, epoch_ends="first").hyperparameters
     assert (values["dealt"], values["epoch_ends"]) == (False, "first")

@@ -1,4 +1,4 @@
-"""Which programs are of a known kind, so that their batches go on demand without `dealt=True`."""
+"""Which programs are of a known kind, so that their batches are load-balanced without `dealt=True`."""
 
 import functools
 import re

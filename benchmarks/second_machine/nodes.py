@@ -1,4 +1,4 @@
-"""A whole ``fit`` on machines that are network namespaces, each with one rank, its own folder and a given step time."""
+"""A whole ``fit`` on nodes that are network namespaces, each with one rank, its own folder and a given step time."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ Fit = Callable[[dict[str, Any], float], dict[str, Any]]
 
 @dataclass(frozen=True)
 class Link:
-    """The link of each machine.
+    """The link of each node.
 
     Attributes:
         mbit: its rate, each way.
-        round_trip_ms: added between the second machine and the others.
+        round_trip_ms: added between the second node and the others.
         loss: share of the packets that are lost there.
         burst: bytes that pass at once after a pause; None for the usual bucket.
-        all_far: whether the round trip lies between every pair of machines.
+        all_far: whether the round trip lies between every pair of nodes.
     """
 
     mbit: float = 0
@@ -60,7 +60,7 @@ class Paced(pl.LightningModule):
 
 
 def bytes_sent() -> int:
-    """Return the bytes that have left this machine."""
+    """Return the bytes that have left this node."""
     return getattr(psutil.net_io_counters(pernic=True).get(INTERFACE), "bytes_sent", 0)
 
 
@@ -71,7 +71,7 @@ def timed_fit(trainer: pl.Trainer, *arguments: Any) -> float:
     return time.monotonic() - start
 
 
-def on_machines(
+def on_nodes(
     fit: Fit,
     steps: Sequence[float],
     link: Link,
@@ -79,14 +79,14 @@ def on_machines(
     elastic: bool = False,
     strategy: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Return the values of the first machine, with the ``seconds`` of the one that took longest, and all ``batches``.
+    """Return the values of the first node, with the ``seconds`` of the one that took longest, and all ``batches``.
 
     Args:
-        fit: runs on every machine.
-        steps: seconds of a step on each machine.
-        link: of each machine.
+        fit: runs on every node.
+        steps: seconds of a step on each node.
+        link: of each node.
         falls_after: seconds after which the links have a quarter of their rate.
-        elastic: whether the strategy has ``min_replicas=1``. A process on the first machine then holds the store.
+        elastic: whether the strategy has ``min_replicas=1``. A process on the first node then holds the store.
         strategy: arguments of ``LocalSGDStrategy``, beside or in place of ``period="auto", wire_dtype="int4"``.
 
     Raises:
