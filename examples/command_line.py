@@ -359,7 +359,7 @@ def make_strategy(args: argparse.Namespace) -> Any:
     if args.strategy == "all-reduce":
         return DDPStrategy(timeout=timeout, process_group_backend=args.process_group_backend)
     common: dict[str, Any] = {"evaluate": "replica", "timeout": timeout}
-    common |= {"process_group_backend": args.process_group_backend, "dealt": args.data_shares == "dealt"}
+    common |= {"process_group_backend": args.process_group_backend, "load_balancing": args.data_shares == "dealt"}
     if args.strategy == "none":
         return ElasticGossipStrategy(peers=Nobody(), **common)
     common |= {"min_replicas": args.min_replicas, "restarts": args.restarts}

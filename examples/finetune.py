@@ -4,7 +4,7 @@ python examples/finetune.py                                # LoRA on Tiny Shakes
 python examples/finetune.py --data-dir ~/notes --model openai-community/gpt2
 python examples/finetune.py --lora 0                       # full fine-tuning
 
-For two nodes, run `lightning-gossip run --machines 2 examples/finetune.py --period auto` on the first one. Faster nodes
+For two nodes, run `lightning-gossip run --nnodes 2 examples/finetune.py --period auto` on the first one. Faster nodes
 then take more batches, updates are quantized to 4 bits, and the sync interval adapts to the bandwidth. To resume after
 a node failure, start the run again from any surviving node and add `--ckpt-path last`.
 

@@ -1,7 +1,7 @@
 """Fine-tune a language model with Hugging Face's Trainer, using LocalSGD instead of DDP.
 
     torchrun --standalone --nproc-per-node 2 hugging_face_trainer.py    # one node
-    lightning-gossip run --machines 2 hugging_face_trainer.py           # two nodes; prints the second node's command
+    lightning-gossip run --nnodes 2 hugging_face_trainer.py           # two nodes; prints the second node's command
 
 The script needs the `huggingface` extra, and downloads the model on first use.
 """

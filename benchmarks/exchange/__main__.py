@@ -135,7 +135,9 @@ def make_setups() -> dict[str, Setup]:
         gossip("uniform, p 1/8", peers="uniform", probability=1 / 8),
         gossip("matching, period 8", period=8),
         gossip("matching, period 8, delay 7", period=8, delay=7),
-        gossip("asynchronous, period 8", reference="matching, period 8", period=8, asynchronous=True, dealt=False),
+        gossip(
+            "asynchronous, period 8", reference="matching, period 8", period=8, asynchronous=True, load_balancing=False
+        ),
         gossip("matching, bfloat16", wire_dtype=torch.bfloat16),
         gossip("matching, 8 bits", wire_dtype="int8"),
         gossip("matching, 4 bits", wire_dtype="int4"),

@@ -36,7 +36,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "alone": ("alone", {}),
     "local_sgd": ("LocalSGD", _ROUNDS),
     "local_sgd_int4": ("LocalSGD", _INT4),
-    "local_sgd_auto": ("LocalSGD", {"period": "auto", "dealt": False}),
+    "local_sgd_auto": ("LocalSGD", {"period": "auto", "load_balancing": False}),
     "diloco": ("DiLoCo", _ROUNDS | {"wire_dtype": None}),
     "diloco_int4": ("DiLoCo", _INT4),
     "diloco_streaming": ("DiLoCo", _INT4 | {"delay": 1, "fragments": 2}),
@@ -45,8 +45,8 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip_delay": ("ElasticGossip", _ROUNDS | {"delay": 1, "shared_memory": False}),
     "gossip_int4": ("ElasticGossip", _INT4),
     "gossip_outer": ("ElasticGossip", _INT4 | {"outer_lr": 0.7, "outer_momentum": 0.9}),
-    "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "dealt": False}),
-    "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "dealt": False}),
+    "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "load_balancing": False}),
+    "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "load_balancing": False}),
 }
 _WIDTH = 256
 _M_MMAP_THRESHOLD = -3

@@ -27,11 +27,11 @@ GOSSIP: dict[str, dict[str, Any]] = {
 }
 """Arguments of elastic gossip, ``matching``, by name."""
 ASYNCHRONOUS: dict[str, dict[str, Any]] = {
-    "asynchronous, period 1": {"period": 1, "asynchronous": True, "dealt": False, "epoch_ends": "first"},
-    "asynchronous, period 8": {"period": 8, "asynchronous": True, "dealt": False, "epoch_ends": "first"},
+    "asynchronous, period 1": {"period": 1, "asynchronous": True, "load_balancing": False, "epoch_ends": "first"},
+    "asynchronous, period 8": {"period": 8, "asynchronous": True, "load_balancing": False, "epoch_ends": "first"},
 }
 """Arguments of asynchronous elastic gossip, by name; ranks keep their own pace until the first has finished."""
-DOWNPOUR: dict[str, Any] = {"n_push": 8, "n_pull": 8, "dealt": False}
+DOWNPOUR: dict[str, Any] = {"n_push": 8, "n_pull": 8, "load_balancing": False}
 OUTER: dict[str, dict[str, Any]] = {
     "LocalSGD, period 32": {"period": 32, "outer_lr": 1.0, "outer_momentum": 0.0},
     "DiLoCo, period 15, 4 bits": {"period": 15, "wire_dtype": "int4", "outer_warmup": 300},

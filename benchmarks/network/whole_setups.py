@@ -39,15 +39,15 @@ class WholeSetup:
 
 
 WHOLE = {
-    "downpour, dealt": WholeSetup(DownpourStrategy, DOWNPOUR | {"dealt": True}, "downpour"),
-    "downpour, fixed shares": WholeSetup(DownpourStrategy, DOWNPOUR | {"dealt": False}, "downpour"),
+    "downpour, dealt": WholeSetup(DownpourStrategy, DOWNPOUR | {"load_balancing": True}, "downpour"),
+    "downpour, fixed shares": WholeSetup(DownpourStrategy, DOWNPOUR | {"load_balancing": False}, "downpour"),
     "gossip, asynchronous, dealt": WholeSetup(
-        ElasticGossipStrategy, {"period": PERIOD, "asynchronous": True, "dealt": True}
+        ElasticGossipStrategy, {"period": PERIOD, "asynchronous": True, "load_balancing": True}
     ),
     "gossip, asynchronous, fixed shares": WholeSetup(
-        ElasticGossipStrategy, {"period": PERIOD, "asynchronous": True, "dealt": False}
+        ElasticGossipStrategy, {"period": PERIOD, "asynchronous": True, "load_balancing": False}
     ),
-    "gossip, by step": WholeSetup(ElasticGossipStrategy, {"period": PERIOD, "dealt": False}),
+    "gossip, by step": WholeSetup(ElasticGossipStrategy, {"period": PERIOD, "load_balancing": False}),
     "ddp": WholeSetup(DDPStrategy),
 }
 """The set-ups by name; :data:`NAMES` skips those whose strategy does not have their arguments."""

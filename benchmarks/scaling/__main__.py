@@ -72,7 +72,7 @@ def train(case: Case, folder: Path, checkpoint: str | None = None) -> list[dict[
             nodes = [cluster.start_rank(node, partial(fit, case, checkpoint)) for node in range(case.nodes)]
         else:
             words = [*["--direct"] * (case.path == "direct"), "-m", fit.__module__, json.dumps(asdict(case))]
-            first = ["--machines", str(case.nodes), "--host", cluster.address(0)]
+            first = ["--nnodes", str(case.nodes), "--host", cluster.address(0)]
             variables = {
                 "LIGHTNING_GOSSIP_JOIN": f"{secrets.token_hex(16)}@{cluster.address(0)}:{PORT}",
                 "PYTHONPATH": ROOT,

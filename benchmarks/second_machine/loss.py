@@ -119,7 +119,7 @@ def measure(args: argparse.Namespace) -> None:
             key |= {"step": args.step} if setup == "clock" else {}
             if setup in args.setups and not find(read(args.out), key):
                 # the hook that paces the steps would keep a slower node from taking fewer batches
-                strategy = {"wire_dtype": "auto" if "auto" in setup else "int4", "dealt": True}
+                strategy = {"wire_dtype": "auto" if "auto" in setup else "int4", "load_balancing": True}
                 train, link = partial(fit, task, batches, lr, seed), link_of(setup, mbit)
                 result = on_nodes(train, steps, link, elastic="elastic" in setup, strategy=strategy)
                 row = {"setup": setup, "seed": seed, "batches": batches, "lr": lr, "step": steps[0]} | result

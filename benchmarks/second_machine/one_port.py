@@ -53,7 +53,7 @@ def training_of(case: str, seed: int) -> Training:
         return Training(partial(samples.fit, samples.FAR), [samples.FAR.step] * 4, samples.FAR.link, {})
     megabits, step = sum(p.numel() for p in _task()[0].parameters()) * loss.BITS / 1e6, 0.13
     link = loss.link_of("far:10", megabits / (10 * step))
-    return Training(partial(loss.fit, _task(), 800, 1e-4, seed), [step] * 2, link, {"dealt": True})
+    return Training(partial(loss.fit, _task(), 800, 1e-4, seed), [step] * 2, link, {"load_balancing": True})
 
 
 def rank(folder: Path, training: Training) -> None:
@@ -78,7 +78,7 @@ def through_one_port(case: str, seed: int) -> dict[str, Any]:
         program = ["--ranks=1", "-m", __spec__.name, f"--rank-in={name}", f"--cases={case}", f"--seeds={seed}"]
         launchers = []
         for k in range(len(steps)):
-            command = [sys.executable, "-m", "lightning_gossip", "run", *[f"--machines={len(steps)}"] * (k == 0)]
+            command = [sys.executable, "-m", "lightning_gossip", "run", *[f"--nnodes={len(steps)}"] * (k == 0)]
             launchers.append(network.start(k, command + program, environment))
         watch(lambda: [launcher.poll() for launcher in launchers], 3600)
         results = [json.loads(Path(name, str(k), "result.json").read_text()) for k in range(len(steps))]

@@ -51,8 +51,8 @@ class Case:
         link: of each node.
         falls: whether the rate falls to a quarter half-way.
         program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas", "counts" for a
-            step that reads the counters, "dealt" for ``dealt=True``, "metrics" for ``RankTensorBoardLogger`` and
-            ``GossipMonitor`` in every step, and "local" to keep those metrics on each node.
+            step that reads the counters, "dealt" for ``load_balancing=True``, "metrics" for ``RankTensorBoardLogger``
+            and ``GossipMonitor`` in every step, and "local" to keep those metrics on each node.
         sizes: the batch size of each node; empty for 1 on all.
         layers: of a million weights each.
         epochs, batches: number of epochs, and of batches in each.

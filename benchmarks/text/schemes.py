@@ -143,7 +143,7 @@ class Row:
         if self.scheme == "diloco":
             return plain_diloco(**common)
         if self.scheme == "asynchronous":
-            common |= {"asynchronous": True, "dealt": False}
+            common |= {"asynchronous": True, "load_balancing": False}
         return ElasticGossipStrategy(**common, alpha=0.5, peers=choice.peers, seed=seed)
 
 

@@ -1,4 +1,4 @@
-"""The queue of an epoch's batches, for ``dealt=True``: each rank claims the next batch when it needs one.
+"""The queue of an epoch's batches, for ``load_balancing=True``: each rank claims the next batch when it needs one.
 
 The batches of an epoch are numbered, in the same order on all ranks. The *queue* lists those that are still to be
 trained; a *ticket* is a position in it. The first tickets are fixed: members have them in turn, as many as a loader

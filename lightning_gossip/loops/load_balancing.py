@@ -55,7 +55,7 @@ class LoopBatches:
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._optimizer_hook: RemovableHandle | None = None
         with membership.coordinator.reaching_store():
-            self._seed = int(set_once(membership.place.connect(), "deal/seed", str(torch.initial_seed())))
+            self._seed = int(set_once(membership.place.connect(), "batch_queue/seed", str(torch.initial_seed())))
 
     def of(self, loader: DataLoader[Any], epoch: int, donors: Mapping[str, Any] | None) -> Iterator[Any]:
         """Yield this rank's batches of an epoch; those of a joining rank from ``donors``, its donor's :meth:`position`.

@@ -94,6 +94,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         *,
         orthogonalize: bool | float = False,
         progress_timeout: timedelta | None = None,
+        load_balancing: bool | None = None,
         overlap: bool = True,
         **ddp: Any,
     ) -> None:

@@ -86,7 +86,7 @@ def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_gr
                 return _gather_rows(strategy, tensor, [shape[0] for shape in shapes])
             raise ValueError(
                 f"`all_gather` needs the same shape on all ranks, got {shapes}. Pad the tensors, or set"
-                " `dealt=False` if ranks have trained different numbers of batches."
+                " `load_balancing=False` if ranks have trained different numbers of batches."
             )
     return strategy.collective("all_gather", partial(DDPStrategy.all_gather, strategy, tensor, group, sync_grads))
 

@@ -36,7 +36,7 @@ def setup_evaluation_data(
 ) -> None:
     """Let ``setup`` load the data of a validation or test ``loop``, so that all ranks take part in it."""
     trainer, scheme = strategy.module.trainer, strategy.scheme
-    sizes_may_differ = (scheme.is_adaptive or not scheme.synchronous) and not strategy.options.dealt
+    sizes_may_differ = (scheme.is_adaptive or not scheme.synchronous) and not strategy.options.load_balancing
     if strategy.batches is not None and strategy.batches.have_members_changed():
         loaders.discard_data(loop)
     if evaluation.repeated is not None:

@@ -185,3 +185,14 @@ def test_strategies_have_the_recorded_hyperparameters(construction: str) -> None
     recorded = RECORDED["hyperparameters"][construction]
     assert {name: now.get(name, "is gone") for name in recorded} == recorded
     assert [type(now[name]) for name in recorded] == [type(value) for value in recorded.values()]
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("value", [True, False])
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_dealt_is_another_name_for_load_balancing(name: str, value: bool) -> None:
+    kind = named(name)
+    for strategy in (kind(dealt=value), kind(load_balancing=value), kind(dealt=value, load_balancing=value)):
+        assert strategy.load_balancing is strategy.dealt is strategy.hyperparameters["dealt"] is value
+    with pytest.raises(ValueError, match="`dealt` is another name for `load_balancing`"):
+        kind(dealt=value, load_balancing=not value)

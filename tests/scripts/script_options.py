@@ -56,6 +56,8 @@ _STRATEGY = _SHARED | {
 }
 _WITH_DDP = _STRATEGY | {"ddp": [{"find_unused_parameters": True}, {"gradient_as_bucket_view": True}]}
 _LOOP = _SHARED | {name: [OBJECT] for name in ("on_heal", "process_group", "state", "store", "rank", "world_size")}
+ALIASES = {"dealt": "load_balancing"}
+"""The newer names of arguments. Scripts use the one that all releases accept."""
 ARGUMENTS = {
     "ElasticGossipStrategy": _WITH_DDP | _ELASTIC,
     "GossipStrategy": _WITH_DDP | _GOSSIP | {"variant": ["push"]},

@@ -8,7 +8,7 @@ import pytest
 import torch
 from helpers.on_device import Accelerator, needs_mock_gpu, on_device
 from script_bodies import BATCHES, CLASSES, EPOCHS, SPIKE
-from script_options import ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
+from script_options import ALIASES, ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
 from script_runner import run
 
 from lightning_gossip.loops.replicas import LoopOptions
@@ -19,6 +19,7 @@ def test_every_public_argument_is_drawn(kind):
     public = set(inspect.signature(CLASSES[kind].__init__).parameters) - {"self", "module"}
     if "options" in public:
         public = public - {"options"} | set(LoopOptions.__annotations__)
+    public -= set(ALIASES.values())
     assert public == set(ARGUMENTS[kind])
     scripts = [script for script in map(draw, range(SEEDS)) if script.kind == kind]
     assert public - {name for script in scripts for name in script.options} == set()
@@ -68,7 +69,9 @@ def check(folder, script, run):
     whole = run(folder / "whole", script.without("interruption"))
     if script.conflicts and whole.errors:
         assert not whole.of("started")
-        assert any(name in error for name in script.conflicts for error in whole.errors), whole.errors
+        assert any(ALIASES.get(name, name) in error for name in script.conflicts for error in whole.errors), (
+            whole.errors
+        )
         return
     check_training(script, whole)
     check_validations(script, whole.of("validated", 0))

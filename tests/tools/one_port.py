@@ -116,9 +116,7 @@ class Run:
         return command
 
     def lead(self, *arguments, machines=2, secret=SECRET):
-        command = self.start(
-            "--machines", machines, "--host", "127.0.0.1", "--port", self.port, *arguments, join=secret
-        )
+        command = self.start("--nnodes", machines, "--host", "127.0.0.1", "--port", self.port, *arguments, join=secret)
         command.await_text("@HOST:")
         return command
 

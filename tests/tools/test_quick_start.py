@@ -73,7 +73,7 @@ class Node:
         self._process = None
 
     def start(self, line, **variables):
-        line = line.replace("--machines", f"--host 127.0.0.1 --port {free_port()} --machines")
+        line = line.replace("--nnodes", f"--host 127.0.0.1 --port {free_port()} --nnodes")
         with (self.folder / "output").open("w") as output:
             options = {"cwd": self.folder, "env": self._environment | variables, "stdout": output, "stderr": output}
             self._process = subprocess.Popen(line, shell=True, **options)
@@ -113,7 +113,7 @@ def nodes(tmp_path, wheel, model):
 
 def readme_lines():
     text = (ROOT / "README.md").read_text()
-    starts = "lightning-gossip run --machines 2", "LIGHTNING_GOSSIP_JOIN=SECRET@HOST:29500 lightning-gossip run"
+    starts = "lightning-gossip run --nnodes 2", "LIGHTNING_GOSSIP_JOIN=SECRET@HOST:29500 lightning-gossip run"
     return [re.search(rf"^{start} examples/finetune\.py.*", text, re.MULTILINE)[0] for start in starts]
 
 
@@ -140,7 +140,7 @@ def lose_node_0(first, second, lead, join):
 def test_the_example_finishes_on_node_1(nodes):
     (lead, join), survivor = readme_lines(), nodes[1]
     step, path = lose_node_0(*nodes, lead, join)
-    survivor.start(f"{lead.replace('--machines 2', '--machines 1')} --ckpt-path {path}")
+    survivor.start(f"{lead.replace('--nnodes 2', '--nnodes 1')} --ckpt-path {path}")
     assert survivor.wait() == 0, survivor.output()
     [last] = survivor.folder.glob("logs/**/last.ckpt")
     assert step >= HALFWAY // 2
@@ -153,7 +153,7 @@ def test_the_example_finishes_on_node_1(nodes):
 def test_hugging_faces_trainer_finishes_on_node_1(nodes):
     lead, join = (re.sub("examples/.*", "hugging_face_finetune.py", line) for line in readme_lines())
     survivor, (step, _) = nodes[1], lose_node_0(*nodes, lead, join)
-    survivor.start(f"{lead.replace('--machines 2', '--machines 1')} --resume")
+    survivor.start(f"{lead.replace('--nnodes 2', '--nnodes 1')} --resume")
     assert survivor.wait() == 0, survivor.output()
     assert step >= HALFWAY
     assert step + survivor.seen()["steps"] == 200

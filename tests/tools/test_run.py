@@ -62,7 +62,7 @@ def test_a_trainer_needs_the_printed_line_and_no_num_nodes(run, tmp_path):
 
 
 def test_machines_start_in_any_order_and_ranks_get_torchruns_variables(run):
-    early = run.join("--ranks", 2, PLAIN, "--wait", "x")
+    early = run.join("--nproc-per-node", 2, PLAIN, "--wait", "x")
     early.await_text("Start it, and open or map that TCP port")
     leader = run.lead(PLAIN)
     ranks = run.ranks(3)
@@ -242,16 +242,22 @@ def test_another_version_and_missing_machines_are_named(run, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "join", "message"),
     [
-        ([PLAIN], "", "give node 0 `--machines`"),
+        ([PLAIN], "", "give node 0 `--nnodes`"),
         ([PLAIN], f"{SECRET}@HOST:29500", "SECRET@HOST:PORT with its address"),
         ([PLAIN], f"{SECRET}@127.0.0.1:70000", "SECRET@HOST:PORT"),
-        (["--machines", 2, "--timeout", 0, PLAIN], "", "`--timeout` must be"),
+        (["--nnodes", 2, "--timeout", 0, PLAIN], "", "`--timeout` must be"),
         ([PLAIN], "@127.0.0.1:{port}", "SECRET@HOST:PORT"),
         ([PLAIN], "password@127.0.0.1:{port}", "needs 32 characters, got 8"),
-        (["--machines", 2, PLAIN], "password", "needs 32 characters, got 8"),
-        (["--machines", 65, PLAIN], "", "`--machines` must be"),
-        (["--machines", 2, "--ranks", 0, PLAIN], "", "`--ranks` must be"),
-        (["--machines", 2, "missing.py"], "", "a Python console script or `check`, got 'missing.py'"),
+        (["--nnodes", 2, PLAIN], "password", "needs 32 characters, got 8"),
+        (["--machines", 65, PLAIN], "", "`--nnodes` must be"),
+        (["--ma", 2, "--min", 3, PLAIN, "--n", "x", "--mi", "x"], "", "`--min-nodes` must be"),
+        (["--nnodes", 2, "--machines", 2, "--ranks", 0, PLAIN], "", "`--nproc-per-node` must be"),
+        (["--nnodes", 2, "--machines", 3, PLAIN], "", "`--machines` is another name for `--nnodes`, got 3 and 2"),
+        (["--min-nodes", 1, "--min-machines", 2, PLAIN], "", "is another name for `--min-nodes`"),
+        (["--nproc-per-node", 1, "--ranks", 2, PLAIN], "", "is another name for `--nproc-per-node`"),
+        (["--nnodes", 65, PLAIN], "", "`--nnodes` must be"),
+        (["--nnodes", 2, "--nproc-per-node", 0, PLAIN], "", "`--nproc-per-node` must be"),
+        (["--nnodes", 2, "missing.py"], "", "a Python console script or `check`, got 'missing.py'"),
     ],
 )
 def test_bad_input_is_refused(arguments, join, message, monkeypatch, capsys):

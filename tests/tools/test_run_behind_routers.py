@@ -85,10 +85,12 @@ class Homes:
         """Start the nodes in that ``order``, and node 0 after the first of them."""
         commands = []
         for k in order[: self.count - 1]:
-            commands.append(member := self.start(k, "--ranks", ranks[k], *program, **options))
+            commands.append(member := self.start(k, "--nproc-per-node", ranks[k], *program, **options))
             if len(commands) == 1:
                 member.await_text("cannot reach node 0")
-                commands.insert(0, self.start(0, "--machines", self.count, "--ranks", ranks[0], *program, **options))
+                commands.insert(
+                    0, self.start(0, "--nnodes", self.count, "--nproc-per-node", ranks[0], *program, **options)
+                )
             member.await_text("joined as")
         return commands
 
@@ -297,7 +299,7 @@ def map_port(homes, k):
 
 def start_direct(homes, *program):
     """Start nodes 1 and 2 with a mapped port, and any further ones without."""
-    commands = [homes.start(0, "--machines", homes.count, "--direct", *program)]
+    commands = [homes.start(0, "--nnodes", homes.count, "--direct", *program)]
     commands[0].await_text("lightning-gossip run --direct")
     for k in range(1, homes.count):
         map_port(homes, k)

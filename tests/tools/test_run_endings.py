@@ -41,7 +41,7 @@ def lead_with_output(run, kind, *arguments):
             os.close(1)
         os.chdir(run.folder)
         os.environ.update(LEAN | {JOIN: SECRET})
-        return main(["run", "--host", "127.0.0.1", "--port", str(free_port()), "--machines", "1", *map(str, arguments)])
+        return main(["run", "--host", "127.0.0.1", "--port", str(free_port()), "--nnodes", "1", *map(str, arguments)])
 
     process = fork_here(command)
     os.close(writer)
@@ -52,7 +52,9 @@ def lead_with_output(run, kind, *arguments):
 
 @pytest.mark.long
 def test_a_closed_terminal_writes_a_checkpoint_as_ctrl_c_does(run):
-    leader, terminal = lead_with_output(run, "terminal", "--ranks", 2, GATED, "lg.ElasticGossipStrategy(period=2)")
+    leader, terminal = lead_with_output(
+        run, "terminal", "--nproc-per-node", 2, GATED, "lg.ElasticGossipStrategy(period=2)"
+    )
     until(lambda: terminal.read() is None and (run.folder / "train_0").exists(), look=0.1)
     terminal.close()
     leader.join(LIMIT)
@@ -127,7 +129,7 @@ def test_a_user_signal_reaches_the_ranks(run):
 
 def test_a_rank_finishes_saving_after_node_0_and_its_neighbour_are_gone(run):
     run.touch("hold_save_1")
-    leader, member = run.lead(*IMPATIENT, STAGED), run.join("--ranks", 2, STAGED)
+    leader, member = run.lead(*IMPATIENT, STAGED), run.join("--nproc-per-node", 2, STAGED)
     run.await_files("train_1", "train_2")
     leader.send(signal.SIGKILL)
     until(lambda: not os.path.exists(f"/proc/{(run.folder / 'load_2').read_text()}"), look=0.05)

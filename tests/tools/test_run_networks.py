@@ -67,7 +67,7 @@ def test_a_trainer_resumes_or_rejoins_after_its_ssh_tunnel_was_down(run, min_rep
     tunnel = machines.start(1, ssh.split(), os.environ)
 
     program = (GATED, f"lg.LocalSGDStrategy(period='auto', {min_replicas=})")
-    leader = run.start("--machines", 2, "--host", "127.0.0.1", *program, join=SECRET, fork=partial(machines.fork, 0))
+    leader = run.start("--nnodes", 2, "--host", "127.0.0.1", *program, join=SECRET, fork=partial(machines.fork, 0))
     member = run.start(*program, join=f"{SECRET}@127.0.0.1:29500", fork=partial(machines.fork, 1))
     member.await_text("joined as node 1")
     run.await_files("train_0", "train_1")
@@ -97,7 +97,7 @@ def test_a_transfer_continues_after_its_receiver_has_paused_beyond_the_timeout(r
     (run.folder / "transfer.py").write_text(TRANSFER)
     # not a hang guard
     program, join = (("--timeout", 5, "transfer.py", receiver, nbytes), f"{SECRET}@{machines.address(0)}:29500")
-    leader = run.start("--machines", 2, *program, join=join, fork=partial(machines.fork, 0))
+    leader = run.start("--nnodes", 2, *program, join=join, fork=partial(machines.fork, 0))
     member = run.start(*program, join=join, fork=partial(machines.fork, 1))
     assert [leader.wait(), member.wait()] == [0, 0]
 
@@ -124,7 +124,7 @@ def test_a_loop_trains_in_gvisor(tmp_path):
         pytest.skip("needs gVisor, and the right to start it")
     (tmp_path / "train.py").write_text(LOOP)
     launch = f"timeout 400 {sys.executable} -m lightning_gossip run"
-    both = f"{launch} --wait 120 train.py & {launch} --machines 2 --host 127.0.0.1 train.py && wait $!"
+    both = f"{launch} --wait 120 train.py & {launch} --nnodes 2 --host 127.0.0.1 train.py && wait $!"
     environment = LEAN | {JOIN: f"{SECRET}@127.0.0.1:29500"}
     done = subprocess.run(
         [*sandbox, "sh", "-c", both], env=environment, capture_output=True, text=True, timeout=3 * LIMIT, check=False

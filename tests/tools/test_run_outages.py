@@ -141,7 +141,7 @@ def two_nodes(run, folder, *program):
     folder.mkdir(exist_ok=True)
     machines = run.stack.enter_context(Machines(2, folder))
     proxy = run.stack.enter_context(closing(machines.call(0, partial(FaultyProxy, 29500, machines.address(0)))))
-    join, leads = f"{SECRET}@{machines.address(0)}:{proxy.port}", ("--machines", 2, "--host", "127.0.0.1")
+    join, leads = f"{SECRET}@{machines.address(0)}:{proxy.port}", ("--nnodes", 2, "--host", "127.0.0.1")
     commands = [Command(folder, (*leads * (k == 0), *program), join, partial(machines.fork, k)) for k in range(2)]
     for command in commands:
         run.stack.callback(command.close)

@@ -52,7 +52,7 @@ def test_a_trainer_without_a_strategy_is_warned_when_it_starts(run):
 @pytest.mark.cases("2")
 def test_ranks_that_never_connect_get_a_warning(run, ranks):
     run.touch("alone.py")
-    assert (leader := run.lead("--ranks", ranks, "alone.py", machines=1)).wait() == 0
+    assert (leader := run.lead("--nproc-per-node", ranks, "alone.py", machines=1)).wait() == 0
     assert ("without connecting to the other ranks" in leader.output()) == (ranks > 1)
 
 
@@ -61,7 +61,7 @@ def test_ranks_that_never_connect_get_a_warning(run, ranks):
 def test_ranks_share_the_cores_and_get_the_rest_of_torchruns_variables(run, monkeypatch, ranks, given, threads):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(9))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    arguments = ("--machines", 1, "--host", "127.0.0.1", "--port", run.port, "--ranks", ranks, PLAIN)
+    arguments = ("--nnodes", 1, "--host", "127.0.0.1", "--port", run.port, "--nproc-per-node", ranks, PLAIN)
     leader = run.start(*arguments, join="", environment={"OMP_NUM_THREADS": given} if given else {})
     environment = run.ranks(ranks)[-1]["environment"]
     assert environment.get("OMP_NUM_THREADS") == threads
@@ -85,8 +85,8 @@ def test_a_console_script_is_found_on_the_path(run, monkeypatch):
 @pytest.mark.parametrize(
     ("given", "printed"),
     [
-        ("--timeout 900 --ranks 2 --wait 60", "--ranks 2 --wait 60 --timeout 900"),
-        ("--min-machines 2 --max-restarts 1 --shutdown-timeout 7.5", "--ranks 1 --shutdown-timeout 7.5"),
+        ("--timeout 900 --nproc-per-node 2 --wait 60", "--nproc-per-node 2 --wait 60 --timeout 900"),
+        ("--min-nodes 2 --max-restarts 1 --shutdown-timeout 7.5", "--nproc-per-node 1 --shutdown-timeout 7.5"),
     ],
     ids=["timeouts", "late nodes"],
 )
@@ -99,8 +99,8 @@ def test_the_join_command_has_the_options_that_each_node_needs(run, monkeypatch,
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--min-machines", 3], "`--min-machines` must be"),
-        (["--min-machines", 0], "`--min-machines` must be"),
+        (["--min-nodes", 3], "`--min-nodes` must be"),
+        (["--min-nodes", 0], "`--min-nodes` must be"),
         (["--max-restarts", -1], "`--max-restarts` must be"),
         (["--shutdown-timeout", -1], "`--shutdown-timeout` must be"),
         (["python"], "Leave out `python`"),
@@ -109,7 +109,7 @@ def test_the_join_command_has_the_options_that_each_node_needs(run, monkeypatch,
 )
 def test_bad_options_are_named(arguments, message, monkeypatch, capsys):
     monkeypatch.setenv(JOIN, SECRET)
-    assert main(["run", "--host", "127.0.0.1", "--machines", "2", *map(str, arguments), str(PLAIN)]) == 1
+    assert main(["run", "--host", "127.0.0.1", "--nnodes", "2", *map(str, arguments), str(PLAIN)]) == 1
     assert message in capsys.readouterr().err
 
 
@@ -142,7 +142,7 @@ def test_a_loop_waits_before_and_after_it_has_a_process_group(run):
 
 def test_a_node_that_is_too_slow_is_named_with_the_option(run):
     run.touch("hold_load_1")
-    leader = run.lead("--wait", 0.5, "--ranks", 2, STAGED, machines=1)
+    leader = run.lead("--wait", 0.5, "--nproc-per-node", 2, STAGED, machines=1)
     assert leader.wait() == 1
     assert re.match(r"node 0 \(.+\) did not reach the start of training within 0.5 s. Raise `--w", leader.last_line())
 
@@ -158,7 +158,7 @@ def test_nobody_waits_for_a_rank_that_has_exited(run):
 @pytest.mark.long
 def test_an_elastic_run_starts_without_a_rank_that_is_too_slow(run):
     run.touch("hold_load_1")
-    leader = run.lead("--wait", 0.5, "--ranks", 2, STAGED, 1, machines=1)
+    leader = run.lead("--wait", 0.5, "--nproc-per-node", 2, STAGED, 1, machines=1)
     run.await_files("train_0")
     (run.folder / "hold_load_1").unlink()
     run.finish(leader)
@@ -171,7 +171,7 @@ def test_an_elastic_run_starts_without_a_rank_that_is_too_slow(run):
 )
 def test_a_trainer_starts_with_min_machines_and_another_joins_later(run, strategy):
     program = (GATED, f"lg.{strategy}, min_replicas=1)")
-    leader = run.lead("--min-machines", 1, *program, machines=3)
+    leader = run.lead("--min-nodes", 1, *program, machines=3)
     run.await_files("train_0")
     member = run.join(*program)
     leader.await_text("rank 1 joined")
@@ -181,11 +181,11 @@ def test_a_trainer_starts_with_min_machines_and_another_joins_later(run, strateg
 @pytest.mark.long
 @pytest.mark.parametrize(("nodes", "least", "absent"), [(2, [], []), (3, [2], [2])], ids=["fixed", "too few replicas"])
 def test_min_machines_still_waits_for_the_ranks_that_the_strategy_needs(run, nodes, least, absent):
-    leader = run.lead("--min-machines", 1, "--ranks", 1, STAGED, *least, machines=nodes)
+    leader = run.lead("--min-nodes", 1, "--nproc-per-node", 1, STAGED, *least, machines=nodes)
     leader.await_text("To start earlier, set `min_replicas`")
-    assert (larger := run.join("--ranks", 2, STAGED)).wait() == 1
-    assert larger.last_line().endswith("Join with `--ranks 1`")
-    run.finish(leader, run.join("--ranks", 1, STAGED, *least))
+    assert (larger := run.join("--nproc-per-node", 2, STAGED)).wait() == 1
+    assert larger.last_line().endswith("Join with `--nproc-per-node 1`")
+    run.finish(leader, run.join("--nproc-per-node", 1, STAGED, *least))
     assert (run.folder / "train_0").read_text() == f"restart 0 without {absent}"
 
 
@@ -210,7 +210,7 @@ def test_a_trainers_ranks_are_restarted_and_rejoin(run):
 @pytest.mark.parametrize("arguments", [(STAGED, 1, 1), ("--max-restarts", 1, STAGED, 1)], ids=["strategy", "option"])
 def test_restarts_are_limited_and_leave_the_other_ranks_alone(run, arguments):
     run.touch("hold_train_1")
-    leader = run.lead("--ranks", 2, *arguments, machines=1)
+    leader = run.lead("--nproc-per-node", 2, *arguments, machines=1)
     run.await_files("train_0", "train_1")
     run.touch("fail_train_1")
     leader.await_text("restarting it (1 of 1)")

@@ -1,4 +1,4 @@
-"""The contract for programs that count steps: without `dealt=True`, each rank does what it does under DDP."""
+"""The contract for programs that count steps: without `load_balancing=True`, each rank does what it does under DDP."""
 
 # ruff: noqa: RUF012 - programs name their options in class attributes
 

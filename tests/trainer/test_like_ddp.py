@@ -1,7 +1,7 @@
 """The contract for ranks with their own pace: an ordinary program trains, validates, saves and logs as under DDP.
 
-Each program runs under DDP once, and under every such scheme with equal and unequal ranks, with `dealt=True` and
-without. `test_every_step.py` has the programs that only equal steps get right.
+Each program runs under DDP once, and under every such scheme with equal and unequal ranks, with `load_balancing=True`
+and without. `test_every_step.py` has the programs that only equal steps get right.
 """
 
 # ruff: noqa: RUF012 - programs name their options in class attributes

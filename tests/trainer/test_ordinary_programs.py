@@ -1,4 +1,4 @@
-"""What ordinary programs do works with `dealt=True`, and gives what it gives under DDP."""
+"""What ordinary programs do works with `load_balancing=True`, and gives what it gives under DDP."""
 
 import logging
 import multiprocessing
@@ -273,7 +273,7 @@ def test_a_stream_that_ends_keeps_fixed_shares_from_then_on(tmp_path):
         (
             Walk(24),
             {"reload_dataloaders_every_n_epochs": 1},
-            r"With `dealt=True` a slow rank passes steps .* load_balancing.py:\d+ reads `batch_idx`. Remove",
+            r"With `load_balancing=True` a slow rank passes steps .* load_balancing.py:\d+ reads `batch_idx`. Remove",
         ),
         (Reduces(24), {}, r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"),
     ],
@@ -323,7 +323,9 @@ def test_the_batch_sampler_keeps_its_attributes(tmp_path):
 class Gathers(Walk):
     def on_train_epoch_end(self):
         recorded(self)["equal"] = self.all_gather(torch.full((2,), self.global_rank)).tolist()
-        with pytest.raises(ValueError, match=r"same shape on all ranks, got \[\(3,\), \(4,\)\].*`dealt=False`"):
+        with pytest.raises(
+            ValueError, match=r"same shape on all ranks, got \[\(3,\), \(4,\)\].*`load_balancing=False`"
+        ):
             self.all_gather(torch.zeros(3 + self.global_rank))
 
 

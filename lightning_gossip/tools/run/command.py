@@ -17,7 +17,7 @@ from ssl import SSLContext
 
 import torch
 
-from lightning_gossip.arguments import check_integer, check_number
+from lightning_gossip.arguments import check_alias, check_integer, check_number
 from lightning_gossip.host.addresses import family_of
 from lightning_gossip.host.open_files import raise_limit
 from lightning_gossip.tools.run.direct import parse_advertised
@@ -31,7 +31,9 @@ from lightning_gossip.tools.run.streams import dial, dial_within, spawn
 JOIN = "LIGHTNING_GOSSIP_JOIN"
 """Environment variable with ``SECRET@HOST:PORT``; other users of a node could read an argument."""
 
-_SHARED = ("ranks", "wait", "timeout", "shutdown_timeout")
+_ALIASES = {"nnodes": "machines", "min_nodes": "min_machines", "nproc_per_node": "ranks"}
+"""The earlier names of options."""
+_SHARED = ("nproc_per_node", "wait", "timeout", "shutdown_timeout")
 """Options that each node reads for itself. The join command repeats those that node 0 was given."""
 
 
@@ -43,9 +45,11 @@ def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None)
     try:
         if secret and len(secret) < 32:
             raise ValueError(f"the secret in {JOIN} needs 32 characters, got {len(secret)}. Use `openssl rand -hex 16`")
+        for name, alias in _ALIASES.items():
+            setattr(job, name, check_alias(_flag(name), getattr(job, name), _flag(alias), getattr(job, alias)))
         shared = [name for name in _SHARED if getattr(job, name) != default_of(name)]
         _complete(job)
-        launcher = _join(job, secret) if job.nodes is None else _lead(job, secret, shared)
+        launcher = _join(job, secret) if job.nnodes is None else _lead(job, secret, shared)
     except (OSError, ValueError) as error:
         tell(str(error))
         return 1
@@ -54,19 +58,24 @@ def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None)
     return 128 + launcher.signal if launcher.signal else int(bool(launcher.cause))
 
 
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
 def _complete(job: Namespace) -> None:
     """Check the arguments that all nodes have, and add what follows from them."""
     job.words = job.program = ["-m"] * job.module + job.program
     if job.words[0] == "check":
-        job.program, job.ranks = ["-m", "lightning_gossip", *job.words], 1
+        job.program, job.nproc_per_node = ["-m", "lightning_gossip", *job.words], 1
     elif not (job.module or os.path.isfile(job.words[0])):
         job.program = [_console_script(job.words[0]), *job.words[1:]]
-    job.ranks = check_integer("--ranks", max(1, torch.cuda.device_count()) if job.ranks is None else job.ranks, low=1)
+    ranks = max(1, torch.cuda.device_count()) if job.nproc_per_node is None else job.nproc_per_node
+    job.nproc_per_node = check_integer("--nproc-per-node", ranks, low=1)
     check_number("--wait", job.wait, low=0, open_low=True)
     check_number("--timeout", job.timeout, low=5)
     check_number("--shutdown-timeout", job.shutdown_timeout, low=0)
     if job.advertise is not None:
-        if not job.direct or job.nodes is not None:
+        if not job.direct or job.nnodes is not None:
             raise ValueError("`--advertise` needs `--direct`, and is not for node 0, whose address the others know")
         job.advertise = parse_advertised(job.advertise)
     if job.direct:
@@ -85,16 +94,16 @@ def _console_script(name: str) -> str:
 
 
 def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
-    check_integer("--machines", job.nodes, low=1, high=64)
+    check_integer("--nnodes", job.nnodes, low=1, high=64)
     if job.min_nodes is not None:
-        check_integer("--min-machines", job.min_nodes, low=1, high=job.nodes)
-        shared = list(dict.fromkeys(["ranks", *shared]))
+        check_integer("--min-nodes", job.min_nodes, low=1, high=job.nnodes)
+        shared = list(dict.fromkeys(["nproc_per_node", *shared]))
     check_integer("--max-restarts", job.max_restarts, low=0)
     check_integer("--port", job.port, low=1, high=65535)
     secret, both = given or secrets.token_hex(16), not job.host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if both else family_of(job.host)
     with socket.create_server((job.host, job.port), family=family, backlog=1024, dualstack_ipv6=both) as listener:
-        options = [word for name in shared for word in (f"--{name.replace('_', '-')}", f"{getattr(job, name):g}")]
+        options = [word for name in shared for word in (_flag(name), f"{getattr(job, name):g}")]
         command = shlex.join(["lightning-gossip", "run", *options, *["--direct"] * job.direct, *job.words])
         line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} {command}"
         tell(f"run this on each other node, with the address and port at which it reaches this one:\n{line}")
@@ -115,9 +124,9 @@ async def _attempt(job: Namespace, listener: socket.socket, tls: SSLContext, res
 def _join(job: Namespace, secret: str) -> Launcher:
     host, _, port = job.place.rpartition(":")
     if host in ("", "HOST") or not (secret and port.isdecimal() and 0 < int(port) < 65536):
-        raise ValueError(f"give node 0 `--machines`, and the others {JOIN}=SECRET@HOST:PORT with its address")
+        raise ValueError(f"give node 0 `--nnodes`, and the others {JOIN}=SECRET@HOST:PORT with its address")
     if job.min_nodes is not None or job.max_restarts:
-        tell("warning: `--min-machines` and `--max-restarts` are ignored here. Those of node 0 apply to all")
+        tell("warning: `--min-nodes` and `--max-restarts` are ignored here. Those of node 0 apply to all")
     job.client_tls = context_of(secret, is_server=False)
     job.server_tls = context_of(secret, is_server=True) if job.direct else None
     connect = partial(dial, host.strip("[]"), int(port), job.timeout, job.client_tls)

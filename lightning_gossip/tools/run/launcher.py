@@ -157,7 +157,7 @@ class Launcher:
         return control
 
     def _ask_to_join(self, stream: Stream) -> None:
-        stream.say("join", self._job.version, self._token, self._job.ranks, socket.gethostname())
+        stream.say("join", self._job.version, self._token, self._job.nproc_per_node, socket.gethostname())
 
     async def _report_loss(self) -> None:
         """Try once to tell the relay that the connection was lost, which it concludes from a second join.

@@ -71,7 +71,7 @@ class Relay:
         self._job, self._network = job, f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"  # one for each run
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
         self._nodes: dict[int, _Node] = {}
-        self._sizes, self._ports = [0] * job.nodes, {0: [self._store.port]}
+        self._sizes, self._ports = [0] * job.nnodes, {0: [self._store.port]}
         self._listeners: dict[int, list[Any]] = {}
         self._departures: Counter[int] = Counter()
         self._tickets: dict[str, asyncio.Future[Stream]] = {}
@@ -92,7 +92,7 @@ class Relay:
         try:
             while not await until(lambda: self._has_own_left and len(self._nodes) == 1, 1):
                 if not self._has_begun and time.monotonic() - began > job.wait:
-                    late = f"only {len(self._nodes)} of {job.nodes} nodes have joined within {job.wait:g} s"
+                    late = f"only {len(self._nodes)} of {job.nnodes} nodes have joined within {job.wait:g} s"
                     self._stop(f"{late}. Check that the others reach TCP port {job.port} here, or raise `--wait`")
                 self._update()
             await until(lambda: all(session.task.done() for session in self._leaving), PATIENCE)
@@ -161,7 +161,7 @@ class Relay:
             session.is_dispensable = lambda: self._cause or self._spares_nodes()
         count = f"{len(self._nodes)} of {len(self._sizes)}"
         news = f"node {number} ({node.host}, {ranks} rank(s)) has joined, {count}"
-        if not self._has_begun and len(self._nodes) >= (self._job.min_nodes or self._job.nodes):
+        if not self._has_begun and len(self._nodes) >= (self._job.min_nodes or self._job.nnodes):
             # the world size is fixed from here on, so nodes that join later must have as many ranks as node 0
             self._sizes = [size if k in self._nodes else self._sizes[0] for k, size in enumerate(self._sizes)]
             self._has_begun = True
@@ -209,7 +209,7 @@ class Relay:
     def _why_no_place(self, ranks: int) -> str:
         text = f"the run has no free place for a node with {ranks} rank(s)"
         free = [size for number, size in enumerate(self._sizes) if number not in self._nodes]
-        return f"{text}. Join with `--ranks {free[0]}`" if free and self._spares_nodes() else text
+        return f"{text}. Join with `--nproc-per-node {free[0]}`" if free and self._spares_nodes() else text
 
     def _silence(self, number: int) -> float | None:
         """Return after how many seconds without a word the relay and a node give each other up, as ranks do."""

@@ -135,7 +135,7 @@ class BatchSizes:
         how = "set `batch_size` to" if any(self._loaders) else "give data and batch sizes in the proportion"
         remedies = [f"{how} {each}"] if suited != sizes else []
         if may_balance and not self.differ:
-            remedies.append("set `dealt=True`")
+            remedies.append("set `load_balancing=True`")
         remedy = "; or ".join(remedies)
         return remedy and (
             f"Waiting for rank {slowest} costs {1 - step / seconds[slowest]:.0%} of the time, because every rank takes"

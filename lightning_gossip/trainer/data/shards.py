@@ -49,7 +49,7 @@ class BatchDistribution:
         loading: loads the training data.
         sizes: divides the samples among ranks with different batch sizes.
         reason: why every rank takes every step, as a clause; empty with load balancing or a synchronous scheme.
-        may_balance: whether the loader would be load-balanced with ``dealt=True``.
+        may_balance: whether the loader would be load-balanced with ``load_balancing=True``.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class BatchDistribution:
         self._membership, self._synchronous = run.membership, run.scheme.synchronous
         self.runs_ahead = run.scheme.is_adaptive or not self._synchronous
         self.logged_values = LoggedValues(trainer, run.closing, run.membership, self.runs_ahead)
-        self.sizes = BatchSizes(trainer, run.membership, self.runs_ahead and not options.dealt, self._resumed)
+        self.sizes = BatchSizes(trainer, run.membership, self.runs_ahead and not options.load_balancing, self._resumed)
         self._data = TrainingData()
         run.closing.callback(self._data.begin_loading)  # restores the script's loaders
         self._among: tuple[int, ...] = ()  # the members that share the data of the current epoch
@@ -73,7 +73,7 @@ class BatchDistribution:
         self._resumed_epoch: int | None = None  # set while batches are load-balanced only to end it
         self._has_warned = False
         self._announced: bool | None = None  # whether the last message said that load balancing is on
-        self.reason = "`dealt=False`" if options.dealt is False else ""
+        self.reason = "`load_balancing=False`" if options.load_balancing is False else ""
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
         self._balancer = self._make_balancer()
         self._is_positioned: Callable[[], bool] | None = None  # set if a resumed epoch skips its trained batches
@@ -82,12 +82,12 @@ class BatchDistribution:
         )
 
     def _make_balancer(self) -> LoadBalancer | None:
-        dealt, membership = self._options.dealt, self._membership
-        if not (dealt or (dealt is None and not self._synchronous)) or membership.place.world_size == 1:
+        requested, membership = self._options.load_balancing, self._membership
+        if not (requested or (requested is None and not self._synchronous)) or membership.place.world_size == 1:
             return None
         if membership.backend == "nccl":
             self.reason = "NCCL needs equal numbers of batches"
-            if dealt:
+            if requested:
                 raise _cannot_distribute(self.reason, "Set `process_group_backend='gloo'`")
             return None
         loaders.note_placed_samplers(self._trainer, self._run.closing, self._note_sampler)
@@ -108,18 +108,24 @@ class BatchDistribution:
     def begin_fit(self) -> EpochDecisions:
         """Measure the gain, and install the common decisions."""
         trainer, membership, ends_first = self._trainer, self._membership, self._options.epoch_ends == "first"
-        advice = self._advice if self.runs_ahead and trainer.world_size > 1 and not self._options.dealt else None
+        advice = (
+            self._advice if self.runs_ahead and trainer.world_size > 1 and not self._options.load_balancing else None
+        )
         if trainer.num_nodes > 1 or advice:
             self.speedup = SpeedupMeter(trainer, self._run, trainer.node_rank, advice)
         if hooks.is_resuming(trainer):
             # load the data for the epoch of the checkpoint, as a replica's state does
-            reloads = (self.runs_ahead or self._options.dealt) and "state" not in (self._entry() or {})
+            reloads = (self.runs_ahead or self._options.load_balancing) and "state" not in (self._entry() or {})
         else:  # `estimated_stepping_batches` has loaded the data before there were optimizers and schedulers
-            reloads = self.is_balanced and any(membership.gather(analyze(trainer).doubt())) and not self._options.dealt
+            reloads = (
+                self.is_balanced
+                and any(membership.gather(analyze(trainer).doubt()))
+                and not self._options.load_balancing
+            )
         if reloads:
             self.loading.reload()
         rates = None
-        if self.runs_ahead and not self._options.dealt:
+        if self.runs_ahead and not self._options.load_balancing:
             remedy = "Use `trainer.estimated_stepping_batches` as its length."
             rates = LearningRateCheck(membership.place.connect, membership.place.rank, remedy)
         self.context = EpochContext(
@@ -171,21 +177,23 @@ class BatchDistribution:
     def _announce_choice(self) -> None:
         """Log the automatic choice of load balancing once, and again only if it changes."""
         is_on = self.is_balanced and not self.reason
-        if self._options.dealt is not None or self._balancer is None or is_on == self._announced:
+        if self._options.load_balancing is not None or self._balancer is None or is_on == self._announced:
             return
         self._announced = is_on
         if is_on:
             rank_zero_info(
                 "Dynamic load balancing is on: faster ranks train more batches, because a heuristic found no code that"
-                " counts steps. Set `dealt=False` to make every rank take every step."
+                " counts steps. Set `load_balancing=False` to make every rank take every step."
             )
         elif self.reason:
-            remedy = " Set `dealt=True` to turn it on anyway." if self.may_balance and not self.sizes.differ else ""
+            remedy = (
+                " Set `load_balancing=True` to turn it on anyway." if self.may_balance and not self.sizes.differ else ""
+            )
             rank_zero_info(f"Dynamic load balancing is off, so every rank takes every step: {self.reason}.{remedy}")
 
     def _note_sampler(self, placed: Placed, loader: Any) -> None:
         self._placed = placed
-        if (self._options.dealt or self._resumed()) and length_of(loader) is not None:
+        if (self._options.load_balancing or self._resumed()) and length_of(loader) is not None:
             self._set_shard(placed, whole=True)  # before Lightning creates the script's own batch sampler with it
 
     def _set_shard(self, placed: Placed, whole: bool) -> None:
@@ -217,7 +225,7 @@ class BatchDistribution:
 
     def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
         """Decide with all ranks whether they take the batches of the first loader from the queue."""
-        trainer, required, lengths = self._trainer, bool(self._options.dealt), self._own_lengths
+        trainer, required, lengths = self._trainer, bool(self._options.load_balancing), self._own_lengths
         saved = bool(self._resumed())
         self._set_shard(placed, whole=True)
         obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)
@@ -228,14 +236,14 @@ class BatchDistribution:
         self.reason = "" if required and self.may_balance else obstacle or doubt
         if required and self.reason == NO_LENGTH:
             self._warn(
-                f"`dealt=True` has no effect on this loader: {NO_LENGTH}. Give it `__len__`, or set `max_steps`."
+                f"`load_balancing` has no effect on this loader: {NO_LENGTH}. Give it `__len__`, or set `max_steps`."
             )
         elif required and self.reason:
             raise _cannot_distribute(self.reason, "Use one DataLoader over the whole dataset, alike on all ranks")
         elif required and doubt and not self._synchronous:
             self._warn(
-                f"With `dealt=True` a slow rank passes steps and a fast one repeats some, and {doubt}. Remove"
-                " `dealt=True` if that must happen once in every step, as under DDP."
+                f"With `load_balancing=True` a slow rank passes steps and a fast one repeats some, and {doubt}. Remove"
+                " `load_balancing=True` if that must happen once in every step, as under DDP."
             )
         elif doubt and resumes and not (required or obstacle):
             self._resumed_epoch = loaders.epoch_of(trainer)
@@ -324,5 +332,5 @@ class BatchDistribution:
 
 def _cannot_distribute(why_not: str, remedy: str) -> MisconfigurationException:
     return MisconfigurationException(
-        f"`dealt=True` needs batches that any rank can load, but {why_not}. {remedy}, or remove `dealt=True`."
+        f"`load_balancing=True` needs batches that any rank can load, but {why_not}. {remedy}, or turn it off."
     )

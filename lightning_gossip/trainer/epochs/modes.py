@@ -110,7 +110,7 @@ class UnevenShards(EpochMode):
         context: of this rank's ``fit``.
         closing: ends this way.
         together: whether the counters of ranks agree while they have batches.
-        may_balance: whether the loader would be load-balanced with ``dealt=True``.
+        may_balance: whether the loader would be load-balanced with ``load_balancing=True``.
         longest: the most batches that a rank has in an epoch.
     """
 
@@ -119,7 +119,7 @@ class UnevenShards(EpochMode):
     ) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
         super().__init__(context, closing, together, remedy)
-        self._how_to_gain = "`dealt=True` gives faster ranks more batches; " if may_balance else ""
+        self._how_to_gain = "`load_balancing=True` gives faster ranks more batches; " if may_balance else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
@@ -251,7 +251,9 @@ class LoadBalanced(EpochMode):
     """
 
     def __init__(self, context: EpochContext, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
-        super().__init__(context, closing, together, "Set `dealt=False` to give all ranks the same number of batches.")
+        super().__init__(
+            context, closing, together, "Set `load_balancing=False` to give all ranks the same number of batches."
+        )
         self._steps = steps
         steps.install(closing, context.schedules.catch_up)
 

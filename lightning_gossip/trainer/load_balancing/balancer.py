@@ -135,8 +135,8 @@ class LoadBalancer:
         """Keep fixed data shards from the next epoch on, because a stream has ended. Called on all ranks."""
         self.streams = False
         rank_zero_warn(
-            "A stream has ended, so every rank takes every step from now on. Remove `dealt=True` to keep the ranks in"
-            " step from the start."
+            "A stream has ended, so every rank takes every step from now on. Remove `load_balancing=True` to keep the"
+            " ranks in step from the start."
         )
 
     # -- epochs -----------------------------------------------------------------------------------------------------
@@ -200,8 +200,8 @@ class LoadBalancer:
             batches = order.batches(queue.shards)
         if not self._may_differ or len(batches) < queue.total:
             remedy = (
-                "Use the same dataset and batch sampler on all ranks, or set `dealt=False` to give each rank a shard of"
-                " its own data. For unequal batch sizes, leave out `dealt=True`."
+                "Use the same dataset and batch sampler on all ranks, or set `load_balancing=False` to give each rank"
+                " a shard of its own data. For unequal batch sizes, leave out `load_balancing=True`."
             )
             check_mark(batches, queue.mark, self._rank, epoch, remedy)
         elif mark_of(batches) != queue.mark:

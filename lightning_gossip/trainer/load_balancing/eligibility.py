@@ -1,8 +1,8 @@
 """Decides whether a DataLoader is load-balanced, and why not. All ranks decide alike whenever data is loaded.
 
-With ``dealt=None`` they do only for a script of a known kind (:mod:`.script_analysis`). ``dealt=True`` asks for it
-whatever the script does. An epoch that was saved with load balancing ends in that way, because only its queue knows
-which rows are left.
+With ``load_balancing=None`` they do only for a script of a known kind (:mod:`.script_analysis`).
+``load_balancing=True`` asks for it whatever the script does. An epoch that was saved with load balancing ends in that
+way, because only its queue knows which rows are left.
 """
 
 from __future__ import annotations

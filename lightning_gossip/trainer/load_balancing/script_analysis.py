@@ -6,7 +6,7 @@ such a reason too. A needless doubt costs speed, and never a result. The heurist
 libraries other than the one that defines the LightningModule.
 
 The heuristic is frozen: released scripts rely on its decisions, and more rules did not make it accept many more real
-modules. Users who want load balancing pass ``dealt=True``.
+modules. Users who want load balancing pass ``load_balancing=True``.
 """
 
 from __future__ import annotations

@@ -272,7 +272,7 @@ def test_a_slow_rank_gets_one_warning_with_the_reason_and_the_sizes(tmp_path, mo
     reason, sizes = r"test_batch_sizes.py:\d+ reads `\w+`", r"[34] on rank 0, 1 on rank 1"
     assert re.fullmatch(
         rf"Waiting for rank 1 costs \d+% of the time, because every rank takes every step: {reason}\."
-        rf" Set `batch_size` to {sizes}; or set `dealt=True`\.",
+        rf" Set `batch_size` to {sizes}; or set `load_balancing=True`\.",
         said,
     )
 
@@ -321,5 +321,5 @@ def test_ranks_with_their_own_data_are_told_to_divide_that_too():
 
 def test_the_advice_never_names_the_present_sizes():
     sizes = sizes_with(1, sampler=DistributedSampler(range(99), 2, 0))
-    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=True).endswith("why. Set `dealt=True`.")
+    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=True).endswith("why. Set `load_balancing=True`.")
     assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=False) == ""

@@ -113,7 +113,9 @@ def test_datasets_that_differ_between_ranks_are_an_error(tmp_path: Path) -> None
         def train_dataloader(self) -> Any:
             return DataLoader(Numbered(60 + self.trainer.global_rank), 2)
 
-    with pytest.raises(Exception, match=r"the same dataset and batch sampler on all ranks, or set `dealt=False`"):
+    with pytest.raises(
+        Exception, match=r"the same dataset and batch sampler on all ranks, or set `load_balancing=False`"
+    ):
         train(tmp_path, Different(), devices=2, max_epochs=1)
 
 
@@ -261,7 +263,7 @@ def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None
 @pytest.mark.cases("few", "sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
-    with pytest.raises(Exception, match=f"`dealt=True` needs .* but .*{UNSUPPORTED[name][1]}"):
+    with pytest.raises(Exception, match=f"`load_balancing=True` needs .* but .*{UNSUPPORTED[name][1]}"):
         train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
 
 
@@ -269,17 +271,19 @@ def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name:
 def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
     options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
     assert batches(train(tmp_path, Walk(24), downpour(dealt=None), **options), 0) == [12, 12]
-    with pytest.raises(Exception, match=r"`dealt=True` needs .*use_distributed_sampler=False.*Use one DataLoader"):
+    with pytest.raises(
+        Exception, match=r"`load_balancing=True` needs .*use_distributed_sampler=False.*Use one DataLoader"
+    ):
         train(tmp_path, Walk(24), downpour(dealt=True), **options)
 
 
 @pytest.mark.parametrize("strategy", [DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy])
 def test_bad_arguments(strategy: Any) -> None:
-    with pytest.raises(ValueError, match=r"`dealt` must be .*True.*'yes'"):
+    with pytest.raises(ValueError, match=r"`load_balancing` must be .*True.*'yes'"):
         strategy(dealt="yes")
     with pytest.raises(ValueError, match=r"`epoch_ends` must be .*'all'.*'first'.*'last'"):
         strategy(epoch_ends="last")
-    with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`dealt=True`"):
+    with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`load_balancing=True`"):
         strategy(dealt=True, epoch_ends="first")
     values = strategy(dealt=False, epoch_ends="first").hyperparameters
     assert (values["dealt"], values["epoch_ends"]) == (False, "first")

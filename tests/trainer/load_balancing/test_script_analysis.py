@@ -1,4 +1,4 @@
-"""Which programs are of a known kind, so that their batches are load-balanced without `dealt=True`."""
+"""Which programs are of a known kind, so that their batches are load-balanced without `load_balancing=True`."""
 
 import functools
 import re

@@ -568,8 +568,12 @@ def test_a_warm_up_counts_as_under_ddp_beside_a_slow_rank(tmp_path):
 @pytest.mark.parametrize(
     ("script", "dealt", "expected"),
     [
-        (lambda: Script(16, (2, 2)), None, r"is on: .* heuristic .* Set `dealt=False`.*"),
-        (WarmsUp, None, r"is off, .*: test_step_state.py:\d+ changes state with `self.count.add_`. Set `dealt=True`.*"),
+        (lambda: Script(16, (2, 2)), None, r"is on: .* heuristic .* Set `load_balancing=False`.*"),
+        (
+            WarmsUp,
+            None,
+            r"is off, .*: test_step_state.py:\d+ changes state with `self.count.add_`. Set `load_balancing=True`.*",
+        ),
         (lambda: Script(16, (2, 2)), True, ""),
     ],
     ids=["on", "off", "explicit"],
