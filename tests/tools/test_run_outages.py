@@ -14,6 +14,7 @@ from itertools import count
 import psutil
 import pytest
 import torch
+from helpers.environments import ENVIRONMENT
 from helpers.network_nodes import Machines
 from helpers.ports import free_port
 from helpers.tiny_language import tiny_model
@@ -136,13 +137,15 @@ def test_a_client_without_the_secret_resumes_nothing_even_with_a_sessions_id(run
 # -- trainings, on nodes in network namespaces ------------------------------------------------------------------------
 
 
-def two_nodes(run, folder, *program):
+def two_nodes(run, folder, *program, **options):
     """Start a program on two nodes, with a proxy in front of node 0; return the proxy and the launchers."""
     folder.mkdir(exist_ok=True)
     machines = run.stack.enter_context(Machines(2, folder))
     proxy = run.stack.enter_context(closing(machines.call(0, partial(FaultyProxy, 29500, machines.address(0)))))
     join, leads = f"{SECRET}@{machines.address(0)}:{proxy.port}", ("--nnodes", 2, "--host", "127.0.0.1")
-    commands = [Command(folder, (*leads * (k == 0), *program), join, partial(machines.fork, k)) for k in range(2)]
+    commands = [
+        Command(folder, (*leads * (k == 0), *program), join, partial(machines.fork, k), **options) for k in range(2)
+    ]
     for command in commands:
         run.stack.callback(command.close)
     return proxy, commands
@@ -214,7 +217,14 @@ def test_the_readmes_commands_finish_under_the_same_faults(run):
     config = transformers.GPT2Config.from_pretrained(tiny_model(model), n_positions=128, n_embd=16)
     transformers.GPT2LMHeadModel(config).save_pretrained(model)
     script, *arguments = re.search(r"gossip run (examples/.*)", (root / "README.md").read_text())[1].split()
-    proxy, commands = two_nodes(run, run.folder, PROGRAMS / "cut_example.py", root / script, *arguments)
+    proxy, commands = two_nodes(
+        run,
+        run.folder,
+        PROGRAMS / "cut_example.py",
+        root / script,
+        *arguments,
+        environment=ENVIRONMENT | {"HF_HUB_OFFLINE": "1"},
+    )
     inject_faults(run.folder, proxy, commands, OUTAGES)
     before, after = map(float, re.findall(r"\d\.\d{4}", commands[0].output())[-2:])
     assert after < before
@@ -230,6 +240,9 @@ def test_a_node_sleeps_for_longer_than_the_timeout(run, elastic):
     processes = [parent := psutil.Process(sleeper.process.pid), *parent.children(recursive=True)]
     list(map(psutil.Process.suspend, processes))
     time.sleep(30)
+    if not elastic:  # the nodes share this folder, and the sleeper would not save beside a better checkpoint
+        leader.wait()
+        (run.folder / "checkpoints").rename(run.folder / "of node 0")
     list(map(psutil.Process.resume, processes))
     if elastic:
         leader.await_text("rank 1 joined")
