@@ -15,6 +15,9 @@ log = logging.getLogger(__name__)
 Identity = dict[str, str]
 """Settings and tensors in words, by name."""
 
+NOTE = "note"
+"""The name of a remark that is not compared, but may explain why other settings differ."""
+
 _OF_A_PROCESS = {
     "timeout",
     "lost_after",
@@ -63,7 +66,9 @@ def _compare(one: Identity, other: Identity, here: str, there: str, warns: bool)
 
     def among(tolerated: bool) -> str:
         parts = [{name: v for name, v in of.items() if (name.strip("`") in free) == tolerated} for of in (one, other)]
-        return differences(parts[0], parts[1], here, there)
+        notes = [part.pop(f"`{NOTE}`", None) for part in parts]
+        causes = "".join(f" ({where}: {note})" for where, note in zip((here, there), notes, strict=True) if note)
+        return (found := differences(parts[0], parts[1], here, there)) and found + causes
 
     if not (why := among(tolerated=False)) and warns and (found := among(tolerated=True)):
         log.warning("The ranks train with different settings: %s.", found)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache
@@ -265,20 +264,21 @@ def stability_limit(schedule: Schedule, world_size: int, draws: int = 2**18) -> 
     return 2 * trace / trace_of_square if trace else 1.0
 
 
-def first_choices(schedule: Schedule, world_size: int, rounds: int) -> list[list[Any]]:
-    """Return the choices of up to ``rounds`` first rounds, drawn from a copy of the schedule."""
-    found = []
-    # A topology may be a short table, or not be ready yet. Training raises its error if it reaches that round.
-    with suppress(Exception):
+def first_choices(schedule: Schedule, world_size: int, rounds: int) -> tuple[list[list[Any]], Exception | None]:
+    """Return the choices of up to ``rounds`` first rounds, drawn from a copy, and the error that ended them early."""
+    found: list[list[Any]] = []
+    try:
         copy = Schedule(deepcopy(schedule.peers), schedule.probability, schedule.period, schedule.seed)
         for number in range(1, rounds + 1):
             found.append(copy.choices(number * schedule.period, world_size).tolist())
-    return found
+    except Exception as error:  # noqa: BLE001 - a topology may be a short table, or not be ready before training
+        return found, error
+    return found, None
 
 
 def has_several_neighbors(schedule: Schedule, world_size: int) -> bool:
     """Whether a rank chooses more than one peer in one of the first rounds."""
-    return schedule.is_custom and any(np.ndim(choices) > 1 for choices in first_choices(schedule, world_size, 16))
+    return schedule.is_custom and any(np.ndim(choices) > 1 for choices in first_choices(schedule, world_size, 16)[0])
 
 
 def _first_rounds(schedule: Schedule, world_size: int, count: int) -> Iterator[Choices]:
