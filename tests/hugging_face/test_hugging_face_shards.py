@@ -174,10 +174,11 @@ def test_unequal_accumulation_is_refused_with_collectives_in_each_batch(tmp_path
         trainer.model.register_forward_hook(lambda *_: (trainer.accelerator.gather_for_metrics(torch.ones(1)), None)[1])
         message = r"`accelerator.gather_for_metrics` .* \[3, 1\].*`independent=True`"
         # a slower rank hears of the other's error before it makes its own call
-        with pytest.raises((ValueError, RunStopped), match=message):
+        with pytest.raises((ValueError, RunStopped), match=message) as refusal:
             trainer.train()
+        return refusal.type
 
-    run_ranks(tmp_path, body)
+    assert ValueError in run_ranks(tmp_path, body)
 
 
 @pytest.mark.long

@@ -118,11 +118,14 @@ def test_unequal_accumulation_in_trl_needs_independent_processes(tmp_path, name)
             return trainer.state.epoch, state_of(trainer.model)
 
         # a slower rank hears of the other's error before it makes its own call
-        with pytest.raises((ValueError, RunStopped), match=r"makes a collective in each batch.*`independent=True`"):
+        with pytest.raises(
+            (ValueError, RunStopped), match=r"makes a collective in each batch.*`independent=True`"
+        ) as refusal:
             train(independent=False)
-        return train(independent=True)
+        return refusal.type, train(independent=True)
 
-    (epoch, one), (same, other) = run_ranks(tmp_path, body)
+    errors, ((epoch, one), (same, other)) = zip(*run_ranks(tmp_path, body), strict=True)
+    assert ValueError in errors
     assert epoch == same == 1.5  # three steps take 8 of the 16 rows each
     assert_equal(one, other)
 

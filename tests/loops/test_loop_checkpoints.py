@@ -186,7 +186,7 @@ def die_at(killed, number, log, rank):
 @pytest.mark.faults
 @pytest.mark.parametrize(
     ("killed", "numbers"),
-    [(0, (7, 9)), (1, (3,)), *(pytest.param(rank, range(1, 30), marks=pytest.mark.long) for rank in range(2))],
+    [(0, (7, 9)), (1, (3,)), *((rank, range(1, 30)) for rank in range(2))],
 )
 def test_after_a_kill_in_a_save_all_resume_from_that_save_or_the_one_before(tmp_path, killed, numbers):
     unbroken = on_disks(tmp_path, "xy", "local sgd", 8, saves=())

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("strategy", ["ddp_fork", pytest.param("ddp", marks=pytest.mark.long)])
+@pytest.mark.parametrize("strategy", ["ddp_fork", "ddp"])
 def test_every_rank_of_a_launched_run_has_its_values_in_one_folder(tmp_path: Path, strategy: str) -> None:
     program = Path(__file__).parents[1] / "programs" / "log_on_every_rank.py"
     path = os.pathsep.join((str(Path(__file__).parents[2]), LEAN["PYTHONPATH"]))

@@ -70,8 +70,8 @@ class Aliased(Network):
     [
         ("elastic", "all", False),
         ("elastic", "rows", True),
-        pytest.param("elastic", "columns", False, marks=pytest.mark.long),
-        pytest.param("elastic", "transpose", True, marks=pytest.mark.long),
+        ("elastic", "columns", False),
+        ("elastic", "transpose", True),
         ("outer step", "transpose", False),
         ("local sgd", "columns", True),
         ("downpour, every step", "all", False),

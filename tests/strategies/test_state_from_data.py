@@ -134,7 +134,7 @@ class Codes(Linear):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("evaluate", ["consensus", pytest.param("replica", marks=pytest.mark.long)])
+@pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 def test_codes_are_rank_zeros_after_the_first_step_and_after_each_save(tmp_path: Path, evaluate: str) -> None:
     """Running statistics differ between replicas after the first step; a resumed run is equal bit for bit."""
 

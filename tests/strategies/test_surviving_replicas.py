@@ -40,10 +40,10 @@ class Synchronous(Linear):
     ("lost", "scheme"),
     [
         ((3,), "elastic"),
-        pytest.param((0, 1), "diloco, delay", marks=pytest.mark.long),
-        pytest.param((0,), "elastic, delay", marks=pytest.mark.long),
-        pytest.param((2, 3), "elastic", marks=pytest.mark.long),
-        pytest.param((2,), "diloco, delay", marks=pytest.mark.long),
+        ((0, 1), "diloco, delay"),
+        ((0,), "elastic, delay"),
+        ((2, 3), "elastic"),
+        ((2,), "diloco, delay"),
     ],
 )
 def test_a_replica_returns_after_it_has_lost_one_or_all_of_its_ranks(

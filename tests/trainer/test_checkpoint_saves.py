@@ -74,7 +74,7 @@ def save_at_every_step(folder: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kills", [4, pytest.param(15, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [4, 15])
 def test_a_kill_at_any_moment_leaves_checkpoints_intact(tmp_path: Path, kills: int) -> None:
     """Kill trainings at random points of saving: every file with a checkpoint's name loads, with its replica files."""
     generator = random.Random(11)

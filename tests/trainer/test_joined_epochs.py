@@ -136,7 +136,7 @@ class Rows(Linear):
 
 @pytest.mark.long
 @pytest.mark.faults
-@pytest.mark.parametrize("epoch_ends", ["all", pytest.param("first", marks=pytest.mark.long)])
+@pytest.mark.parametrize("epoch_ends", ["all", "first"])
 @pytest.mark.parametrize("rows", [240, 193], ids=["equal shards", "unequal shards"])
 def test_a_joining_rank_ends_the_epoch_with_its_donor(tmp_path: Path, rows: int, epoch_ends: Any) -> None:
     seen = run(
@@ -188,7 +188,7 @@ class JoinsLate(Callback):
     "strategy",
     [
         lambda: surviving(restarts=1, asynchronous=True, dealt=True),
-        pytest.param(lambda: surviving(restarts=1, dealt=True), marks=pytest.mark.long),
+        (lambda: surviving(restarts=1, dealt=True)),
         pytest.param(
             lambda: LocalSGDStrategy(period=64, dealt=True, min_replicas=1, restarts=1, start_method="fork"),
             marks=pytest.mark.long,

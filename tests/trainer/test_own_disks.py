@@ -178,7 +178,7 @@ class SlowIO(TorchCheckpointIO):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("disks", ["aa", pytest.param("ab", marks=pytest.mark.long)])
+@pytest.mark.parametrize("disks", ["aa", "ab"])
 def test_late_writes_with_a_link_to_the_last_checkpoint(tmp_path, train, disks):
     saving = {"filename": "{step}", "every_n_train_steps": 1, "save_last": "link"}
     train(disks, 3, saving=saving, plugins=[AsyncCheckpointIO(SlowIO())])

@@ -88,9 +88,7 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
 
 @pytest.mark.long
 @pytest.mark.skipif(not LISTS_KEYS, reason="torch 2.9 cannot list keys")
-@pytest.mark.parametrize(
-    "strategy", [lambda: ElasticGossipStrategy(asynchronous=True), pytest.param(DownpourStrategy, marks=long)]
-)
+@pytest.mark.parametrize("strategy", [lambda: ElasticGossipStrategy(asynchronous=True), DownpourStrategy])
 def test_epochs_leave_no_keys(tmp_path, strategy):
     class Counted(Linear):
         def on_train_epoch_start(self):

@@ -53,9 +53,9 @@ def test_a_rank_without_batches_takes_part_in_saves(tmp_path: Path) -> None:
     ("strategy", "options"),
     [
         ({}, {}),
-        pytest.param({"dealt": False}, {}, marks=pytest.mark.long),
-        pytest.param({}, {"val_check_interval": 7}, marks=pytest.mark.long),
-        pytest.param({"evaluate": "replica"}, {}, marks=pytest.mark.long),
+        ({"dealt": False}, {}),
+        ({}, {"val_check_interval": 7}),
+        ({"evaluate": "replica"}, {}),
     ],
     ids=str,
 )

@@ -157,8 +157,8 @@ def test_shares_that_become_unequal_and_equal_again(tmp_path: Path) -> None:
     ("make", "options"),
     [
         (downpour, {}),
-        pytest.param(downpour, {"dealt": False}, marks=pytest.mark.long),
-        pytest.param(downpour, {"dealt": False, "epoch_ends": "first"}, marks=pytest.mark.long),
+        (downpour, {"dealt": False}),
+        (downpour, {"dealt": False, "epoch_ends": "first"}),
     ],
     ids=["downpour", "fixed", "first"],
 )
@@ -225,7 +225,7 @@ def test_scheduler_steps_counts_the_steps_under_manual_optimization(tmp_path: Pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("devices", [2, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("devices", [2, 3])
 def test_schedules_continue_from_a_checkpoint(tmp_path: Path, devices: int) -> None:
     """This includes checkpoints of 0.2, where schedulers made each rank's own steps, and due steps were not saved."""
     callbacks = [ModelCheckpoint(tmp_path, filename="{step}", every_n_train_steps=60, save_top_k=-1)]

@@ -107,8 +107,8 @@ def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
     ("make", "options"),
     [
         (downpour, {}),
-        pytest.param(downpour, {"dealt": False}, marks=pytest.mark.long),
-        pytest.param(asynchronous, {}, marks=pytest.mark.long),
+        (downpour, {"dealt": False}),
+        (asynchronous, {}),
     ],
     ids=["downpour", "fixed", "asynchronous"],
 )

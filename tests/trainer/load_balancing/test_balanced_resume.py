@@ -41,7 +41,10 @@ def saver(folder: Path, every: int) -> ModelCheckpoint:
     [
         (4, 2, 0),
         (2, 4, 2),
-        *(pytest.param(*case, marks=pytest.mark.long) for case in ((4, 4, 0), (4, 4, 2), (4, 2, 2), (2, 4, 0))),
+        (4, 4, 0),
+        (4, 4, 2),
+        (4, 2, 2),
+        (2, 4, 0),
     ],
 )
 def test_a_resume_trains_the_remaining_samples(tmp_path: Path, before: int, after: int, workers: int) -> None:
@@ -180,8 +183,8 @@ def fault_tolerant(name: str, **kwargs: Any) -> Any:
     [
         ("downpour", 2),
         ("elastic", 0),
-        *(pytest.param(name, 2, marks=pytest.mark.long) for name in ("elastic", "push, period", "local sgd")),
-        *(pytest.param(name, 0, marks=pytest.mark.long) for name in ("downpour", "push, period", "local sgd")),
+        *((name, 2) for name in ("elastic", "push, period", "local sgd")),
+        *((name, 0) for name in ("downpour", "push, period", "local sgd")),
     ],
 )
 def test_a_lost_rank_loses_only_its_claimed_batches(tmp_path: Path, name: str, victim: int) -> None:
