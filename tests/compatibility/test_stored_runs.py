@@ -124,9 +124,9 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
 
 
-@pytest.mark.cases("83a04ab")
+@pytest.mark.cases("a7c8162")
 @pytest.mark.forks
-@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1"])
+@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162"])
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)

@@ -156,9 +156,8 @@ class BatchSizes:
             return {}
         if queue is None:
             done = (progress.current.processed - self._before) * sum(sharded.shard.turn_sizes)
-            first, left = (
-                (sharded.rest["first"], sharded.rest["left"]) if sharded.rest.get("epoch") == epoch else (0, [])
-            )
+            resumed = sharded.rest
+            first, left = (resumed["first"], resumed["left"]) if resumed.get("epoch") == epoch else (0, [])
             first, left, has_ended = first + max(0, done - len(left)), left[done:], progress.is_last_batch
             if done and not (has_ended or self.differ) and loaders.wrapped_by(sharded.sampler) is not None:
                 # the script's own sampler drew from random numbers that a resumed run does not have

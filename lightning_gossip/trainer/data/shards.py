@@ -73,6 +73,7 @@ class BatchDistribution:
         self._resumed_epoch: int | None = None  # set while batches are load-balanced only to end it
         self._has_warned = False
         self._announced: bool | None = None  # whether the last message said that load balancing is on
+        self._requested = options.load_balancing
         self.reason = "`load_balancing=False`" if options.load_balancing is False else ""
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
         self._balancer = self._make_balancer()
@@ -82,7 +83,7 @@ class BatchDistribution:
         )
 
     def _make_balancer(self) -> LoadBalancer | None:
-        requested, membership = self._options.load_balancing, self._membership
+        requested, membership = self._requested, self._membership
         if not (requested or (requested is None and not self._synchronous)) or membership.place.world_size == 1:
             return None
         if membership.backend == "nccl":
@@ -108,24 +109,18 @@ class BatchDistribution:
     def begin_fit(self) -> EpochDecisions:
         """Measure the gain, and install the common decisions."""
         trainer, membership, ends_first = self._trainer, self._membership, self._options.epoch_ends == "first"
-        advice = (
-            self._advice if self.runs_ahead and trainer.world_size > 1 and not self._options.load_balancing else None
-        )
+        advice = self._advice if self.runs_ahead and trainer.world_size > 1 and not self._requested else None
         if trainer.num_nodes > 1 or advice:
             self.speedup = SpeedupMeter(trainer, self._run, trainer.node_rank, advice)
         if hooks.is_resuming(trainer):
             # load the data for the epoch of the checkpoint, as a replica's state does
-            reloads = (self.runs_ahead or self._options.load_balancing) and "state" not in (self._entry() or {})
+            reloads = (self.runs_ahead or self._requested) and "state" not in (self._entry() or {})
         else:  # `estimated_stepping_batches` has loaded the data before there were optimizers and schedulers
-            reloads = (
-                self.is_balanced
-                and any(membership.gather(analyze(trainer).doubt()))
-                and not self._options.load_balancing
-            )
+            reloads = self.is_balanced and any(membership.gather(analyze(trainer).doubt())) and not self._requested
         if reloads:
             self.loading.reload()
         rates = None
-        if self.runs_ahead and not self._options.load_balancing:
+        if self.runs_ahead and not self._requested:
             remedy = "Use `trainer.estimated_stepping_batches` as its length."
             rates = LearningRateCheck(membership.place.connect, membership.place.rank, remedy)
         self.context = EpochContext(
@@ -177,7 +172,7 @@ class BatchDistribution:
     def _announce_choice(self) -> None:
         """Log the automatic choice of load balancing once, and again only if it changes."""
         is_on = self.is_balanced and not self.reason
-        if self._options.load_balancing is not None or self._balancer is None or is_on == self._announced:
+        if self._requested is not None or self._balancer is None or is_on == self._announced:
             return
         self._announced = is_on
         if is_on:
@@ -186,14 +181,12 @@ class BatchDistribution:
                 " counts steps. Set `load_balancing=False` to make every rank take every step."
             )
         elif self.reason:
-            remedy = (
-                " Set `load_balancing=True` to turn it on anyway." if self.may_balance and not self.sizes.differ else ""
-            )
+            remedy = " Set `load_balancing=True` to force it on." if self.may_balance and not self.sizes.differ else ""
             rank_zero_info(f"Dynamic load balancing is off, so every rank takes every step: {self.reason}.{remedy}")
 
     def _note_sampler(self, placed: Placed, loader: Any) -> None:
         self._placed = placed
-        if (self._options.load_balancing or self._resumed()) and length_of(loader) is not None:
+        if (self._requested or self._resumed()) and length_of(loader) is not None:
             self._set_shard(placed, whole=True)  # before Lightning creates the script's own batch sampler with it
 
     def _set_shard(self, placed: Placed, whole: bool) -> None:
@@ -225,7 +218,7 @@ class BatchDistribution:
 
     def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
         """Decide with all ranks whether they take the batches of the first loader from the queue."""
-        trainer, required, lengths = self._trainer, bool(self._options.load_balancing), self._own_lengths
+        trainer, required, lengths = self._trainer, bool(self._requested), self._own_lengths
         saved = bool(self._resumed())
         self._set_shard(placed, whole=True)
         obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)

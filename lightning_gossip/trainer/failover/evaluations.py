@@ -12,6 +12,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
+from torch import Tensor
+from torchmetrics import Metric
+
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import methods, ranks
@@ -72,3 +75,24 @@ def raise_on_loss(trainer: pl.Trainer, membership: ElasticMembership, run: Calla
     membership.barrier("the end of an evaluation")
     membership.after_barriers.remove(check)
     return results
+
+
+def synchronize_metric(metric: Metric, synchronize: Callable[..., None], dist_sync_fn: Any, **options: Any) -> None:
+    """Gather all states of a torchmetric from the same ranks.
+
+    torchmetrics runs one collective for each state. If a rank is lost between two of them, the metric would combine,
+    for example, the predictions of three ranks with the targets of two.
+    """
+    own_states = {name: getattr(metric, name) for name in metric._defaults}
+    rank_counts: set[int] = set()
+
+    def gather(*args: Any, **kwargs: Any) -> list[Tensor]:
+        states = dist_sync_fn(*args, **kwargs)
+        rank_counts.add(len(states))
+        return states
+
+    synchronize(gather, **options)
+    if len(rank_counts) > 1:
+        for name, state in own_states.items():
+            setattr(metric, name, state)
+        synchronize_metric(metric, synchronize, dist_sync_fn, **options)

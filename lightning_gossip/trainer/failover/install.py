@@ -9,7 +9,7 @@ from typing import Any
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer import rejoining
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
-from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, metrics, successor
+from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, successor
 from lightning_gossip.trainer.failover.logs import SharedLogs
 from lightning_gossip.trainer.internals import hooks, methods, ranks
 from lightning_gossip.trainer.run_strategy import RunStrategy
@@ -22,7 +22,8 @@ def install_failover(strategy: RunStrategy, checkpoints: Checkpoints, membership
     closing = strategy.running.closing
     SharedLogs(trainer, membership).install(closing)
     successor.stop_run_on_script_errors(trainer, membership)
-    metrics.gather_from_same_ranks(trainer, closing)
+    # not for metrics with a script's own `dist_sync_fn`, whose number of results may not be the number of ranks
+    methods.wrap_metric_sync(trainer, closing, evaluations.synchronize_metric)
     earlier_calls.install(trainer, membership, closing)
     if hooks.is_fitting(trainer):
         epoch_start.install(trainer, membership, closing)

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
 
 from lightning_gossip.replica.tensors import elements
 from lightning_gossip.trainer.internals.counters import callbacks_of
@@ -59,3 +61,11 @@ class SwappedWeights:
         """Return a checksum of each trained tensor. They stay on the device, so that nothing waits for them."""
         trained = (elements(parameter) for parameter in self._module.parameters() if parameter.requires_grad)
         return [data.sum() for data in trained if data is not None and data.dtype.itemsize > 1]
+
+
+def averaged_copies(module: pl.LightningModule) -> list[nn.Module]:
+    """Return the copies of ``module`` in attributes of callbacks, as ``WeightAveraging`` and SWA have them."""
+    trainer: Any = module.trainer
+    values = (value for callback in trainer.callbacks for value in vars(callback).values())
+    unwrapped = (value.module if isinstance(value, AveragedModel) else value for value in values)
+    return [value for value in unwrapped if type(value) is type(module) and value is not module]
