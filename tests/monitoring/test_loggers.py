@@ -166,3 +166,11 @@ def test_bad_arguments_are_refused(tmp_path: Path, arguments: dict[str, Any], me
     with pytest.raises(ValueError, match=message):
         RankTensorBoardLogger(**{"save_dir": tmp_path, **arguments})
     assert not list(tmp_path.iterdir())
+
+
+def test_a_forked_rank_keeps_the_folder_that_rank_0_is_about_to_use(tmp_path, as_process, monkeypatch):
+    logger = RankTensorBoardLogger(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: -1)
+        logger._adopt(logger._choose())
+    assert list(tmp_path.glob("*/version_0"))
