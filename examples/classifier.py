@@ -7,7 +7,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from shares import mixed_seed
+from data_shards import mixed_seed
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from data_shards import DATA_SHARDS
 from devices import add_accelerator_option, choose_accelerator
 from lightning.pytorch.strategies import DDPStrategy
 from numpy.typing import NDArray
 from run_size import fill_in_sizes, world_size
-from shares import DATA_SHARES
 
 from lightning_gossip import (
     DiLoCoStrategy,
@@ -176,7 +176,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add = parser.add_argument_group("data").add_argument
     add(
         "--data-shares",
-        choices=DATA_SHARES,
+        choices=DATA_SHARDS,
         default="fixed",
         help="how the training set is sharded. fixed: each rank keeps one random shard; reshuffled: new shards in each"
         " epoch (DistributedSampler); whole: each rank uses all samples, in its own order; contiguous: like fixed,"

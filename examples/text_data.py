@@ -13,8 +13,8 @@ from typing import Any, BinaryIO, NamedTuple
 import lightning.pytorch as pl
 import numpy as np
 import torch
+from data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 from numpy.typing import NDArray
-from shares import IndexSampler, dealt_loader, make_sampler, place_of
 from text_files import Texts
 from torch import Tensor
 from torch.utils.data import Sampler, SequentialSampler
@@ -202,7 +202,7 @@ class TextData(pl.LightningDataModule):
         share, shares, workers = place_of(self.trainer)
         if args.data_shares == "dealt":
             cut = WindowLoader(self.data, windows, self.context, EVALUATION_BATCH).cut
-            return dealt_loader(len(windows), args.batch_size // workers, cut)
+            return balanced_loader(len(windows), args.batch_size // workers, cut)
         sampler = make_sampler(args.data_shares, windows, share, shares, args.seed)
         return WindowLoader(self.data, windows, self.context, args.batch_size // workers, sampler)
 

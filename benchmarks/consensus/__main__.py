@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from data_shards import make_sampler
 from language_model import cosine
-from shares import make_sampler
 from tensor_data import TensorLoader
 
 from benchmarks import RESULTS

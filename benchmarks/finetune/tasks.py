@@ -6,8 +6,8 @@ from abc import abstractmethod
 from collections.abc import Iterator
 
 import torch
+from data_shards import make_sampler
 from language_model import cosine
-from shares import make_sampler
 from tensor_data import Labelled, TensorLoader
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR

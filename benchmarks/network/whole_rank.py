@@ -12,11 +12,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from classifier import Classifier
+from data_shards import balanced_loader
 from image_data import SOURCES, read
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.callbacks import Callback
 from models import mlp
-from shares import dealt_loader
 from tensor_data import Labelled
 from torch import Tensor
 
@@ -103,7 +103,7 @@ def train(args: Any) -> None:
     def cut(indices: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         return (*data.part(indices), indices)
 
-    trainer.fit(module, dealt_loader(len(data.labels), BATCH, cut))
+    trainer.fit(module, balanced_loader(len(data.labels), BATCH, cut))
     here = (clock.seconds, module.batches, module.seen)
     everybody: list[Any] = [None] * environment.world_size()
     dist.all_gather_object(everybody, here)

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from shares import deal, deal_unevenly
+from data_shards import dirichlet_shards, random_shards
 from tensor_data import Labelled
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR
@@ -112,9 +112,9 @@ def make_optimizer(case: Case, weights: list[Any]) -> tuple[torch.optim.SGD, One
 
 def batches_of(rank: int, case: Case, labels: torch.Tensor) -> torch.Tensor:
     if case.split == "iid":
-        shard = deal(len(labels), case.ranks, case.seed)[rank]
+        shard = random_shards(len(labels), case.ranks, case.seed)[rank]
     else:
-        shard = deal_unevenly(labels, case.ranks, case.seed, float(case.split))[rank]
+        shard = dirichlet_shards(labels, case.ranks, case.seed, float(case.split))[rank]
     generator, needed = torch.Generator().manual_seed(case.seed * case.ranks + rank), case.steps * BATCH_SIZE
     epochs = [shard[torch.randperm(len(shard), generator=generator)] for _ in range(0, needed, len(shard))]
     return torch.cat(epochs)[:needed].view(case.steps, BATCH_SIZE)

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import torch
+from data_shards import make_sampler
 from image_data import ImageData
 from language_model import SIZES, LanguageModel, cosine
 from models import alexnet, crop_and_flip
-from shares import make_sampler
 from tensor_data import TensorLoader
 from text_data import WindowLoader
 from torch import nn

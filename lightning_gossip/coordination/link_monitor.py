@@ -122,7 +122,7 @@ class LinkMonitor:
             self._added += 1
             self._watched[link_id := f"{self._name}.{self._added}"] = _Watched(link, is_synchronous, LinkStatus())
             if self._added == 1:
-                HelperThread(self._run, "link-monitor", self.close, self._threads)
+                HelperThread(self._run, "monitor", self.close, self._threads)
         return link_id
 
     def remove(self, link_id: str) -> None:
@@ -145,7 +145,7 @@ class LinkMonitor:
             if isinstance(self._store, ReconnectingStore):
                 self._store.watch()
             if talking is None or talking.done():  # the limits must also hold while the store is silent or gone
-                talking = in_thread(partial(self._talk, links, any(receiving)), "link-status", self._threads)
+                talking = in_thread(partial(self._talk, links, any(receiving)), "monitor-store", self._threads)
 
     def _check(self, watched: _Watched) -> bool:
         """Fail the link if it has been silent for too long; return whether a long payload is arriving on it."""

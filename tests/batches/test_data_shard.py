@@ -42,7 +42,7 @@ def test_all_ranks_take_the_same_steps_and_every_row_is_trained_once():
             if counts[share.rank] == share.turns:
                 assert share.count(rows, drop_last) == sum(map(len, batches))
         trained = [row for batches in found for batch in batches for row in batch]
-        rest, in_a_turn = rows % sum(shares[0].rows), sum(counts) // shares[0].turns
+        rest, in_a_turn = rows % sum(shares[0].turn_sizes), sum(counts) // shares[0].turns
         assert set(trained) == set(range(rows - rest * drop_last))
         fewest = min(*sizes, 2 if rest > in_a_turn else 1)
         assert all(len(batch) >= fewest for batches in found for batch in batches)

@@ -14,8 +14,8 @@ from helpers.fake_images import EXAMPLES, idx_files, image_folders, random_image
 
 sys.path.insert(0, str(EXAMPLES))
 
+import data_shards
 import image_data
-import shares
 import training
 from image_data import SOURCES, DataNotFoundError, ImageData
 from tensor_data import Labelled, TensorLoader
@@ -24,7 +24,7 @@ LABELS = torch.arange(1000) % 10
 
 
 def sampled(scheme: str, rank: int, epoch: int = 0, world_size: int = 3, **options: Any) -> list[int]:
-    sampler = shares.make_sampler(scheme, LABELS, rank, world_size, seed=5, **options)
+    sampler = data_shards.make_sampler(scheme, LABELS, rank, world_size, seed=5, **options)
     sampler.set_epoch(epoch)  # type: ignore[attr-defined]
     return list(sampler)
 
@@ -65,7 +65,7 @@ def test_mixtures_follow_the_dirichlet_distribution() -> None:
     """Mean 1/10 and variance 0.09 / (10 α + 1) of each of 10 classes."""
     generator = torch.Generator().manual_seed(0)
     for alpha in (0.5, 2.0, 50.0):
-        drawn = torch.stack([shares.log_dirichlet(10, alpha, generator).exp() for _ in range(2000)])
+        drawn = torch.stack([data_shards.log_dirichlet(10, alpha, generator).exp() for _ in range(2000)])
         assert drawn.mean().item() == pytest.approx(0.1)
         assert drawn.var(0).mean().item() == pytest.approx(0.09 / (10 * alpha + 1), rel=0.06)
 
@@ -73,7 +73,7 @@ def test_mixtures_follow_the_dirichlet_distribution() -> None:
 def test_a_smaller_alpha_gives_more_uneven_shares() -> None:
     def largest_class(alpha: float) -> float:
         """Return the share of a worker's most frequent class, as the mean over workers."""
-        parts = [share for seed in range(5) for share in shares.deal_unevenly(LABELS, 4, seed, alpha)]
+        parts = [share for seed in range(5) for share in data_shards.dirichlet_shards(LABELS, 4, seed, alpha)]
         return float(torch.stack([LABELS[share].bincount().max() / len(share) for share in parts]).mean())
 
     found = [largest_class(alpha) for alpha in (0.01, 0.1, 1.0, 10.0, 1e4)]
@@ -84,14 +84,14 @@ def test_a_smaller_alpha_gives_more_uneven_shares() -> None:
 
 def test_a_tiny_alpha_still_gives_shares_of_equal_size() -> None:
     for seed in range(20):
-        parts = shares.deal_unevenly(LABELS, 4, seed, 1e-4)
+        parts = data_shards.dirichlet_shards(LABELS, 4, seed, 1e-4)
         assert sorted(torch.cat(parts).tolist()) == list(range(1000))
         assert [len(share) for share in parts] == [250] * 4
 
 
 def test_batches_contain_the_samples_of_the_sampler() -> None:
     data = Labelled(torch.arange(1000).view(-1, 1), LABELS)
-    sampler = shares.make_sampler("fixed", LABELS, 1, 3, seed=5)
+    sampler = data_shards.make_sampler("fixed", LABELS, 1, 3, seed=5)
     loader = TensorLoader(data, 50, sampler)
     batches = list(loader)
     assert len(loader) == len(batches) == 333 // 50
@@ -103,17 +103,17 @@ def test_batches_contain_the_samples_of_the_sampler() -> None:
 
 
 def test_the_on_demand_loader_has_only_complete_batches() -> None:
-    loader = shares.dealt_loader(25, 4, Labelled(LABELS, LABELS).part)
+    loader = data_shards.balanced_loader(25, 4, Labelled(LABELS, LABELS).part)
     batches = list(loader)
     assert len(batches) == len(loader) == 6, "the incomplete batch is omitted"
     assert all(isinstance(batch, Labelled) and torch.equal(batch.inputs, batch.labels) for batch in batches)
     with pytest.raises(ValueError, match="3 samples are less than a worker's batch of 4"):
-        shares.dealt_loader(3, 4, Labelled(LABELS, LABELS).part)
+        data_shards.balanced_loader(3, 4, Labelled(LABELS, LABELS).part)
 
 
 def test_a_share_smaller_than_a_batch_is_refused() -> None:
     with pytest.raises(ValueError, match="10 samples a worker are less than its batch of 11"):
-        TensorLoader(Labelled(LABELS, LABELS), 11, shares.IndexSampler(torch.arange(10), 0, 0))
+        TensorLoader(Labelled(LABELS, LABELS), 11, data_shards.IndexSampler(torch.arange(10), 0, 0))
 
 
 def options(data_dir: Path | None, **changed: Any) -> argparse.Namespace:

@@ -24,8 +24,8 @@ sys.path.insert(0, str(EXAMPLES))
 import command_line
 import text_data
 import text_files
+from data_shards import make_sampler
 from language_model import GPT, SIZES, LanguageModel
-from shares import make_sampler
 
 pytestmark = pytest.mark.forks
 

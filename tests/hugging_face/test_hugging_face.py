@@ -198,7 +198,7 @@ def test_misuse_is_refused(tmp_path: Path) -> None:
             trainer_of(tmp_path, callback(Gossip, independent=True), accelerator_config={"dispatch_batches": True})
         trainer = trainer_of(tmp_path, callback(Gossip))
         dist.destroy_process_group()
-        with pytest.raises(RuntimeError, match="Start the program with `torchrun"):
+        with pytest.raises(RuntimeError, match="Start the script with `torchrun"):
             trainer.train()
 
     run_ranks(tmp_path, body, 1)

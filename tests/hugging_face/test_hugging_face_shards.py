@@ -254,7 +254,7 @@ def test_a_stream_that_differs_between_processes_gets_a_warning(tmp_path, worker
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
                 trainer_of(tmp_path, callback, data={"train_dataset": Stream(order)}, **settings).train()
-            found.append([str(each.message) for each in caught if "other rows" in str(each.message)])
+            found.append([str(each.message) for each in caught if "other samples" in str(each.message)])
         return found
 
     alike, *others = (one + other for one, other in zip(*run_ranks(tmp_path, body), strict=True))

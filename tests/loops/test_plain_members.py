@@ -293,7 +293,7 @@ def test_a_rank_that_starts_after_training_has_ended_exits_without_error(
     with pytest.raises(SystemExit) as ending:
         Gossip(nn.Linear(2, 2), min_replicas=1, store=loops.store, rank=1, world_size=2)
     assert ending.value.code == 0
-    assert "rank 1: the training is over: it ended at step" in capsys.readouterr().err
+    assert "rank 1: the run is over: it ended at step" in capsys.readouterr().err
 
 
 def test_a_joining_rank_with_other_settings_or_another_model_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

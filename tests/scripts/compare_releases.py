@@ -17,7 +17,7 @@ from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 
-from intended_differences import INTENDED, varies_between_runs
+from intended_differences import INTENDED, reworded, varies_between_runs
 from script_options import ARGUMENTS, FOUND, draw
 
 HERE = Path(__file__).resolve().parent
@@ -66,7 +66,7 @@ def observe(tree, scripts):
                 command, input=json.dumps(part), text=True, env=environment, cwd=FOLDER, check=True, **streams
             )
 
-    jobs.sort(key=lambda job: job[0]["kind"])  # so that each worker gets its shard of the slow kinds
+    jobs.sort(key=lambda job: job[0]["kind"])  # so that each worker gets its share of the slow kinds
     with ThreadPoolExecutor(WORKERS) as pool:
         list(pool.map(work, filter(None, (jobs[start::WORKERS] for start in range(WORKERS)))))
     return [json.loads(file.read_text()) for file in files]
@@ -74,6 +74,7 @@ def observe(tree, scripts):
 
 def differences(old, new):
     """Return one line for each observation that only one release has, with ``-`` for the old one, else ``+``."""
+    old, new = ([reworded(line) for line in lines] for lines in (old, new))
     return [*(f"-{line}" for line in old if line not in new), *(f"+{line}" for line in new if line not in old)]
 
 

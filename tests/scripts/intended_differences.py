@@ -22,6 +22,24 @@ class Change:
         return bool(self.affects(script) and re.match(self.lines, line))
 
 
+REWORDED = {
+    "is for fixed shares, but `dealt=True` distributes batches on demand": (
+        "is for fixed data shards, but `dealt=True` has none"
+    ),
+    ", or remove `dealt=True`.": ", or turn it off.",
+    "`dealt": "`load_balancing",
+    "machine": "node",
+    "Machine": "Node",
+}
+"""Phrases in messages up to 0.6.0, and what has replaced them."""
+
+
+def reworded(line):
+    for old, new in REWORDED.items() if line.startswith(("error", "warning")) else ():
+        line = line.replace(old, new)
+    return line
+
+
 def varies_between_runs(script, line):
     """Whether this difference also occurs between two runs of one release."""
     # DDP does not average a layer that is unfrozen later, and either rank of a node may write its emergency checkpoint
@@ -66,7 +84,7 @@ INTENDED = [
     ),
     Change("A replica with NaN or infinite weights", lambda s: s["nan_buffer"] == "later", r"\+warning: Buffer"),
     Change("only if it is consistent and ahead", lambda s: s["interruption"] and s["server_optimizer"], RESUME),
-    # after 0.6.0
+    # 0.7.0
     Change(
         "weights that were swapped in for an evaluation",
         swaps_while_others_train,

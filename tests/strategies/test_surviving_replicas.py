@@ -75,7 +75,7 @@ def test_the_others_finish_without_a_replica_that_does_not_return(
     fault = Fault(3, hook="on_train_batch_end", batch=2)
     left = run(tmp_path, fault, saving, lost=(2, 3), strategy=machines(), enable_checkpointing=True)
     check(left, (0, 1))
-    assert "rank 2: the training is over: the last checkpoint is" in capfd.readouterr().err
+    assert "rank 2: the run is over: the last checkpoint is" in capfd.readouterr().err
 
 
 @pytest.mark.long

@@ -149,5 +149,5 @@ def test_a_rank_that_cannot_reach_a_later_fit_says_why(tmp_path, first):
 
     outcome = run_preempted(tmp_path, script, Preemption(2, "on_train_batch_end", 1, returns=2))
     assert outcome.finished == [0, 1], outcome.errors
-    assert "the training is over" not in outcome.printed(2)
+    assert "the run is over" not in outcome.printed(2)
     assert f"have finished this `{first}` and started a later `fit`" in outcome.errors[2]

@@ -280,7 +280,7 @@ def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize("strategy", [DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy])
 def test_bad_arguments(strategy: Any) -> None:
     with pytest.raises(ValueError, match=r"`load_balancing` must be .*True.*'yes'"):
-        strategy(dealt="yes")
+        strategy(load_balancing="yes")
     with pytest.raises(ValueError, match=r"`epoch_ends` must be .*'all'.*'first'.*'last'"):
         strategy(epoch_ends="last")
     with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`load_balancing=True`"):

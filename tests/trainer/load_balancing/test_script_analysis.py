@@ -89,7 +89,7 @@ class Names(known.ModelCheckpoint):
 MODULES = {
     "plain": (Plain, ""),
     "autocast": (lambda: module_with(training_step=torch.autocast("cpu")(Plain.training_step)), ""),
-    "another name": (lambda: module_with(training_step=reads_index), r"programs.py:\d+ reads `i`"),
+    "another name": (lambda: module_with(training_step=reads_index), r"analysis.py:\d+ reads `i`"),
     "decorated": (lambda: module_with(training_step=torch.enable_grad()(reads_index)), "reads `i`"),
     "own decorator": (lambda: module_with(training_step=forwards(reads_index)), "reads `args`"),
     "star": (lambda: module_with(training_step=lambda self, *args: args[1]), "reads `args`"),

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Sampler
 
-DATA_SHARES = ("fixed", "reshuffled", "whole", "contiguous", "dealt")
+DATA_SHARDS = ("fixed", "reshuffled", "whole", "contiguous", "dealt")
 
 
 def place_of(trainer: pl.Trainer | None) -> tuple[int, int, int]:
@@ -74,8 +74,8 @@ class Whole(Dataset[Any]):
         return self.cut(torch.tensor(indices))
 
 
-def dealt_loader(samples: int, batch_size: int, cut: Callable[[Tensor], Any]) -> DataLoader[Any]:
-    """Return a loader whose sampler Lightning creates, so that ranks can request its load balancing.
+def balanced_loader(samples: int, batch_size: int, cut: Callable[[Tensor], Any]) -> DataLoader[Any]:
+    """Return a loader whose sampler Lightning creates, so that it can be load-balanced.
 
     Args:
         samples, cut: see :class:`Whole`.
@@ -111,7 +111,7 @@ def make_sampler(
         labels: of the training set, shape ``(samples,)``.
         rank, world_size: of the worker.
         seed: the same on all ranks.
-        non_iid: for ``"fixed"``: the concentration of :func:`deal_unevenly`; None splits at random.
+        non_iid: for ``"fixed"``: the concentration of :func:`dirichlet_shards`; None splits at random.
     """
     if scheme == "reshuffled":
         dataset: Any = labels  # only its length is used
@@ -121,19 +121,21 @@ def make_sampler(
     if scheme == "contiguous":
         size = len(labels) // world_size
         return IndexSampler(torch.arange(rank * size, (rank + 1) * size), seed, rank)
-    shares = (
-        deal(len(labels), world_size, seed) if non_iid is None else deal_unevenly(labels, world_size, seed, non_iid)
+    shards = (
+        random_shards(len(labels), world_size, seed)
+        if non_iid is None
+        else dirichlet_shards(labels, world_size, seed, non_iid)
     )
-    return IndexSampler(shares[rank], seed, rank)
+    return IndexSampler(shards[rank], seed, rank)
 
 
-def deal(samples: int, world_size: int, seed: int) -> list[Tensor]:
+def random_shards(samples: int, world_size: int, seed: int) -> list[Tensor]:
     """Return disjoint random shards of equal size; up to ``world_size - 1`` samples are not used."""
     order = torch.randperm(samples, generator=torch.Generator().manual_seed(seed))
     return list(order[: samples // world_size * world_size].chunk(world_size))
 
 
-def deal_unevenly(labels: Tensor, world_size: int, seed: int, alpha: float) -> list[Tensor]:
+def dirichlet_shards(labels: Tensor, world_size: int, seed: int, alpha: float) -> list[Tensor]:
     """Return disjoint shards of equal size with uneven classes: each worker's mixture is a draw from Dirichlet(α).
 
     With small α a worker gets few classes, with large α all classes equally (Hsu et al. 2019, arXiv:1909.06335, §3). If
@@ -150,7 +152,7 @@ def deal_unevenly(labels: Tensor, world_size: int, seed: int, alpha: float) -> l
     pools = [nonzero[torch.randperm(len(nonzero), generator=generator)] for nonzero in _positions(labels, classes)]
     left = torch.tensor([len(pool) for pool in pools])
     size = len(labels) // world_size
-    shares: list[Tensor] = [torch.empty(0, dtype=torch.long)] * world_size
+    shards: list[Tensor] = [torch.empty(0, dtype=torch.long)] * world_size
     for worker in torch.randperm(world_size, generator=generator).tolist():  # the last gets the rest
         mixture = log_dirichlet(len(classes), alpha, generator)
         taken = torch.zeros_like(left)
@@ -160,9 +162,9 @@ def deal_unevenly(labels: Tensor, world_size: int, seed: int, alpha: float) -> l
             taken = (taken + drawn.bincount(minlength=len(classes))).minimum(left)
         begins = [len(pool) - int(rest) for pool, rest in zip(pools, left, strict=True)]
         parts = [pool[b : b + int(n)] for pool, b, n in zip(pools, begins, taken, strict=True)]
-        shares[worker] = torch.cat(parts)
+        shards[worker] = torch.cat(parts)
         left = left - taken
-    return shares
+    return shards
 
 
 def _positions(labels: Tensor, classes: Tensor) -> list[Tensor]:
