@@ -251,9 +251,7 @@ class LoadBalanced(EpochMode):
     """
 
     def __init__(self, context: EpochContext, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
-        super().__init__(
-            context, closing, together, "Set `load_balancing=False` to give all ranks the same number of batches."
-        )
+        super().__init__(context, closing, together, "Set `load_balancing=False` to give all ranks equal shards.")
         self._steps = steps
         steps.install(closing, context.schedules.catch_up)
 

@@ -1,6 +1,7 @@
-"""Weights that callbacks have swapped into the module for a validation, when an exception interrupts it.
+"""Averaged copies of a module that callbacks keep, and swap into it for a validation.
 
-Lightning then skips the hooks that would swap them back. Calling those hooks here would log and act on partial results.
+If an exception interrupts the validation, Lightning skips the hooks that would swap them back. Calling those hooks here
+would log and act on partial results.
 """
 
 from __future__ import annotations
