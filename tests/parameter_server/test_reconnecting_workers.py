@@ -1,12 +1,13 @@
 """A worker's link breaks at each point of a request, while the shard lives."""
 
+import threading
 from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
 
 import pytest
 import torch
-from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 
 from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.host.helper_thread import ThreadOwner
@@ -26,12 +27,17 @@ HELLO = Header(Message.HELLO, 0, 0), lambda: {"worker": 0, "setup": SETUP.to_jso
 
 
 @pytest.fixture
-def connection():
+def server():
     store = listen("127.0.0.1", 0, TIMEOUT)
-    server = ShardServer(store, store.clone, link_device("127.0.0.1"), TIMEOUT)
-    with closing(server), closing(ThreadOwner("worker")) as threads:
+    with closing(ShardServer(store, store.clone, link_device("127.0.0.1"), TIMEOUT)) as server:
+        yield server
+
+
+@pytest.fixture
+def connection(server):
+    with closing(ThreadOwner("worker")) as threads:
         coordinator = SimpleNamespace(rank=0, timeout=TIMEOUT, lost_after=LOST_AFTER, threads=threads)
-        with closing(ShardConnection(store, 0, coordinator)) as connection:
+        with closing(ShardConnection(server._store, 0, coordinator)) as connection:
             connection.setup = SETUP
             yield connection
 
@@ -61,3 +67,20 @@ def test_an_invalid_request_is_not_repeated(connection):
     connection.submit(*HELLO)
     with pytest.raises(Refused, match="not initialised"):
         connection.submit(Header(Message.PUSH, 0, 0, number=1), lambda: [torch.ones(SIZE)]).result(LIMIT)
+
+
+def test_the_shard_ends_although_the_thread_of_an_earlier_link_is_stuck(server, connection, monkeypatch):
+    reply, numbers, released = Session._reply, count(), threading.Event()
+
+    def stuck_once(*arguments):
+        if next(numbers) == 1:
+            connection.link.abort()
+            released.wait(2 * LIMIT)
+        reply(*arguments)
+
+    monkeypatch.setattr(Session, "_reply", stuck_once)
+    connection.submit(*HELLO)
+    for kind in (Message.PING, Message.BYE):
+        connection.submit(Header(kind, 0, 0), lambda: None).exception(LIMIT)
+    until(server.registry.everybody_left)
+    released.set()

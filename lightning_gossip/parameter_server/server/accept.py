@@ -99,6 +99,7 @@ class ShardServer:
         self._links[link] = future
 
     def _report(self, session: Session, peer: str, future: Future[None]) -> None:
+        session.end()
         who = session.name or peer
         error = future.exception()
         if error is None:

@@ -23,19 +23,19 @@ class History:
     """What a worker has asked for on one link, and on those that have replaced it.
 
     Attributes:
-        link: the only one whose requests count.
+        link: the only one whose requests count; None once it has ended.
         carried_out: the number of requests.
         rejection: why a request has failed, which a new link would not change.
     """
 
-    link: Link
+    link: Link | None
     carried_out: int = 0
     rejection: str = ""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class Session:
-    """Serves one link. All methods run in the link's thread.
+    """Serves one link. All methods except :meth:`end` run in the link's thread.
 
     Args:
         link: link to the worker.
@@ -50,6 +50,7 @@ class Session:
         self._link = link
         self._registry = registry
         self._timeout = timeout
+        self._said_goodbye = False
         self._histories, self._history = histories, History(link)
 
     def serve(self) -> None:
@@ -60,18 +61,18 @@ class Session:
             RuntimeError: if the link broke, or the worker was silent for longer than the timeout.
         """
         shard, step = self._welcome()
-        setup, goodbye = shard.setup, False
+        setup = shard.setup
         try:
             limit = int(self._timeout.total_seconds() * 1000)
             self._reply(Header(Message.HELLO, step, 0, number=limit, extra=self._history.carried_out))
             buffer = setup.allocate()  # a request and its answer use it one after the other
-            while not goodbye:
+            while not self._said_goodbye:
                 header = self._next_header()
                 require(header.kind in PAYLOADS and header.kind != Message.HELLO, f"unknown request {header}")
                 takes, gives = PAYLOADS[header.kind]
                 into = setup.allocate() if header.kind == Message.INITIALISE else buffer
                 value = receive(self._link, header, takes, into, setup, self._timeout)
-                goodbye = header.kind == Message.BYE
+                self._said_goodbye = header.kind == Message.BYE
                 position, value = self._act_once(shard, header, value)
                 answer = Header(header.kind, header.step, 0, 0, position.version, position.others)
                 self._reply(answer, gives, value, setup.fingerprint)
@@ -79,8 +80,14 @@ class Session:
         except ProtocolError as error:
             self._history.rejection = str(error)
             raise
-        finally:
-            self._registry.leave(self.worker, goodbye)
+
+    def end(self) -> None:
+        """Unregister the worker once the job of :meth:`serve` is done. Its thread may still be stuck in gloo."""
+        with self._history.lock:
+            if self._history.link is self._link:
+                self._history.link = None
+        if self.worker >= 0:
+            self._registry.leave(self.worker, self._said_goodbye)
 
     def _act_once(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
         with (history := self._history).lock:
@@ -141,8 +148,8 @@ class Session:
         with history.lock:
             require(not history.rejection, history.rejection)
             earlier, history.link = history.link, self._link
-        if earlier is not self._link:
-            earlier.abort()
+        if earlier is not None and earlier is not self._link:
+            earlier.fail("it has connected again")
 
     def _next_header(self) -> Header:
         header = self._link.receive_header(self._timeout)

@@ -18,6 +18,7 @@ class WorkerRegistry:
         self._lock = threading.Lock()
         self._present: Counter[int] = Counter()
         self._gone: set[int] = set()
+        self._said_goodbye: set[int] = set()
         self._broken_off: set[int] = set()  # left without a goodbye, in a run where others can replace them
         self._empty_since = time.monotonic()
 
@@ -38,6 +39,7 @@ class WorkerRegistry:
             self.shard.welcome(worker)
             self._present[worker] += 1
             self._gone.discard(worker)
+            self._said_goodbye.discard(worker)
             self._broken_off.discard(worker)
             return self.shard
 
@@ -60,9 +62,11 @@ class WorkerRegistry:
         """Register the end of a link of ``worker``; ``goodbye`` tells whether it was announced."""
         with self._lock:
             self._present[worker] -= 1
+            if goodbye:  # also if a link that this one has replaced ends later
+                self._said_goodbye.add(worker)
             if not self._present[worker]:
                 del self._present[worker]
-                may_return = not goodbye and self.shard is not None and self.shard.setup.survives
+                may_return = worker not in self._said_goodbye and self.shard is not None and self.shard.setup.survives
                 (self._broken_off if may_return else self._gone).add(worker)
             self._empty_since = time.monotonic()
 
