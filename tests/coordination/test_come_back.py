@@ -25,7 +25,7 @@ from lightning_gossip.membership import state_transfer
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header, Kind
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank
 from lightning_gossip.transport.pairwise.shared_memory import SLOTS
 

@@ -25,7 +25,7 @@ from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.all_reduce import AllReduce
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
 pytestmark = [pytest.mark.device, pytest.mark.long]

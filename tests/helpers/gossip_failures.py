@@ -25,7 +25,8 @@ from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.gloo_store import RendezvousStore
 from lightning_gossip.transport.interface import Posted, Transferred
-from lightning_gossip.transport.link import Link, Links, ProcessGroupGloo, give_up, gloo_device
+from lightning_gossip.transport.link import Link, ProcessGroupGloo, give_up, gloo_device
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport, end_of_rank
 
 SIZE = 6

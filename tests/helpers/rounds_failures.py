@@ -24,7 +24,8 @@ from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.transport.all_reduce import AllReduce
-from lightning_gossip.transport.link import Link, Links
+from lightning_gossip.transport.link import Link
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import end_of_rank
 
 SHAPES = {"a.weight": (7, 3), "a.bias": (7,), "b.weight": (5, 7), "c.weight": (1,), "d.weight": (40,), "d.bias": (3, 2)}

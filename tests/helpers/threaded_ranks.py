@@ -15,7 +15,7 @@ from helpers.waiting import LIMIT, TIMEOUT
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
 T = TypeVar("T")

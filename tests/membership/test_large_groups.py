@@ -15,7 +15,7 @@ from lightning_gossip.coordination import collectives
 from lightning_gossip.membership.process_groups import OwnGroup
 from lightning_gossip.transport.header import Header, Kind
 from lightning_gossip.transport.inbox import InboxStore
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 
 SIZE = 11
 

@@ -15,7 +15,7 @@ from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, Fa
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
 

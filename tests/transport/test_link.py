@@ -20,7 +20,8 @@ from lightning_gossip.host.systems import uses_libuv
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
-from lightning_gossip.transport.link import Link, Links, link_device
+from lightning_gossip.transport.link import Link, link_device
+from lightning_gossip.transport.link_pool import Links
 
 
 def connections(port: int) -> int:

@@ -18,7 +18,7 @@ from torch import Tensor
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.interface import Blame, BufferPool, Posted, Staged, Transferred, Transport
-from lightning_gossip.transport.link import Links
+from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.channels import GLANCE
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
