@@ -281,12 +281,6 @@ def scratch(
     return float(which([float(run["loss"]) for run in scratch_ratios.tuned(runs)]))
 
 
-def scratch_accuracy(run: str) -> float:
-    """Return AlexNet's test accuracy after 20 epochs on four ranks, in percent. ``"AR-4"`` is DDP."""
-    file = "thesis_cifar10_alexnet" if run == "AR-4" else "from_scratch_cifar10"
-    return 100 * value(file, "consensus_test_accuracy", id=run)
-
-
 def scratch_speedup(step: float, against_rule: bool = False) -> float:
     """Return the wall-clock speedup of four nodes from scratch, over one node without or with ``orthogonalize``."""
     plain, with_rule = scratch_ratios.single_nodes(_rows("from_scratch", {"task": "gpt-small"}))
@@ -327,7 +321,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_accuracy, scratch_speedup, rule_share, sooner, min, max,
+        shipping_cost, scratch, scratch_speedup, rule_share, sooner, min, max,
         scaling, path_seconds, extrapolated, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip
