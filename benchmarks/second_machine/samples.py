@@ -223,7 +223,7 @@ def measure(names: list[str], args: argparse.Namespace) -> None:
             case = replace(CASES[name], batches=args.batches or CASES[name].batches)
             steps = [case.step * factor for factor in case.machines]
             half = case.epochs / 2 * case.batches / sum(1 / step for step in steps) if case.falls else None
-            elastic, strategy = "min_replicas" in case.program, {"dealt": "dealt" in case.program or None}
+            elastic, strategy = "min_replicas" in case.program, {"load_balancing": "dealt" in case.program or None}
             row = key | on_nodes(partial(fit, case), steps, case.link, half, elastic, strategy)
             row["batches"] = round(row["batches"])
             append(args.out, [row])

@@ -157,7 +157,7 @@ class Findings:
             parts.append(
                 f"Latency cost with period='auto': {START_TRIPS} round trips at startup"
                 f" ({START_TRIPS * one_way / 500:.1f} s), {VALIDATION_TRIPS} per validation and checkpoint"
-                f" ({VALIDATION_TRIPS * one_way / 500:.1f} s), and none in a run step."
+                f" ({VALIDATION_TRIPS * one_way / 500:.1f} s), and none in a training step."
             )
             parts.append(
                 "For a speedup estimate (slowest link, one rank per node), add --parameters, --step-ms and --steps:\n"

@@ -2,7 +2,7 @@
 
 With ``load_balancing=None`` they do only for a script of a known kind (:mod:`.script_analysis`).
 ``load_balancing=True`` asks for it whatever the script does. An epoch that was saved with load balancing ends in that
-way, because only its queue knows which rows are left.
+way, because only its queue knows which samples remain.
 """
 
 from __future__ import annotations
