@@ -232,7 +232,8 @@ class Shipping:
 
     def _run(self) -> None:
         try:
-            store = PrefixStore(self._prefix, self._connect())
+            connection = self._connect()  # the prefix does not keep a store written in Python alive
+            store = PrefixStore(self._prefix, connection)
             while not self._ending.wait(self._interval):
                 self._endpoint.transfer(store)
             self._endpoint.finish(store)

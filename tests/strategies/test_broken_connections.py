@@ -147,7 +147,11 @@ def test_forgotten_connections_to_the_store_are_replaced_before_the_rank_is_lost
     ],
 )
 def test_without_min_replicas_all_ranks_save_and_name_the_connection(tmp_path, scheme, network, cause):
-    assert fit(tmp_path, scheme, faults("reset", 100), network=network) == [None, None]
+    def script(module, proxy):
+        yield from faults("reset")(module, proxy)
+        yield from module.exchanges(float("inf"))
+
+    assert fit(tmp_path, scheme, script, network=network) == [None, None]
     for rank, node in enumerate("ab"):
         assert re.search(cause, logs_of(tmp_path, rank)), logs_of(tmp_path, rank)
         assert emergencies(tmp_path / node)
