@@ -7,9 +7,10 @@ import torch
 from helpers.forked_ranks import run_processes
 from helpers.proxied_links import ProxiedLinks
 from helpers.thread_replicas import run_loops
-from helpers.waiting import TIMEOUT
+from helpers.waiting import TIMEOUT, until
 
 from lightning_gossip import Gossip, LocalSGD
+from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.transport.pairwise.channels import Channel
 
 pytestmark = [pytest.mark.slow, pytest.mark.faults]
@@ -87,3 +88,28 @@ def test_the_process_group_is_replaced_too(tmp_path, fault):
             return [int(each) for each in replicas.gather(torch.tensor(rank))]
 
     assert run_processes(tmp_path, 2, body) == [[0, 1]] * 2
+
+
+def test_an_asynchronous_request_that_is_withdrawn_after_its_link_has_failed_blocks_no_later_one(monkeypatch):
+    request, failed, done = peers.PeerExchanges._request, set(), set()
+
+    def failing_once(self, *arguments):
+        if self not in failed:
+            failed.add(self)
+            raise RuntimeError("Connection reset by peer")
+        request(self, *arguments)
+
+    def body(loop):
+        def step():
+            loop.train(1)
+            if loop.replicas.stats.exchanges >= 2:
+                done.add(loop.rank)
+            return len(done) == 2
+
+        until(step, look=0.02)
+
+    monkeypatch.setattr(peers, "ANSWER_TIMEOUT", 0.3)  # less than a rank waits to hear that its partner is lost
+    monkeypatch.setattr(peers.PeerExchanges, "_request", failing_once)
+    monkeypatch.setattr(peers.PeerExchanges, "greet", lambda *_: None)
+    run_loops(2, body, Gossip, asynchronous=True)
+    assert len(failed) == 2
