@@ -204,7 +204,6 @@ def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path, inter
     assert results[0]["lr"] == results[1]["lr"] == pytest.approx(0.1**validations), "only the first one was better"
 
 
-@pytest.mark.long
 def test_scheduler_steps_counts_the_steps_under_manual_optimization(tmp_path: Path) -> None:
     class Manual(Scheduled):
         automatic_optimization = False
