@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 
 import lightning.pytorch as pl
 import psutil
@@ -42,6 +43,15 @@ def store():
     return tcp_store_of(dist.distributed_c10d._get_default_store())
 
 
+def lasting_keys():
+    """Count all keys but the last call's, which the next one deletes. Their number depends on half-opened links."""
+    calls = [
+        re.search(r"lightning_gossip/(?:plain/)?(\d+)/", key) for key in (store().list_keys() if LISTS_KEYS else ())
+    ]
+    assert len({call[1] for call in calls if call}) == LISTS_KEYS, "keys of an earlier call remain"
+    return calls.count(None)
+
+
 def validate(folder, **arguments):
     trainer(folder, LocalSGDStrategy(**arguments)).validate(Linear(), data(), verbose=False)
 
@@ -76,7 +86,7 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
             dist.barrier()
             process = psutil.Process()
             sockets = sum(bool(connection.raddr) for connection in process.net_connections("tcp"))
-            held.append((process.num_threads(), process.num_fds(), sockets, store().num_keys() * LISTS_KEYS))
+            held.append((process.num_threads(), process.num_fds(), sockets, lasting_keys()))
             dist.barrier()
         return held
 
