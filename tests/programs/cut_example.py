@@ -17,11 +17,14 @@ def fault(*_):
         (request := Path(f"fault_{point}")).touch()
         while request.exists():
             time.sleep(0.005)
+    elif os.environ["RANK"] == "1":
+        Path("faults_are_over").touch()
 
 
 def after_step(*_):
     fault()
-    time.sleep(0.05)  # so that the run lasts for many rounds
+    if not Path("faults_are_over").exists():  # or rank 0 would take all batches during the first outage
+        time.sleep(1)
 
 
 fault()
