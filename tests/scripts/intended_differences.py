@@ -46,6 +46,10 @@ def varies_between_runs(script, line):
     siblings_differ = script["replica_size"] and script["unfreezes"] and not script.is_loop
     if siblings_differ and script["interruption"] not in (None, "exception") and line[1:].startswith("weights"):
         return True
+    # timing decides where an epoch ends early, and so how much of epoch 1 is left after its regular checkpoint
+    ends_early = script["epoch_ends"] and script["uneven_shards"] and script["interruption"]
+    if ends_early and re.match(r".(validation in epoch 1|warning: Resuming from)", line):
+        return True
     return bool(re.match(r".file: [bc]/.*/metadata.json", line))  # all nodes have one host name here
 
 
@@ -71,6 +75,7 @@ INTENDED = [
         lambda s: has_uneven_rounds(s) and not swaps_while_others_train(s),
         rf"{RESULTS}|-warning: the all-reduce",
     ),
+    Change("takes part in the remaining rounds of LocalSGD", lambda s: s["dealt"], "-warning: the all-reduce"),
     Change("where it overshoots", lambda s: s["orthogonalize"], ".weights"),
     Change(
         "Emergency checkpoints keep the outer momentum",
