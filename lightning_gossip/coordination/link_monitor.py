@@ -12,7 +12,8 @@ is busy with something else, or does not answer                fails the link af
 =============================================================  ========================================================
 
 In synchronous schemes, a partner may be late because of a slow transfer between two other ranks. So a counter in the
-store also tells all ranks that some long transfer is making progress.
+store also tells all ranks that some long transfer is making progress. A transfer is long if it spans two checks, as one
+payload or as many. Short transfers do not count, or ranks that keep exchanging would hide one that hangs.
 """
 
 from __future__ import annotations
@@ -48,13 +49,15 @@ class LinkStatus(NamedTuple):
         activity: ``"listening"`` is a wait for the next request, which may last for ever.
         waits: the number of waits that have begun.
         sent, received: numbers of messages.
-        arrived: the approximate bytes so far of the payload that is being received.
+        transfer: the number of the current job, or of the current request to a listening end.
+        arrived: the approximate bytes of payload that this transfer has received.
     """
 
     activity: Literal["idle", "working", "waiting", "listening", "closed"] = "closed"
     waits: int = 0
     sent: int = 0
     received: int = 0
+    transfer: int = 0
     arrived: int = 0
 
     def withholds(self, own: LinkStatus) -> bool:
@@ -148,14 +151,14 @@ class LinkMonitor:
                 talking = in_thread(partial(self._talk, links, any(receiving)), "monitor-store", self._threads)
 
     def _check(self, watched: _Watched) -> bool:
-        """Fail the link if it has been silent for too long; return whether a long payload is arriving on it."""
+        """Fail the link if it has been silent for too long; return whether a long transfer is arriving on it."""
         before, own = watched.own, watched.link.status()
         earlier, peer = watched.peer, watched.answer
         watched.own, watched.peer, watched.answer = own, peer or earlier, None
-        if own.activity != "waiting" or own.waits != before.waits:
+        receives = own.transfer == before.transfer and own.arrived > before.arrived
+        if not receives and (own.activity != "waiting" or own.waits != before.waits):
             watched.silent, watched.broken, watched.peer = 0, 0, None
             return False
-        receives = own.arrived > before.arrived
         if receives or (peer and earlier and (peer.received, peer.arrived) > (earlier.received, earlier.arrived)):
             self.own_progress_at, watched.silent, watched.broken = time.monotonic(), 0, 0
             return receives

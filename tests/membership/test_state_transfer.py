@@ -79,7 +79,9 @@ def test_a_wrong_checksum_ends_the_link_on_both_ranks(monkeypatch: pytest.Monkey
 
 @pytest.mark.long
 @pytest.mark.forks
-def test_a_state_may_take_longer_than_the_timeout_while_it_arrives(tmp_path):
+@pytest.mark.parametrize("chunk", [2**14, 2**26], ids=["many chunks", "one chunk"])
+def test_a_state_may_take_longer_than_the_timeout_while_it_arrives(tmp_path, monkeypatch, chunk):
+    monkeypatch.setattr(state_transfer, "_CHUNK", chunk)
     timeout, state = timedelta(seconds=6), {"theta": torch.randn(400_000)}  # not a hang guard
 
     def body(rank):
@@ -87,12 +89,14 @@ def test_a_state_may_take_longer_than_the_timeout_while_it_arrives(tmp_path):
         with closing(Coordinator(store.clone, rank, 2, timeout)) as coordinator:
             if rank == 0:
                 state_transfer.StateTransfer(coordinator, store).serve((1, 0), 7, state)
+                assert coordinator.poll_partner(lambda: store.check(["joined"]) or None)
             else:
                 proxy = ProxiedLinks(rate=100_000)
                 torch.testing.assert_close(
                     state_transfer.state_of(coordinator.process_of(0), coordinator, store), state
                 )
                 assert proxy.forwarded > 2 * 100_000 * timeout.total_seconds()
+                store.set("joined", "yes")
             coordinator.barrier("the end")
 
     run_processes(tmp_path, 2, body)
