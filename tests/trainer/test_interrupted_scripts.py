@@ -119,3 +119,27 @@ def test_the_ranks_of_a_preempted_replica_leave_ddps_all_reduce(tmp_path, size):
 
     assert None not in run_nodes(tmp_path, "a" * size + "b" * size, body)
     assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", ["elastic", "diloco"])
+def test_a_script_fits_again_after_a_stop_has_closed_the_group_of_a_replica(tmp_path, scheme):
+    in_step, stopped = multiprocessing.Barrier(2), multiprocessing.Barrier(4)
+
+    def spike_later(_):
+        in_step.wait(LIMIT)
+        spike()
+
+    waiting = at(STEPS + 3, lambda _: in_step.wait(LIMIT), "on_train_batch_start", (2,))
+    settings = {"scheme": scheme, "options": {"replica_size": 2}}
+
+    def body(rank):
+        with pytest.raises(Exception, match="the loss has spiked"):
+            fitting(waiting, at(STEPS + 3, spike_later, ranks=(3,)), **settings)(rank)
+        stopped.wait(LIMIT)
+        return fitting(**settings)(rank)
+
+    results = run_nodes(tmp_path, "aabb", body)
+    assert None not in results, logs_of(tmp_path, 2)
+    assert [result["first"] for result in results] == [STEPS] * 4
+    torch.testing.assert_close(results[0]["state"], results[3]["state"], rtol=0, atol=0)
