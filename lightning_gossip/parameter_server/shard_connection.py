@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections import deque
@@ -71,8 +70,7 @@ class ShardConnection:
         tcp, lost_after = tcp_store_of(store), coordinator.lost_after
         self._reconnects = lost_after is not None and tcp is not None  # only its port tells whether the shard lives
         if tcp is not None:
-            patience = math.inf if lost_after is None else lost_after.total_seconds() / 3
-            store = ReconnectingStore(interruptible_clone(store), coordinator.timeout, patience)
+            store = ReconnectingStore(interruptible_clone(store), coordinator.timeout, lost_after)
         self._store = store
         # a shard may be on another node, while all workers are on this one
         self._device = link_device(None if tcp is None else own_address(tcp.host))
@@ -99,6 +97,10 @@ class ShardConnection:
             self._pending.append(request)
             self._send(request)
         return request.answer
+
+    def hello(self) -> dict[str, Any]:
+        """Return the payload of a HELLO."""
+        return {"worker": self._worker, "setup": self.setup.to_json()}
 
     def close(self) -> None:
         """Fail all requests, without waiting for the threads."""
@@ -174,7 +176,7 @@ class ShardConnection:
 
     def _greet_again(self) -> Answer:
         link = self.link = self._open_link()
-        hello = {"worker": self._worker, "setup": self.setup.to_json(), "resumes": self._first_link}
+        hello = self.hello() | {"resumes": self._first_link}
         answer = link.submit(partial(ask, link, self.setup, Header(Message.HELLO, 0, 0), hello))
         while not wait([answer], POLL).done:
             if self._closing.is_set() or time.monotonic() > self.deadline:

@@ -4,6 +4,7 @@ import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import timedelta
 
 import pytest
 from helpers.waiting import LIMIT, TIMEOUT, until
@@ -23,7 +24,7 @@ def ends():
     server = listen("127.0.0.1", 0, TIMEOUT)
     with closing(FaultyProxy(server.port)) as proxy:
         connection = interruptible_clone(client("127.0.0.1", proxy.port, TIMEOUT))
-        with closing(ReconnectingStore(connection, TIMEOUT, 0.3, "run")) as store:
+        with closing(ReconnectingStore(connection, TIMEOUT, timedelta(seconds=0.9), "run")) as store:
             store.add("ready", 1)
             yield PrefixStore("run", server), proxy, store
 

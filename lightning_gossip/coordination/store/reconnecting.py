@@ -80,15 +80,18 @@ class ReconnectingStore(Store):
     Args:
         connection: the result of :func:`interruptible_clone`, which nothing else may refer to.
         timeout: how long to try to reconnect.
-        patience: seconds without an answer after which :meth:`watch` replaces the connection.
+        lost_after: of the run. :meth:`watch` replaces a connection that is silent for a third of it.
         prefix: of all keys.
     """
 
-    def __init__(self, connection: Store, timeout: timedelta, patience: float = math.inf, prefix: str = "") -> None:
+    def __init__(
+        self, connection: Store, timeout: timedelta, lost_after: timedelta | None = None, prefix: str = ""
+    ) -> None:
         super().__init__()
         tcp: Any = tcp_store_of(connection)
         self.address: tuple[str, int] = tcp.host, tcp.port
-        self._timeout, self._patience, self._prefix = timeout.total_seconds(), patience, prefix
+        self._timeout, self._prefix = timeout.total_seconds(), prefix
+        self._patience = math.inf if lost_after is None else lost_after.total_seconds() / 3
         self._lock, self._closed = threading.RLock(), threading.Event()
         self._identity = b""
         self._unconfirmed: list[Callable[[Store], Any]] = []
