@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pandas as pd
 import pytest
@@ -18,12 +20,14 @@ import write_shared_replicas
 import write_signs
 from helpers import forked_fit, load_balancing
 from helpers.forked_ranks import run_processes
+from helpers.waiting import LIMIT
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import Tensor
 from write_examples import EXAMPLES, RANKS, STORED, fit
 
 from lightning_gossip import LocalSGD
 from lightning_gossip.__main__ import main
+from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.tools.event_files import read_run
 
 RUNS = sorted(path.relative_to(STORED) for path in STORED.glob("*/*"))
@@ -32,6 +36,20 @@ REPEATABLE = [run for run in RUNS if run not in BY_CLOCK]
 KEY = "lightning_gossip"
 VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
+
+
+def exchanges_within_steps():
+    """Make asynchronous ranks wait for their exchanges. Six quick steps can end before one has a distance to log."""
+    both, begin_step = multiprocessing.Barrier(RANKS), AsynchronousExchange.begin_step
+
+    def begin_and_wait(exchange):
+        both.wait(LIMIT)
+        begin_step(exchange)
+        for _ in ("requested", "answered"):
+            both.wait(LIMIT)
+            exchange._partners._await_settled()
+
+    return mock.patch.object(AsynchronousExchange, "begin_step", begin_and_wait)
 
 
 @pytest.mark.forks
@@ -45,7 +63,9 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     If the clock starts the rounds, no two runs end alike: each rank must then start with all tensors that it saved.
     """
     before = shutil.copytree(STORED / run, tmp_path / "before")
-    ranks = fit(tmp_path, run.name, before / "middle.ckpt")
+    with exchanges_within_steps():
+        ranks = fit(tmp_path, run.name, before / "middle.ckpt")
+    tags = run_folder(tmp_path)["tags"]
     saved, replicas = load(before / "middle.ckpt")
     for seen, replica in zip(ranks, replicas, strict=True):
         own = replica["state_dict"].items()
@@ -69,7 +89,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     assert list(lost([each[KEY] for each in replicas], [each[KEY] for each in written_replicas])) == []
     assert run_folder(before)["files"] <= run_folder(tmp_path)["files"]
     at_times = {(rank, "gossip/partner_step_lag") for rank in range(RANKS)}  # only if the logged step had a peer
-    assert run_folder(before)["tags"] - at_times <= run_folder(tmp_path)["tags"]
+    assert run_folder(before)["tags"] - at_times <= tags | run_folder(tmp_path)["tags"]
     assert list(lost(run_folder(before)["metadata"], run_folder(tmp_path)["metadata"])) == []
 
 
