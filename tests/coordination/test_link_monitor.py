@@ -20,7 +20,7 @@ class Pair:
     """Both ends of a link, whose monitors check only when the test says so."""
 
     def __init__(self, threads):
-        store, never = HashStore(), timedelta(days=1)
+        store, never = HashStore(), timedelta(days=1)  # not a hang guard
         self.monitors = [LinkMonitor(store, never, threads, interval=never.total_seconds()) for _ in range(3)]
         self.sender = Link(store, link_device(), "a", "b", TIMEOUT, threads, self.monitors[0])
         self.receiver = Link(store, link_device(), "b", "a", TIMEOUT, threads, self.monitors[1])
