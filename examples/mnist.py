@@ -9,6 +9,7 @@ workers, and the defaults are plain SGD and 0.1 divided by --n-push, as in the D
 from __future__ import annotations
 
 import lightning.pytorch as pl
+import torch
 from classifier import Classifier
 from command_line import add_image_options, make_parser, make_strategy, parse, sgd_by_strategy
 from image_data import ImageData
@@ -44,4 +45,9 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    # The momentum of inactive ReLU units decays to denormal numbers: too small to move a weight, but slow on a CPU.
+    torch.set_flush_denormal(True)
+    try:
+        main()
+    finally:
+        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
