@@ -22,7 +22,7 @@ from benchmarks.thesis.rows import DEFAULT_ALPHA, METHODS, SEED, Experiment, Row
 from benchmarks.thesis.table import in_order, published
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
-_RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":"}
+_RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
 _SHOWN_FROM = {"mnist": 96.0}
 """Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
 BAND = "mean over the replicas (line), min–max (band)"
@@ -134,8 +134,9 @@ def _together(experiment: Experiment, results: Results) -> Figure | None:
 
 
 def _bytes(experiment: Experiment, results: Results) -> Figure | None:
-    """Plot validation accuracy against bytes sent by a worker."""
+    """Plot validation accuracy against bytes sent by a worker, for the rows with the fewest workers."""
     rows = _main_rows(results)
+    rows = [row for row in rows if row.workers == rows[0].workers]
     if not any(row.rate for row in rows):
         return None
     figure = plots.new_figure(6.0, 4.6)
