@@ -65,7 +65,9 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     before = shutil.copytree(STORED / run, tmp_path / "before")
     with exchanges_within_steps():
         ranks = fit(tmp_path, run.name, before / "middle.ckpt")
-    tags = run_folder(tmp_path)["tags"]
+    # checked now, because the ranks of a later fit with load balancing cannot wait for each other in every step
+    distances = {(rank, "gossip/partner_distance") for rank in range(RANKS) if run.name == "asynchronous"}
+    assert not distances or distances <= run_folder(tmp_path)["tags"]
     saved, replicas = load(before / "middle.ckpt")
     for seen, replica in zip(ranks, replicas, strict=True):
         own = replica["state_dict"].items()
@@ -89,7 +91,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     assert list(lost([each[KEY] for each in replicas], [each[KEY] for each in written_replicas])) == []
     assert run_folder(before)["files"] <= run_folder(tmp_path)["files"]
     at_times = {(rank, "gossip/partner_step_lag") for rank in range(RANKS)}  # only if the logged step had a peer
-    assert run_folder(before)["tags"] - at_times <= tags | run_folder(tmp_path)["tags"]
+    assert run_folder(before)["tags"] - at_times - distances <= run_folder(tmp_path)["tags"]
     assert list(lost(run_folder(before)["metadata"], run_folder(tmp_path)["metadata"])) == []
 
 
