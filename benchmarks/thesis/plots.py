@@ -119,36 +119,51 @@ def _mark_test(axes: Axes, results: Results, row: Row, epochs: int, last: float)
 
 
 def _together(experiment: Experiment, results: Results) -> Figure | None:
-    """Plot validation accuracy against updates, with all rows in one panel."""
-    rows = _main_rows(results)
-    if not rows:
-        return None
-    figure = plots.new_figure(6.0, 4.6)
-    axes = figure.add_subplot(ylabel="Validation accuracy (%)")
-    for row in rows:
+    """Plot validation accuracy against updates, with all probabilities in one panel."""
+
+    def draw_row(axes: Axes, row: Row) -> None:
         curve = _curve(results, row)
         draw_curve(axes, curve, curve["updates"], row.id, **_style(row))
-    _finish(axes, experiment, "Updates of each replica")
-    _legend(figure, axes, columns=4, title=f"{experiment.title}: {BAND}")
-    return figure
+
+    return _by_workers(experiment, _main_rows(results), draw_row, "Updates of each replica")
 
 
 def _bytes(experiment: Experiment, results: Results) -> Figure | None:
-    """Plot validation accuracy against bytes sent by a worker, for the rows with the fewest workers."""
-    rows = _main_rows(results)
-    rows = [row for row in rows if row.workers == rows[0].workers]
-    if not any(row.rate for row in rows):
-        return None
-    figure = plots.new_figure(6.0, 4.6)
-    axes = figure.add_subplot(ylabel="Validation accuracy (%)", xscale="log")
-    for row in rows:
+    """Plot validation accuracy against bytes sent by a worker."""
+
+    def draw_row(axes: Axes, row: Row) -> None:
         curve = _curve(results, row)
         if row.rate:
             draw_curve(axes, curve, curve["bytes_sent_per_rank"] / 1e9, row.id, **_style(row))
         else:  # a logarithmic axis has no 0
             axes.axhline(100 * curve["mean"].iloc[-1], label=f"{row.id}, at the end", **_style(row))
-    _finish(axes, experiment, "Sent by a worker since the start (GB)")
-    _legend(figure, axes, columns=4, title=f"{experiment.title}: {BAND}")
+
+    rows = _main_rows(results)
+    sending = {row.workers for row in rows if row.rate}
+    rows = [row for row in rows if row.workers in sending]
+    return _by_workers(experiment, rows, draw_row, "Sent by a worker since the start (GB)", xscale="log")
+
+
+def _by_workers(
+    experiment: Experiment,
+    rows: Sequence[Row],
+    draw_row: Callable[[Axes, Row], None],
+    abscissa: str,
+    xscale: str = "linear",
+) -> Figure | None:
+    """Plot one panel per number of workers, because a line's style only shows its method and rate."""
+    counts = sorted({row.workers for row in rows})
+    if not counts:
+        return None
+    figure = plots.new_figure(6.0, 3.6 * len(counts) + 0.4)
+    figure.suptitle(f"{experiment.title}: {BAND}", fontsize=9)
+    for axes, workers in zip(figure.subplots(len(counts), sharex=True, squeeze=False).flat, counts, strict=True):
+        axes.set(ylabel="Validation accuracy (%)", xscale=xscale)
+        axes.tick_params(labelbottom=True)
+        for row in (row for row in rows if row.workers == workers):
+            draw_row(axes, row)
+        _finish(axes, experiment, abscissa)
+        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.17), ncols=4)
     return figure
 
 

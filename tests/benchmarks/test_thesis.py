@@ -19,6 +19,7 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.thesis import __main__ as thesis
 from benchmarks.thesis.checks import RATES, check
 from benchmarks.thesis.figures import FIGURES, figure
+from benchmarks.thesis.plots import draw
 from benchmarks.thesis.progress import Progress
 from benchmarks.thesis.results import (
     COLUMNS,
@@ -157,6 +158,16 @@ def test_a_figure_names_the_rows_that_have_not_run() -> None:
         "GS-4-0.125: not run": 0,
     }
     assert figure(one, FIGURES["alpha"]) is None
+
+
+@pytest.mark.parametrize("name", ["all", "bytes"])
+def test_runs_on_any_number_of_ranks_are_drawn_and_can_be_told_apart(name, tmp_path, monkeypatch) -> None:
+    pictures = {}
+    monkeypatch.setattr("benchmarks.shared.plots.draw", pictures.update)
+    draw(EXPERIMENTS["mnist"], load(RESULTS, "mnist", "thesis_mnist"), tmp_path)
+    panels = pictures[tmp_path / f"thesis_mnist_{name}.png"]().axes
+    ranks = [{parse(line.get_label().split(",")[0]).workers for line in axes.lines} for axes in panels]
+    assert ranks == [{4}, {8}]
 
 
 def test_the_remaining_time_counts_start_up_once_per_run_and_ignores_an_earlier_attempt(tmp_path, capsys) -> None:
