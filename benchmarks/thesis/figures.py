@@ -82,4 +82,7 @@ def _draw_panel(axes: Axes, results: Results, panel: Panel) -> None:
         else:
             draw_curve(axes, curve, curve["updates"], row_id, color=colour, lw=1.1)
     axes.set(xlim=(0, _UPDATES), ylim=panel.limits, xticks=range(0, _UPDATES + 1, 10_000))
-    axes.legend(loc="lower right", ncols=4 if crowded else 1 + len(panel.ids) // 6, fontsize=6.5 if crowded else 7.5)
+    if crowded:
+        axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5), fontsize=7.5)
+    else:
+        axes.legend(loc="lower right", ncols=1 + len(panel.ids) // 6, fontsize=7.5)
