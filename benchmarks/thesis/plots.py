@@ -212,7 +212,7 @@ def _sweeps(
             f"{METHODS[method][0]}, {workers} workers, rate 1/{1 / rate:g}: {epochs}{of} epochs", fontsize=8
         )
         _finish(curves, experiment, "Updates of each replica")
-        curves.legend(loc="lower right")
+        curves.legend(loc="best")
         _compare_tests(tests, experiment, results, group, names, epochs)
     return figure
 
