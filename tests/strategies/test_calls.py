@@ -43,6 +43,24 @@ class CountsCalls(Callback):
             self.calls[code.co_filename.removeprefix(PACKAGE), code.co_qualname] += 1
 
 
+class StartsTogether(Callback):
+    """Lets all ranks finish the previous exchange before the measured batch.
+
+    While its partner still reads a snapshot, a rank writes to its second slot, whose views it creates on first use.
+    """
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        if batch_idx == MEASURED:
+            torch.distributed.barrier()
+
+
+@pytest.fixture(autouse=True)
+def _no_hooks_of_earlier_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their exchanges may still exist, and forked ranks would call them."""
+    monkeypatch.setattr(updates, "_called", updates._called and ())
+    monkeypatch.setattr(updates._followers, "methods", [])
+
+
 def calls(folder: Path, *faults: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
     recorder = Recorder(folder)
     strategy = ElasticGossipStrategy(start_method="fork", **arguments)
@@ -51,15 +69,14 @@ def calls(folder: Path, *faults: Callback, module: Any = None, **arguments: Any)
         module or Linear(),
         strategy,
         recorder=recorder,
-        callbacks=[CountsCalls(recorder), *faults],
+        callbacks=[StartsTogether(), CountsCalls(recorder), *faults],
         max_epochs=1,
     )
     found: Counter[tuple[str, str]] = ranks[0]["calls"]
     return found
 
 
-def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(updates, "_called", updates._called and ())  # exchanges of earlier tests may still exist
+def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path) -> None:
     found = calls(tmp_path, period=100)
     assert found.total() <= 20, found
     assert len({file for file, _ in found}) <= 9, found
