@@ -227,7 +227,8 @@ def _compare_tests(
     axes.plot(names, theirs, "o", color=COLOURS[0], mfc="none", label=f"thesis, {experiment.epochs} epochs")
     axes.set_ylabel("Test accuracy (%), mean")
     axes.margins(x=0.15, y=0.4)
-    axes.legend(loc="best")
+    # inside the panel, the legend's markers would look like results
+    axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2, borderaxespad=0)
 
 
 def _first_seed(results: Results) -> list[Row]:
