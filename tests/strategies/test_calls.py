@@ -61,7 +61,7 @@ def _no_hooks_of_earlier_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(updates._followers, "methods", [])
 
 
-def calls(folder: Path, *faults: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
+def calls(folder: Path, *callbacks: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
     recorder = Recorder(folder)
     strategy = ElasticGossipStrategy(start_method="fork", **arguments)
     ranks = fit(
@@ -69,7 +69,7 @@ def calls(folder: Path, *faults: Callback, module: Any = None, **arguments: Any)
         module or Linear(),
         strategy,
         recorder=recorder,
-        callbacks=[StartsTogether(), CountsCalls(recorder), *faults],
+        callbacks=[CountsCalls(recorder), *callbacks],
         max_epochs=1,
     )
     found: Counter[tuple[str, str]] = ranks[0]["calls"]
@@ -88,7 +88,7 @@ def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_pat
     larger.more = torch.nn.ParameterList(torch.zeros(2, dtype=torch.float64) for _ in range(20))
     larger.layer.register_forward_hook(lambda layer, x, y: y + sum((p - y.mean()).square().sum() for p in larger.more))
     for module in (Linear(), larger):
-        found = calls(tmp_path, module=module)
+        found = calls(tmp_path, StartsTogether(), module=module)
         own = sum(count for (file, _), count in found.items() if file.startswith(("/replica", "/exchange", "/rules")))
         assert own <= 80, found
 
