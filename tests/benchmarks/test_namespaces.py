@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import socket
@@ -65,7 +66,13 @@ def own_namespaces(owner: int) -> list[str]:
     return [line.split()[0] for line in listed.splitlines() if f"-{owner}-" in line]
 
 
-def test_transfer_time_matches_the_link_rate(network: Any) -> None:
+def bucket_rates(namespace: str) -> list[int]:
+    """Return the bytes per second of each token bucket."""
+    listed = subprocess.check_output(["tc", "-json", "-n", namespace, "qdisc", "show"], timeout=LIMIT)
+    return [qdisc["options"]["rate"] for qdisc in json.loads(listed) if qdisc["kind"] == "tbf"]
+
+
+def test_the_link_rate_limits_a_transfer(network: Any) -> None:
     megabits, payload = 100, 2_000_000
     network.set_rate(megabits)
     command = [sys.executable, "-c"]
@@ -76,7 +83,9 @@ def test_transfer_time_matches_the_link_rate(network: Any) -> None:
     out, _ = sender.communicate(timeout=LIMIT)
     seconds = sorted(map(float, out.split()))[1]
     assert seconds > (payload - burst_bytes(megabits)) * 8 / (megabits * 1e6), "never faster than the bucket"
-    assert seconds < 1.5 * payload * 8 / (megabits * 1e6), "not much slower on a node that others use"
+    # A busy machine can make a transfer arbitrarily slow, so only the kernel can tell that no rate is too low.
+    rates = [rate for namespace in own_namespaces(os.getpid()) for rate in bucket_rates(namespace)]
+    assert rates == [megabits * 1e6 / 8] * 4, "an uplink and a downlink for each rank"
 
 
 @pytest.mark.long

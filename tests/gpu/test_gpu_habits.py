@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 import pytest
@@ -55,16 +56,17 @@ def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, b
 def test_a_stopwatch_leaves_out_the_work_that_was_queued():
     def measure():
         runtime = torch.get_device_module(device())
+        began = time.monotonic()
         busy(0.5)
         watch = Stopwatch(device())
         busy(0.1)
         runtime.current_stream().synchronize()
-        waited = watch.seconds()
+        waited, lasted = watch.seconds(), time.monotonic() - began
         busy(1000)
-        return waited, Stopwatch(device()).seconds()
+        return waited, lasted, Stopwatch(device()).seconds()
 
-    waited, not_reached = on_device(measure)
-    assert 0.099 < waited < 0.6
+    waited, lasted, not_reached = on_device(measure)
+    assert 0.099 < waited <= lasted - 0.5
     assert not_reached == 0
 
 

@@ -125,13 +125,14 @@ def test_wall_time_excludes_launching(tmp_path: Path) -> None:
     folder = tmp_path / "run" / "rank_0"
     begin = time.time()
     writer = SummaryWriter(str(folder))  # opened now, a minute after the start
-    writer.add_scalar("x", 1.0, 1, walltime=begin + 5)
+    opened = time.time()
+    writer.add_scalar("x", 1.0, 1, walltime=opened + 5)
     writer.close()
     stamp = datetime.fromtimestamp(begin - 60, UTC).isoformat()
     (folder.parent / "metadata.json").write_text(json.dumps({"start_time": stamp}))
     curve = read_run(folder.parent).curve("x")
     assert curve is not None
-    assert 4 < curve["seconds"].item() <= 5
+    assert 5 <= curve["seconds"].item() <= 5 + (opened - begin)
 
 
 @pytest.mark.parametrize(
