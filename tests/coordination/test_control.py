@@ -99,6 +99,7 @@ def test_ranks_see_the_barrier_at_which_another_rank_waits() -> None:
 def test_watching_ranks_see_that_another_rank_waits_for_all() -> None:
     def body(rank: Rank) -> None:
         pending_barriers = rank.coordinator.actions.pending_barriers
+        assert not pending_barriers.is_awaited(pending_barriers.watched), "nothing is watched yet"
         pending_barriers.watched = "the end of an epoch"
         for epoch in range(3):
             assert not pending_barriers.is_awaited("the end of an epoch")
