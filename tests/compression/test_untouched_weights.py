@@ -4,6 +4,7 @@ import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded
 from helpers.forked_ranks import run_processes
+from helpers.slow_ranks import rounds_within
 from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
@@ -53,6 +54,7 @@ class OddRows(Linear):
         return torch.optim.Adam(self.parameters(), fused=True)
 
 
+@rounds_within(4)
 def train(folder, kind, arguments):
     """Return the ranks' records after 120 steps."""
     rows = 2 * torch.randint(2048, (240, 64), generator=torch.Generator().manual_seed(0)) + 1

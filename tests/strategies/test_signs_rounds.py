@@ -12,6 +12,7 @@ import torch
 from helpers.forked_fit import Linear, fit, recorded
 from helpers.forked_ranks import run_processes
 from helpers.signs_replay import as_signs
+from helpers.slow_ranks import rounds_within
 from helpers.waiting import TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader
@@ -121,6 +122,7 @@ def check_equal(ranks):
         np.testing.assert_equal((rank["common"], rank["final"]), (ranks[0]["common"], ranks[0]["final"]))
 
 
+@rounds_within(4)
 def train(folder, module, batches=60, own=None, **options):
     strategy = LocalSGDStrategy(**OPTIONS, **{"dealt": True} | (own or {}))
     data = {"train": DataLoader(range(batches)), "val": DataLoader(range(len(module.pauses))), "max_epochs": 2}
