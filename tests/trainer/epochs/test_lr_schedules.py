@@ -17,7 +17,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Subset
 
-from lightning_gossip import ElasticGossipStrategy
+from lightning_gossip import ElasticGossipStrategy, scheduler_steps
 
 pytestmark = pytest.mark.forks
 
@@ -204,23 +204,28 @@ def test_schedules_on_a_metric_use_it_after_its_validation(tmp_path: Path, inter
     assert results[0]["lr"] == results[1]["lr"] == pytest.approx(0.1**validations), "only the first one was better"
 
 
+class Manual(Scheduled):
+    automatic_optimization = False
+
+    def training_step(self, batch: Any, batch_idx: int) -> None:
+        optimizer: Any = self.optimizers()
+        optimizer.zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx))
+        optimizer.step()
+        for _ in range(due := scheduler_steps(self.trainer)):
+            self.lr_schedulers().step()
+        assert scheduler_steps(self.trainer) == due
+
+
 def test_scheduler_steps_counts_the_steps_under_manual_optimization(tmp_path: Path) -> None:
-    class Manual(Scheduled):
-        automatic_optimization = False
-
-        def training_step(self, batch: Any, batch_idx: int) -> None:
-            from lightning_gossip import scheduler_steps
-
-            optimizer: Any = self.optimizers()
-            optimizer.zero_grad()
-            self.manual_backward(super().training_step(batch, batch_idx))
-            optimizer.step()
-            for _ in range(scheduler_steps(self.trainer)):
-                self.lr_schedulers().step()
-
     for name, strategy in {"downpour": downpour(), "ddp": "ddp_fork"}.items():
         (folder := tmp_path / name).mkdir()
         check_ends(train(folder, Manual(one_cycle, 80), strategy, devices=2, max_epochs=2), 40)
+
+
+def test_scheduler_steps_on_a_rank_that_trains_one_batch_more_than_its_share(tmp_path: Path) -> None:
+    """Its last batch of an epoch and its first one of the next have the same `total_batch_idx`."""
+    check_ends(train(tmp_path, Manual(one_cycle, 80, pauses=()), devices=2, ticks=(7, 6), max_epochs=8), 160)
 
 
 @pytest.mark.long
