@@ -55,7 +55,7 @@ def steps_lasting(*ticks):
     gate, training_step = StepGate(*ticks), Strategy.training_step
 
     def gated(strategy, *args, **kwargs):
-        gate.begin_step(strategy.global_rank, lambda: others_wait(strategy.coordinator))
+        gate.begin_step(strategy.global_rank, lambda: strategy.coordinator.stopped or others_wait(strategy.coordinator))
         return training_step(strategy, *args, **kwargs)
 
     with pytest.MonkeyPatch.context() as patch:
