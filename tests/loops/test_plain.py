@@ -4,6 +4,7 @@ group of torch.
 
 from __future__ import annotations
 
+import itertools
 import time
 from pathlib import Path
 from typing import Any
@@ -232,7 +233,7 @@ def test_asynchronous_gossip_equals_its_replay_at_unequal_speeds(tmp_path: Path,
         with Gossip(model, variant, alpha=0.4, peers="uniform", period=2, asynchronous=True) as gossip:
             exchange: Any = gossip._run.exchange
             exchange.records = []
-            for step in range(1, steps[rank] + 1):
+            for step in itertools.count(1):
                 with gossip.step():
                     time.sleep(0.005 * (1 + rank))  # an exchange takes some time on a busy machine
                     gradient = model.theta.grad = model.theta.detach() - goal(rank, step)
@@ -246,24 +247,25 @@ def test_asynchronous_gossip_equals_its_replay_at_unequal_speeds(tmp_path: Path,
                 if step == steps[rank] // 2:
                     with gossip.consensus():
                         pass
+                # how many exchanges fit into the steps depends on the machine's load
+                if step % steps[rank] == 0 and all(gossip.gather(gossip.stats.exchanges > 5)):
+                    break
             gossip.adopt_consensus()
-            counts = gossip.stats
-        return exchange.records, model.theta.detach(), updates, counts
+        return exchange.records, model.theta.detach(), updates, step
 
     ranks = run_processes(tmp_path, RANKS, body)
     begun = dict.fromkeys(range(RANKS), np.zeros(5))
     rule = ElasticMixing(0.4) if variant == "elastic" else PullMixing()
     ends = replay(
         begun,
-        dict(enumerate(steps)),
+        {rank: last_step for rank, (*_, last_step) in enumerate(ranks)},
         {rank: records for rank, (records, *_) in enumerate(ranks)},
         lambda theta, rank, step: -LR * (theta - goal(rank, step).numpy()),
         lambda partners: rule.weight(partners),
     )
     mean = np.mean(list(ends.values()), axis=0)
-    for _, adopted, _, counts in ranks:
+    for _, adopted, _, _ in ranks:
         np.testing.assert_allclose(adopted.numpy(), mean, rtol=0, atol=1e-12)
-        assert counts.exchanges > 5
     if variant == "elastic":
         moved = torch.stack([updates for _, _, updates, _ in ranks]).mean(0).numpy()
         np.testing.assert_allclose(mean, moved, rtol=0, atol=1e-12)
