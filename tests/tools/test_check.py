@@ -13,6 +13,7 @@ import torch
 from helpers.network_nodes import Machines
 
 from lightning_gossip.__main__ import main
+from lightning_gossip.tools.check import probes
 
 pytestmark = pytest.mark.forks
 
@@ -79,6 +80,11 @@ def test_one_blocked_direction(machines):
     firewall(machines, 2, "ip saddr 10.77.0.2 ct state new drop")
     [problem] = problems(check(machines))
     assert re.match(r"node 1 cannot connect to node 2 .*\(timed out\), but the other direction works", problem)
+
+
+def test_a_receiver_that_misses_the_whole_measurement_reports_no_stall():
+    with probes.answering("127.0.0.1") as target:
+        assert probes.rate(target, seconds=1e-9) > 0
 
 
 def test_a_wrong_interface(machines):

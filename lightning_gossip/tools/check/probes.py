@@ -60,8 +60,10 @@ def _answer(connection: socket.socket, token: str) -> None:
 
 def _received_mbit(connection: socket.socket, seconds: float) -> float:
     buffer, count, began = bytearray(_CHUNK), 0, time.monotonic()
-    while time.monotonic() - began < seconds and (size := connection.recv_into(buffer)):
+    while size := connection.recv_into(buffer):  # at least once on a busy node, because a rate of 0 means a stall
         count += size
+        if time.monotonic() - began >= seconds:
+            break
     return 8e-6 * count / (time.monotonic() - began)
 
 
