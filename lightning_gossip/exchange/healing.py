@@ -109,7 +109,8 @@ class Healer:
         """
         damage = self.damage()
         if "parameters" in damage and self.replica.nonfinite == "error":
-            raise self._error(f"'{damage['parameters'][0]}' has NaN or infinite values")
+            error = self._error(f"'{damage['parameters'][0]}' has NaN or infinite values")
+            raise error.advising(self.exchange.remedy)
         return damage
 
     def request_repair(self) -> bool:
@@ -181,7 +182,8 @@ class Healer:
             self._repair(is_replica)  # every rank that returns from this is healthy
         # a parameter server can overflow although all updates were finite
         if self.has_trained() and (names := self._health.among(consensus.suspects())):
-            raise self._error(f"'{names[0]}' has NaN or infinite values in the consensus model")
+            error = self._error(f"'{names[0]}' has NaN or infinite values in the consensus model")
+            raise error.advising(self.exchange.remedy)
         return distance
 
     def _build_if_healthy(self, consensus: Consensus, is_damaged: bool, gather: GatherBytes = gathered_bytes) -> float:
@@ -238,7 +240,8 @@ class Healer:
         if not left:
             log.warning("%s.", self._error(f"'{name}' takes the values of the healthy replicas"))
         elif broken := certainly_broken(self.replica.module, left):
-            raise self._error(f"'{broken[0]}' has NaN or infinite values, and no healthy replica is left")
+            error = self._error(f"'{broken[0]}' has NaN or infinite values, and no healthy replica is left")
+            raise error.advising(self.exchange.remedy)
         else:
             log.warning("Buffer '%s' contains NaN, and no replica can replace it. It is no longer checked.", name)
             self._health.exempt([name for names in left.values() for name in names])

@@ -24,11 +24,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_number
-from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.outer_state import for_saving
-from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.schemes import PairwiseGossip, PeriodicAveraging
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
@@ -49,11 +46,10 @@ def check_orthogonalize(value: bool | float, scheme: Scheme) -> None:
             check_number("orthogonalize", value, low=0, open_low=True)
         except ValueError:
             raise ValueError(f"`orthogonalize` must be True, False or a gain above 0, got {value!r}") from None
-    is_supported = isinstance(scheme, PeriodicAveraging) or (isinstance(scheme, PairwiseGossip) and scheme.synchronous)
-    if value and not is_supported:
+    if value and scheme.orthogonalizing_period is None:
         raise ValueError(
-            f"`orthogonalize` must be False with asynchronous gossip and Downpour, got {value!r}. Use synchronous"
-            " gossip, LocalSGD or DiLoCo."
+            f"`orthogonalize` must be False with asynchronous gossip and with Downpour's sum, got {value!r}. Use"
+            ' synchronous gossip, LocalSGD, DiLoCo, or Downpour with `reduction="mean"`.'
         )
 
 
@@ -81,11 +77,10 @@ class Orthogonalizer:
         optimizers: Callable[[], Iterable[Optimizer]],
     ) -> None:
         self._gain, self._replica, self._membership = gain, replica, membership
-        self._exchange = cast(PairwiseExchange | Rounds, exchange)
+        self._exchange = exchange
         self._optimizers = optimizers
-        arguments = scheme.as_json()
-        self._period = orthogonal.INTERVAL if scheme.is_adaptive else arguments["period"]
-        self._outer_momentum = arguments.get("outer_momentum", 0.0)
+        self._period = cast(int, scheme.orthogonalizing_period)
+        self._outer_momentum = scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
         self._damping: dict[str, Tensor] = {}  # by block, in host memory
@@ -111,7 +106,7 @@ class Orthogonalizer:
     def end_step(self) -> None:
         """End a step of the exchange. If the rule is due, apply it right before the snapshot that sends its result."""
         if not self._exchange.overlap:
-            self._apply_if_due(self._exchange.step)
+            self._apply_if_due(self._exchange.current_step)
         self.call(self._exchange.end_step)
         if self._exchange.overlap:
             self._apply_if_due(self._exchange.step + 1)
@@ -178,7 +173,7 @@ class Orthogonalizer:
         try:
             method()
         except NotFinite as error:
-            error.args = (f"{error}. {self._advice()}",)
+            error.advising(self._advice())
             raise
         if self._exchange.stats.healed > healed:
             self.reset()

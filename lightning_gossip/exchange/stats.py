@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 NonFinite = Literal["heal", "error"]
 NONFINITE: tuple[NonFinite, ...] = get_args(NonFinite)
+REMEDY = "Lower the learning rate, or clip gradients"
+"""What to do about a replica that diverges, if the algorithm has no setting that helps."""
 STALLED_AFTER = 3
 """Failed exchanges in a row after which a replica counts as no longer exchanging."""
 
@@ -38,6 +40,11 @@ class NotFinite(RuntimeError):
         super().__init__(f"the replica of rank {rank} is not finite at step {step}{ending}")
         self.rank = rank
         self.step = step
+
+    def advising(self, remedy: str) -> Self:
+        """Append a sentence to the message, and return this error."""
+        self.args = (f"{self}. {remedy}",)
+        return self
 
 
 @dataclass

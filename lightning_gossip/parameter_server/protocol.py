@@ -49,7 +49,7 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 import torch
 from torch import Tensor
@@ -65,6 +65,9 @@ ARRIVALS = "downpour/arrivals"
 
 SHARD = "shard"
 """Name of the shard's end of a link."""
+
+Reduction = Literal["sum", "mean"]
+REDUCTIONS: tuple[Reduction, ...] = get_args(Reduction)
 
 DTYPES: Mapping[str, torch.dtype] = {
     str(dtype).removeprefix("torch."): dtype
@@ -151,6 +154,7 @@ class Setup:
         survives: whether the run continues without lost workers.
         averaged: for each segment, the number of last elements whose changes the shard averages over the workers,
             without its optimizer; empty if the model has none.
+        reduction: whether the shard sums the updates, or weights them (:mod:`~lightning_gossip.rules.push_shares`).
     """
 
     workers: int
@@ -162,6 +166,7 @@ class Setup:
     optimizer: ServerOptimizer | None = None
     survives: bool = False
     averaged: tuple[int, ...] = ()
+    reduction: Reduction = "sum"
 
     @property
     def nbytes(self) -> int:
@@ -208,11 +213,12 @@ class Setup:
             ProtocolError: if it is invalid.
         """
         types = {"workers": int, "shard": int, "shards": int, "dtypes": list, "numels": list, "layout": int}
-        data = fields(value, {**types, "optimizer": object, "survives": bool, "averaged": list})
+        data = fields(value, {**types, "optimizer": object, "survives": bool, "averaged": list, "reduction": str})
         dtypes, numels, optimizer = data["dtypes"], data["numels"], data["optimizer"]
         require(1 <= data["workers"] <= 1 << 20, "invalid number of workers")
         require(0 <= data["shard"] < data["shards"] <= 1 << 16, "invalid number of shards")
         require(0 <= data["layout"] < 1 << 63, "invalid layout")
+        require(data["reduction"] in REDUCTIONS, "invalid reduction")
         known = all(type(dtype) is str and dtype in DTYPES for dtype in dtypes)
         require(known and len(set(dtypes)) == len(dtypes) == len(numels), "invalid dtypes")
         require(all(type(numel) is int and 0 <= numel < 1 << 48 for numel in numels), "invalid sizes")
@@ -228,7 +234,7 @@ class Setup:
             except ValueError as error:
                 raise ProtocolError(str(error)) from None
         partition = data["shard"], data["shards"], tuple(dtypes), tuple(numels), data["layout"]
-        return cls(data["workers"], *partition, made, data["survives"], averaged)
+        return cls(data["workers"], *partition, made, data["survives"], averaged, data["reduction"])
 
 
 @dataclass(frozen=True)

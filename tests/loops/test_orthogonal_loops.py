@@ -207,8 +207,8 @@ def test_asynchronous_gossip_raises():
         Loop(Gossip, asynchronous=True)
 
 
-def test_downpour_raises():
-    with pytest.raises(ValueError, match="`orthogonalize` must be False with asynchronous gossip and Downpour"):
+def test_downpours_sum_raises():
+    with pytest.raises(ValueError, match=r'`orthogonalize` must be False with .* Downpour with `reduction="mean"`'):
         DownpourStrategy(orthogonalize=True)
 
 

@@ -116,6 +116,30 @@ def test_an_adaptive_sync_interval_keeps_its_moves_out_of_the_update(tmp_path, s
         check_corrections(rank)
 
 
+class Pushed(Slope):
+    """Each worker has its own constant gradient. All wait for their answers, so that they push equally often."""
+
+    def training_step(self, batch, batch_idx):
+        return -(self.distance.weight * torch.tensor(target(self.global_rank, 1))).sum()
+
+    def on_train_batch_end(self, *args):
+        self.trainer.strategy.exchange.discard()
+        self.trainer.strategy.barrier()
+
+
+def test_downpour_pushes_orthogonalized_updates_and_keeps_pulls_out_of_them(tmp_path):
+    """The gradients are constant, so each worker's updates are known. The order of the pushes shifts the shares."""
+    strategy = strategy_of("downpour", n_push=5, n_pull=5, reduction="mean", load_balancing=False, orthogonalize=3)
+    weight, _ = train(tmp_path, Pushed(), strategy, steps=20)
+    updates = [LR * target(rank, 1) for rank in range(2)]
+    corrections = [sum(correction(15 * update, 3, step) for step in (15, 30, 45, 60)) for update in updates]
+    moves = np.stack([60 * update + more for update, more in zip(updates, corrections, strict=True)])
+    parts = np.stack([*updates, *corrections]).reshape(4, -1).T
+    factors, residual, *_ = np.linalg.lstsq(parts, (weight.numpy() - initial()).ravel())
+    assert residual < 1e-20 * np.square(moves).sum()
+    np.testing.assert_allclose(factors, [30, 30, 0.5, 0.5], rtol=0.2)
+
+
 class SlowUntilRejoined(Pace):
     def on_train_batch_start(self, trainer, *args):
         if not trainer.strategy.joined and trainer.global_rank == 0:

@@ -39,6 +39,7 @@ from lightning_gossip.compression.select import codec_at, codec_for, saved_level
 from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.coordination.coordinator import POLL
 from lightning_gossip.coordination.round_start import Arrival, Rendezvous, Reports, Silent
+from lightning_gossip.exchange.interface import remedy_for_mixing
 from lightning_gossip.exchange.rounds.aggregation import aggregation_for
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
@@ -86,6 +87,11 @@ class AdaptiveRounds(Rounds):
         self._common_step = 0  # the largest step of all ranks at the last barrier
         self._adopted_at = 0  # the step at which the consensus model last replaced this replica
         self._final_code: int | None = None  # from `expect_adoption` until the next step
+
+    @property
+    def remedy(self) -> str:
+        """What to change if a replica diverges. Rounds that follow the clock have no `overlap` or `delay` to set."""
+        return remedy_for_mixing(overlap=False, delay=0, outer=self._state.step)
 
     @property
     def _samples(self) -> int:

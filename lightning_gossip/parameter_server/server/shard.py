@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.parameter_server.protocol import Answer, ProtocolError, Setup, require
+from lightning_gossip.rules.push_shares import PushShares
 
 _DROPPED = "was dropped: the run continues without it"
 
@@ -59,6 +60,7 @@ class Shard:
         self._parameters: list[Tensor] = []
         self._optimizer: torch.optim.Optimizer | None = None
         self._stepped = False
+        self._shares = PushShares(setup.workers)
 
     @property
     def lead(self) -> int:
@@ -114,6 +116,7 @@ class Shard:
                     self._optimizer.state[parameter] = dict(tensors)
             self._stepped = state.optimizer is not None
             self.version, self.pushes = state.version, Counter(state.pushes)
+            self._shares = PushShares(self.setup.workers)  # not saved: a resumed run may have other speeds
             self.training, self.ready = training, ready
             return self._position(0)
 
@@ -207,8 +210,8 @@ class Shard:
         if not self.ready and worker != (lead := self.lead):
             raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
         parameters = [parameter.detach() for parameter in self._parameters]
-        for change in self._averaged(delta):
-            change.div_(len(self.workers) if self.ready else 1)
+        if self.ready:  # until then, the leader trains alone
+            self._weigh(worker, delta)
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
@@ -222,6 +225,16 @@ class Shard:
                 part.copy_(mean)
         self.version += 1
         self.pushes[worker] += 1
+
+    def _weigh(self, worker: int, delta: Sequence[Tensor]) -> None:
+        """Scale the parts of an update that are averaged over the workers."""
+        if self.setup.reduction == "mean":
+            ranks = self.setup.workers  # by rank, so that a restarted worker continues with its predecessor's share
+            share = self._shares.add(worker % ranks, active={number % ranks for number in self.workers})
+            torch._foreach_mul_(list(delta), share)
+        else:
+            for change in self._averaged(delta):
+                change.div_(len(self.workers))
 
     def _averaged(self, parts: Sequence[Tensor]) -> list[Tensor]:
         return [part[len(part) - count :] for part, count in zip(parts, self.setup.averaged, strict=False)]

@@ -18,8 +18,8 @@ log = logging.getLogger(__name__)
 class ServerParameters:
     """The parameters that the server holds in a training: those that require a gradient at its start.
 
-    The server adds up the updates of optimizers. Of other changes it adds the mean over the workers: each worker makes
-    the whole step of a line search or of a moving average, so their sum would overshoot.
+    Only the updates of optimizers may be summed. Of other changes the server always adds the mean over the workers:
+    each worker makes the whole step of a line search or of a moving average, so their sum would overshoot.
 
     Args:
         parameters: parameters of a replica, by name.

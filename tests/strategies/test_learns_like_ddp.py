@@ -1,0 +1,209 @@
+"""A script with the optimizer settings of DDP learns under Downpour and gossip, or is told what to change."""
+
+import warnings
+from functools import partial
+from pathlib import Path
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from helpers.faulty_fits import OnceOnly
+from helpers.forked_fit import fit
+from helpers.schemes import strategy_of
+from helpers.waiting import LOST_AFTER, TIMEOUT
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
+from lightning.pytorch.loggers import CSVLogger
+from sklearn.datasets import load_digits
+from torch import nn
+from torch.optim import SGD, Adam
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_gossip import DownpourStrategy
+
+WORKERS = 4
+
+
+def downpour(**options):
+    return DownpourStrategy(start_method="fork", timeout=TIMEOUT, load_balancing=False, **options)
+
+
+class Lockstep(Callback):
+    """Gives workers equal speeds and each answer one step, however busy the machine is. Pushes come in any order."""
+
+    def on_train_batch_end(self, trainer, *args):
+        trainer.strategy.exchange.discard()
+        trainer.strategy.barrier()
+
+
+class Script(pl.LightningModule):
+    def __init__(self, network, loss, optimizer):
+        super().__init__()
+        self.network, self.loss, self.make_optimizer = network, loss, optimizer
+
+    def training_step(self, batch):
+        self.log("train_loss", loss := self.loss(self.network(batch[0]), batch[1]))
+        return loss
+
+    def configure_optimizers(self):
+        return self.make_optimizer(self.parameters())
+
+
+def weight_error(folder, strategy, optimizer, epochs=2, batch_size=16, callbacks=None, devices=WORKERS, **options):
+    """Train the README's regression, and return how far a weight is off at most."""
+    pl.seed_everything(0, verbose=False)
+    x = torch.randn(2048, 8)
+    options |= {"train": DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size), "logger": CSVLogger(folder)}
+    options |= {"callbacks": [Lockstep()] if callbacks is None else callbacks, "log_every_n_steps": 1}
+    module = Script(nn.Linear(8, 1), nn.functional.mse_loss, optimizer)
+    ranks = fit(folder, module, strategy, devices=devices, max_epochs=epochs, **options)
+    return (ranks[0]["state"]["network.weight"] - 1).abs().max().item()
+
+
+@pytest.mark.forks
+@pytest.mark.cases("sgd", "momentum")
+@pytest.mark.parametrize(
+    ("optimizer", "epochs", "limit"),
+    [
+        pytest.param(partial(SGD, lr=0.1), 2, 0.02, id="sgd"),
+        pytest.param(partial(SGD, lr=0.025, momentum=0.9), 4, 0.4, id="momentum"),  # stale updates prolong its oscillation
+        pytest.param(partial(SGD, lr=0.1, momentum=0.5), 4, 0.01, id="less momentum"),
+        pytest.param(partial(Adam, lr=0.05), 4, 0.1, id="adam"),
+    ],
+)
+def test_the_regression_learns_with_the_mean(tmp_path, optimizer, epochs, limit):
+    assert weight_error(tmp_path, downpour(reduction="mean"), optimizer, epochs) < limit
+
+
+@pytest.mark.forks
+@pytest.mark.long
+def test_the_mean_resumes_with_other_shards_and_a_server_optimizer(tmp_path):
+    def error(epochs, shards, **options):
+        strategy = downpour(reduction="mean", shards=shards, server_optimizer=partial(SGD, lr=1.0))
+        callbacks = [Lockstep(), ModelCheckpoint(tmp_path, "{epoch}")]
+        optimizer = partial(SGD, lr=0.02)
+        return weight_error(tmp_path, strategy, optimizer, epochs, 16, callbacks, enable_checkpointing=True, **options)
+
+    first = error(1, shards=2)
+    # the second epoch contracts the error as the first one did, from an initial error of about 1.3
+    assert error(2, shards=1, ckpt_path=tmp_path / "epoch=0.ckpt") == pytest.approx(first**2 / 1.3, rel=0.3)
+
+
+@pytest.mark.forks
+@pytest.mark.long
+@pytest.mark.faults
+def test_the_mean_learns_while_a_worker_fails_and_rejoins(tmp_path):
+    strategy = downpour(reduction="mean", min_replicas=1, restarts=1, lost_after=LOST_AFTER, max_staleness=3)
+    callbacks = [OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=7)]
+    assert weight_error(tmp_path, strategy, partial(SGD, lr=0.05), 8, callbacks=callbacks, devices=3) < 0.01
+
+
+def digits_accuracy(folder, strategy, callbacks=(), epochs=6):
+    """Train a CNN with BatchNorm and momentum, and return its held-out accuracy."""
+    pl.seed_everything(0, verbose=False)
+    images, labels = map(torch.tensor, load_digits(return_X_y=True))
+    order = torch.randperm(len(labels))
+    images, labels = images[order].float().view(-1, 1, 8, 8) / 16, labels[order]
+    network = nn.Sequential(nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10))
+    module = Script(network, nn.functional.cross_entropy, partial(SGD, lr=0.1, momentum=0.9))
+    train = DataLoader(TensorDataset(images[:1536], labels[:1536]), 32)
+    ranks = fit(folder, module, strategy, devices=WORKERS, train=train, max_epochs=epochs, callbacks=callbacks)
+    module.load_state_dict(ranks[0]["state"])
+    return (network.eval()(images[1536:]).argmax(1) == labels[1536:]).float().mean().item()
+
+
+@pytest.mark.forks
+@pytest.mark.cases("plain")
+@pytest.mark.parametrize(
+    ("options", "callbacks"),
+    [
+        pytest.param({}, [], id="plain"),
+        pytest.param({"orthogonalize": True}, [], id="orthogonalize"),
+        pytest.param({}, [WeightAveraging()], id="weight averaging"),
+    ],
+)
+def test_a_cnn_learns_with_the_mean(tmp_path, options, callbacks):
+    assert digits_accuracy(tmp_path, downpour(reduction="mean", **options), [Lockstep(), *callbacks]) > 0.9
+
+
+@pytest.mark.forks
+@pytest.mark.cases("sum")
+@pytest.mark.parametrize("reduction", ["sum", "mean"])
+def test_swa_with_batch_norm_raises_before_training(tmp_path, reduction):
+    with pytest.raises(Exception, match=r"`StochasticWeightAveraging` replaces .* Use Lightning's `WeightAveraging`"):
+        digits_accuracy(tmp_path, downpour(reduction=reduction), [StochasticWeightAveraging(0.05), Untrained()])
+
+
+class Untrained(Callback):
+    def on_train_start(self, *args):
+        raise AssertionError("training has started")
+
+
+@pytest.mark.forks
+@pytest.mark.long
+def test_swa_without_batch_norm_works(tmp_path):
+    callbacks = [Lockstep(), StochasticWeightAveraging(0.05, swa_epoch_start=3)]
+    assert weight_error(tmp_path, downpour(reduction="mean"), partial(SGD, lr=0.1), 4, callbacks=callbacks) < 0.01
+
+
+# -- what to change ---------------------------------------------------------------------------------------------------
+
+
+class Warnings(Callback):
+    """Writes the warnings of each rank to a file."""
+
+    def setup(self, trainer, *args, **kwargs):
+        def write(message, *_):
+            with Path(trainer.default_root_dir, f"warnings_{trainer.global_rank}").open("a") as file:
+                print(message, file=file)
+
+        warnings.simplefilter("always")
+        warnings.showwarning = write
+
+
+@pytest.mark.forks
+def test_the_default_sum_diverges_and_warns_once(tmp_path):
+    optimizer = partial(SGD, lr=0.025, momentum=0.9)
+    assert weight_error(tmp_path, downpour(), optimizer, callbacks=[Lockstep(), Warnings()]) > 1
+    text = "".join(path.read_text() for path in tmp_path.glob("warnings_*"))
+    assert text.count('`reduction="mean"`') == text.count('`reduction="sum"`') == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "workers"),
+    [({}, 1), ({"reduction": "sum"}, 4), ({"reduction": "mean"}, 4), ({"server_optimizer": SGD}, 4)],
+)
+def test_a_choice_or_a_single_worker_gets_no_warning(options, workers):
+    strategy = DownpourStrategy(**options)
+    assert not strategy.scheme.warning(0, 100, workers)
+    assert strategy.reduction == strategy.hyperparameters["reduction"] == options.get("reduction", "sum")
+
+
+@pytest.mark.forks
+@pytest.mark.cases("gossip", "sum")
+@pytest.mark.parametrize(
+    ("scheme", "options", "remedy"),
+    [
+        pytest.param("elastic", {}, "Pass `overlap=False`, which is stable", id="gossip"),
+        pytest.param("local sgd, delay", {}, "Pass `overlap=False` and `delay=0`", id="delay"),
+        pytest.param("elastic", {"overlap": False}, "Lower the learning rate, or clip", id="no overlap"),
+        pytest.param("asynchronous", {}, "Lower the learning rate, or clip", id="asynchronous"),
+        pytest.param("local sgd, auto", {}, "Lower the learning rate, or clip", id="auto"),
+        pytest.param("diloco", {}, "`outer_momentum` amplifies", id="diloco"),
+        pytest.param("downpour", {"reduction": "sum"}, 'Pass `reduction="mean"`', id="sum"),
+        pytest.param("downpour", {"reduction": "mean"}, "stale updates make it oscillate", id="mean"),
+    ],
+)
+def test_not_finite_names_the_remedy_of_the_strategy(tmp_path, scheme, options, remedy):
+    with pytest.raises(Exception, match=f"is not finite at step.*{remedy}"):
+        weight_error(tmp_path, strategy_of(scheme, **options), partial(SGD, lr=100), callbacks=[], devices=2)
+
+
+@pytest.mark.forks
+@pytest.mark.long
+def test_the_remedy_for_gossip_works(tmp_path):
+    def error(**options):
+        return weight_error(tmp_path, strategy_of("elastic", **options), partial(SGD, lr=0.7), 30, 128, [], devices=2)
+
+    with pytest.raises(Exception, match="Pass `overlap=False`"):
+        error()
+    assert error(overlap=False) < 1e-5
