@@ -46,7 +46,7 @@ def check_orthogonalize(value: bool | float, scheme: Scheme) -> None:
             check_number("orthogonalize", value, low=0, open_low=True)
         except ValueError:
             raise ValueError(f"`orthogonalize` must be True, False or a gain above 0, got {value!r}") from None
-    if value and scheme.orthogonalizing_period is None:
+    if value and scheme.orthogonalizes_at is None:
         raise ValueError(
             f"`orthogonalize` must be False with asynchronous gossip and with Downpour's sum, got {value!r}. Use"
             ' synchronous gossip, LocalSGD, DiLoCo, or Downpour with `reduction="mean"`.'
@@ -79,7 +79,7 @@ class Orthogonalizer:
         self._gain, self._replica, self._membership = gain, replica, membership
         self._exchange = exchange
         self._optimizers = optimizers
-        self._period = cast(int, scheme.orthogonalizing_period)
+        self._is_due = cast(Callable[[int], bool], scheme.orthogonalizes_at)
         self._outer_momentum = scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
@@ -113,7 +113,7 @@ class Orthogonalizer:
         self._note_versions()
 
     def _apply_if_due(self, step: int) -> None:
-        if orthogonal.is_due(step, self._period):
+        if self._is_due(step):
             self._track_trained()
             self._orthogonalize(step)
 

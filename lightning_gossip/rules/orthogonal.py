@@ -26,6 +26,9 @@ from torch import Tensor
 INTERVAL = 16
 """Preferred number of steps whose updates are orthogonalized together."""
 
+PUSH_INTERVAL = 5
+"""The least interval for Downpour, which applies the rule to each push: larger corrections do more harm when stale."""
+
 WARMUP = 100
 """Steps over which the rule is blended in. The first updates of a model are too large to be amplified."""
 
@@ -52,10 +55,10 @@ def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
     return 1 + (1 - outer_momentum) * (2 * math.sqrt(min(replicas, 4)) - 1)
 
 
-def is_due(step: int, period: int) -> bool:
-    """Whether the rule is applied before ``step``: about every ``INTERVAL`` steps, aligned with the exchanges."""
-    cycle = period * max(1, round(INTERVAL / period))
-    times = max(1, round(cycle / INTERVAL))
+def is_due(step: int, period: int, interval: int = INTERVAL) -> bool:
+    """Whether the rule is applied before ``step``: about every ``interval`` steps, aligned with the exchanges."""
+    cycle = period * max(1, round(interval / period))
+    times = max(1, round(cycle / interval))
     return step * times % cycle < times
 
 

@@ -207,6 +207,12 @@ def test_asynchronous_gossip_raises():
         Loop(Gossip, asynchronous=True)
 
 
+@pytest.mark.parametrize(("n_push", "steps"), [(1, [5, 10, 15, 20]), (5, [5, 10, 15, 20]), (8, [8, 16]), (64, [16])])
+def test_downpour_applies_the_rule_to_each_push_within_limits(n_push, steps):
+    is_due = DownpourStrategy(n_push=n_push, reduction="mean", orthogonalize=True).scheme.orthogonalizes_at
+    assert list(filter(is_due, range(1, 21))) == steps
+
+
 def test_downpours_sum_raises():
     with pytest.raises(ValueError, match=r'`orthogonalize` must be False with .* Downpour with `reduction="mean"`'):
         DownpourStrategy(orthogonalize=True)

@@ -65,7 +65,9 @@ def weight_error(folder, strategy, optimizer, epochs=2, batch_size=16, callbacks
     ("optimizer", "epochs", "limit"),
     [
         pytest.param(partial(SGD, lr=0.1), 2, 0.02, id="sgd"),
-        pytest.param(partial(SGD, lr=0.025, momentum=0.9), 4, 0.4, id="momentum"),  # stale updates prolong its oscillation
+        pytest.param(
+            partial(SGD, lr=0.025, momentum=0.9), 4, 0.4, id="momentum"
+        ),  # stale updates prolong its oscillation
         pytest.param(partial(SGD, lr=0.1, momentum=0.5), 4, 0.01, id="less momentum"),
         pytest.param(partial(Adam, lr=0.05), 4, 0.1, id="adam"),
     ],

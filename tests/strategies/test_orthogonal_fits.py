@@ -132,11 +132,10 @@ def test_downpour_pushes_orthogonalized_updates_and_keeps_pulls_out_of_them(tmp_
     strategy = strategy_of("downpour", n_push=5, n_pull=5, reduction="mean", load_balancing=False, orthogonalize=3)
     weight, _ = train(tmp_path, Pushed(), strategy, steps=20)
     updates = [LR * target(rank, 1) for rank in range(2)]
-    corrections = [sum(correction(15 * update, 3, step) for step in (15, 30, 45, 60)) for update in updates]
-    moves = np.stack([60 * update + more for update, more in zip(updates, corrections, strict=True)])
+    corrections = [sum(correction(5 * update, 3, step) for step in range(5, 61, 5)) for update in updates]
     parts = np.stack([*updates, *corrections]).reshape(4, -1).T
     factors, residual, *_ = np.linalg.lstsq(parts, (weight.numpy() - initial()).ravel())
-    assert residual < 1e-20 * np.square(moves).sum()
+    assert residual < 1e-18
     np.testing.assert_allclose(factors, [30, 30, 0.5, 0.5], rtol=0.2)
 
 
