@@ -1,4 +1,4 @@
-"""Time to target loss of training from scratch on 2, 4 and 8 simulated nodes, with and without `orthogonalize`.
+"""Final loss and time to target loss on 2, 4 and 8 simulated nodes, against DDP and against one node.
 
 python -m benchmarks.from_scratch --table  # print the stored results
 # measure the missing runs, the most important first
@@ -16,7 +16,7 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch import report
-from benchmarks.from_scratch.plan import planned
+from benchmarks.from_scratch.plan import DROP_IN, planned
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
@@ -54,6 +54,8 @@ def main(arguments: list[str] | None = None) -> None:
             print(row, flush=True)
     for task in args.tasks:
         show(task, report.HEAD, report.lines(find(read(args.out), {"task": task})))
+    drop_in = [line for task in DROP_IN if task in args.tasks for line in report.drop_in_lines(task, read(args.out))]
+    show("Coming from DDP", report.DROP_IN_HEAD, drop_in)
     if not args.table:
         report_if_all_skipped(args.out)
 

@@ -4,18 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import product
+from itertools import chain, product
 
 from benchmarks.from_scratch.simulation import Case
 from lightning_gossip.exchange import diloco
-from lightning_gossip.rules.orthogonal import default_gain
+from lightning_gossip.rules.orthogonal import PUSH_INTERVAL, default_gain
 
 SMALL, LARGE = ("gpt-small", "resnet"), ("gpt-3m", "alexnet")
+DROP_IN = (*SMALL, "fine-tuning", "embeddings")
+SIZES, SEEDS = (2, 4, 8), (0, 1, 2)
 
 
 def with_rule(case: Case) -> Case:
     """Return the case with the gain of ``orthogonalize=True``."""
     return replace(case, gain=round(default_gain(case.nodes, case.outer_step.momentum), 2))
+
+
+def recommended(case: Case) -> tuple[Case, Case, Case]:
+    """Return DDP, and gossip and Downpour with the lines of "Coming from DDP" in ``docs/choose.md``."""
+    gossip, downpour = replace(case, method="gossip", period=1), replace(case, method="downpour", period=5)
+    if case.task == "fine-tuning":
+        gossip, downpour = replace(gossip, lr=2.0), replace(downpour, lr=2.0, period=1)
+    elif case.task == "embeddings":
+        gossip, downpour = (replace(each, lr=float(case.nodes)) for each in (gossip, downpour))
+    else:
+        gossip, downpour = with_rule(gossip), with_rule(replace(downpour, interval=PUSH_INTERVAL))
+    return replace(case, method="ddp"), gossip, downpour
 
 
 def comparison(case: Case) -> Iterator[Case]:
@@ -48,7 +62,7 @@ def variants(case: Case) -> Iterator[Case]:
 
 
 def planned() -> list[Case]:
-    """Return all runs. The last ones tune the learning rate of every baseline."""
+    """Return all runs: first those of "Coming from DDP", and last those that tune the baselines' learning rates."""
     cases = [case for task in SMALL + LARGE for case in comparison(Case(task=task))]
     for task, seed in product(SMALL, (1, 2)):
         cases += comparison(Case(task=task, seed=seed))
@@ -60,4 +74,5 @@ def planned() -> list[Case]:
             cases += group(Case(task=task, nodes=nodes))
     baselines = [case for case in cases if case.seed == 0 and (not case.gain or case.nodes == 1)]
     cases += [replace(case, lr=lr) for lr in (2, 0.5, 4) for case in baselines]
-    return list(dict.fromkeys(cases))
+    drop_in = [Case(task=task, nodes=nodes, seed=seed) for seed, nodes, task in product(SEEDS, SIZES, DROP_IN)]
+    return list(dict.fromkeys([*chain(*map(recommended, drop_in)), *cases]))

@@ -54,3 +54,29 @@ def speedup(runs: list[Row], single_node: list[Row]) -> float:
 def wall_clock_speedup(run: Row, single_node: list[Row]) -> float:
     """Return how many times longer a single node takes to reach the loss of a run of :mod:`.wall_clock`."""
     return steps_to_reach(float(run["loss"]), single_node) * float(run["single_node_step"]) / float(run["seconds"])
+
+
+def gaps_to_ddp(runs: list[Row], rows: list[Row]) -> list[float]:
+    """Return the relative difference of each run's loss to that of DDP with the task's learning rate and its seed."""
+    same = ({name: run[name] for name in ("task", "nodes", "work", "seed")} for run in runs)
+    ddp = (find(rows, given | {"method": "ddp", "lr": 1.0, "gain": 0.0}) for given in same)
+    return [mean_loss([run]) / mean_loss(other) - 1 for run, other in zip(runs, ddp, strict=True) if other]
+
+
+def final_points(rows: list[Row]) -> list[Row]:
+    """Return the last row of each run of :mod:`.two_nodes`."""
+    return [points[-1] for points in grouped(rows, "method", "link", "budget", "lr", "seed")]
+
+
+def timed_speedups(runs: list[Row], single_node: list[Row]) -> list[float]:
+    """Return how many times longer a single node with the same seed takes for the final loss of each run.
+
+    A run is left out if its loss is beyond those of the single node's runs.
+    """
+    speedups = []
+    for run in runs:
+        alone = find(single_node, {"seed": run["seed"]})
+        if curve := sorted((float(row["loss"]), math.log(float(row["seconds"]))) for row in alone):
+            needed = math.exp(np.interp(float(run["loss"]), *zip(*curve, strict=True), left=math.nan, right=math.nan))
+            speedups.append(needed / float(run["seconds"]))
+    return [speedup for speedup in speedups if math.isfinite(speedup)]

@@ -4,16 +4,32 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import fields
+from dataclasses import asdict, fields
 from statistics import fmean
 
-from benchmarks.from_scratch.ratios import grouped, mean_loss, single_nodes, speedup, tuned
+from benchmarks.from_scratch.plan import SIZES, recommended
+from benchmarks.from_scratch.ratios import gaps_to_ddp, grouped, mean_loss, single_nodes, speedup, tuned
 from benchmarks.from_scratch.simulation import Case
 from benchmarks.shared.rows import Row, find
 from benchmarks.shared.tables import spread
 
 HEAD = ("setting", "lr (tried)", "seeds", "loss", "vs DDP", "DDP's bytes / own", "speedup", "vs node with rule")
+DROP_IN_HEAD = ("task", "ranks", "seeds", "DDP's loss", "gossip vs DDP", "Downpour vs DDP")
 _SETTING = [field for field in fields(Case) if field.name not in ("lr", "seed")]
+
+
+def all_seeds(case: Case, rows: list[Row]) -> list[Row]:
+    """Return the runs of a case with any seed."""
+    return find(rows, {name: value for name, value in asdict(case).items() if name != "seed"})
+
+
+def drop_in_lines(task: str, rows: list[Row]) -> Iterator[tuple[str, ...]]:
+    """Yield the cells under ``DROP_IN_HEAD``: the recommended lines against DDP with the script's learning rate."""
+    for nodes in SIZES:
+        ddp, *others = (all_seeds(case, rows) for case in recommended(Case(task=task, nodes=nodes)))
+        gaps = [gaps_to_ddp(runs, rows) for runs in others]
+        losses = spread([float(run["loss"]) for run in ddp], ".4g")
+        yield task, str(nodes), str(min(map(len, gaps))), losses, *(spread(each, "+.1%") for each in gaps)
 
 
 def against_ddp(runs: list[Row], rows: list[Row]) -> tuple[str, str]:

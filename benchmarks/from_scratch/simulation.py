@@ -1,6 +1,7 @@
 """All replicas of a run in one process, with the package's update rules and codecs, and time counted in steps.
 
 As on real ranks, an exchange is posted before a step and applied after it.
+Downpour's workers have equal speeds and push in random order, and a pull arrives one step after its request.
 """
 
 from __future__ import annotations
@@ -12,9 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import torch
-from tensor_data import Labelled
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, pad
+from torch.nn.functional import pad
 from torch.optim import Optimizer
 
 from benchmarks.from_scratch.tasks import Task
@@ -26,9 +26,10 @@ from lightning_gossip.exchange.diloco import WARMUP as OUTER_WARMUP
 from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.mixing import ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.push_shares import PushShares
 from lightning_gossip.rules.topologies import Schedule
 
-METHODS = ("ddp", "local-sgd", "diloco", "gossip", "muon")
+METHODS = ("ddp", "local-sgd", "diloco", "gossip", "muon", "downpour", "downpour-sum")
 MUON_LR = 5e-3
 """Muon's learning rate on tasks that use SGD. On the others, it shares that of AdamW."""
 
@@ -43,9 +44,9 @@ class Case:
     Attributes:
         task: a key of ``TASKS``.
         method: one of ``METHODS``. A single node is ``"ddp"`` with ``nodes=1``. ``"muon"`` is LocalSGD with
-            ``torch.optim.Muon`` as the optimizer of the hidden matrices.
+            ``torch.optim.Muon`` as the optimizer of the hidden matrices. ``"downpour"`` has ``reduction="mean"``.
         nodes: the number of nodes.
-        period: steps between two exchanges; not used by DDP.
+        period: steps between two exchanges, or Downpour's ``n_push`` and ``n_pull``; not used by DDP.
         signs: the group size of sparse sign compression, for LocalSGD; 0 sends 4 bits per weight.
         lr: the learning rate, as a multiple of the task's.
         gain: η of the orthogonalization; 0 turns it off.
@@ -95,19 +96,6 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     return [layer.weight for layer in layers[1:-1] if not isinstance(layer, nn.Embedding)]
 
 
-def loss_of(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
-    """Return the mean cross entropy per image or token."""
-    return cross_entropy(model(inputs).flatten(0, -2), labels.flatten())
-
-
-@torch.no_grad()
-def held_out_loss(model: nn.Module, held_out: Labelled) -> float:
-    """Switch the model to evaluation mode, and return its mean loss on a dataset."""
-    model.eval()
-    batches = zip(*(tensor.split(100) for tensor in held_out), strict=True)
-    return sum(len(labels) * loss_of(model, inputs, labels).item() for inputs, labels in batches) / len(held_out.labels)
-
-
 def lr_schedule(step: int, steps: int) -> float:
     """Return the learning rate of a step, counted from 1, as a fraction of the peak."""
     return min(step / (LR_WARMUP * steps), 0.5 + 0.5 * math.cos(math.pi * (step - 1) / steps))
@@ -143,7 +131,7 @@ class Node:
 
     def step(self, inputs: Tensor, labels: Tensor, lr_factor: float) -> float:
         """Train on a batch, and return its loss."""
-        loss = loss_of(self.model, inputs, labels)
+        loss = self.task.loss(self.model, inputs, labels)
         loss.backward()
         if self.task.clip is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.task.clip, foreach=True)
@@ -173,6 +161,44 @@ class Node:
         self.origin += change
 
 
+class Server:
+    """Downpour's server, with what each worker has last pushed or pulled.
+
+    Args:
+        nodes: the workers.
+        averages: whether it has ``reduction="mean"``.
+    """
+
+    def __init__(self, nodes: list[Node], averages: bool) -> None:
+        self.nodes, self.weights = nodes, nodes[0].weights.clone()
+        self._bases = [self.weights.clone() for _ in nodes]
+        self._shares = PushShares(len(nodes)) if averages else None
+        self._answers: dict[int, Tensor] = {}
+
+    def push_and_pull(self) -> None:
+        """Apply the update of each worker, and prepare its answer."""
+        ranks = range(len(self.nodes))
+        for rank in torch.randperm(len(ranks)).tolist():
+            own = self.nodes[rank].weights
+            self.weights.add_(own - self._bases[rank], alpha=self._shares.add(rank, ranks) if self._shares else 1)
+            self._bases[rank], self._answers[rank] = own.clone(), self.weights.clone()
+
+    def answer(self) -> None:
+        """Let the workers apply their pending pulls."""
+        while self._answers:
+            rank, pulled = self._answers.popitem()
+            self.nodes[rank].move(pulled - self._bases[rank])
+            self._bases[rank] = pulled
+
+    def finish(self, pushes: bool) -> None:
+        """Give all workers the final weights; ``pushes`` says that they have trained since their last push."""
+        self.answer()
+        if pushes:
+            self.push_and_pull()
+        for node in self.nodes:
+            node.weights.copy_(self.weights)
+
+
 class Simulation:
     """The nodes of a run. DDP is one model that trains on the batches of all nodes.
 
@@ -195,11 +221,14 @@ class Simulation:
         self._gradient_bytes = sum(p.nbytes for p in model.parameters())
         self._global = self.nodes[0].weights.clone()
         self._velocity = None if case.outer_step.is_plain else torch.zeros_like(self._global)
+        self._server = Server(self.nodes, case.method == "downpour") if case.method.startswith("downpour") else None
 
     def run(self) -> dict[str, float]:
         """Train, and return the results. A run that diverges stops early, with a loss of NaN."""
         began = time.process_time()
         is_finite = all(math.isfinite(self.step(step)) for step in range(1, self.steps + 1))
+        if self._server is not None:
+            self._server.finish(pushes=self.steps % self.case.period > 0)
         seconds = time.process_time() - began
         return {
             "steps": self.steps,
@@ -215,21 +244,36 @@ class Simulation:
 
     def step(self, step: int) -> float:
         """Make a step on all nodes, and return the sum of their losses."""
+        if self._server is None:
+            moves, loss = self._exchange(step), self._train(step)
+        else:
+            loss, moves = self._train(step), self._exchange(step)
+        for node, move in moves.items():
+            node.move(move)
+        return loss
+
+    def _train(self, step: int) -> float:
+        batches = zip(self.nodes, self.batches[step - 1], strict=True)
+        return sum(node.step(*self.train_set.part(samples), self.lr_factor(step)) for node, samples in batches)
+
+    def _exchange(self, step: int) -> dict[Node, Tensor]:
+        """Orthogonalize and exchange if that is due, and return the moves that the nodes still have to make."""
         if self.case.gain and step % self.case.interval == 0:
             began = time.process_time()
             for node in self.nodes:
                 node.orthogonalize(step)
             self._rule_seconds += time.process_time() - began
-        moves: dict[Node, Tensor] = {}
+        is_due = step % self.case.period == 0
         if self.case.method == "ddp":
             self.bytes_sent += self._all_reduce_factor * self._gradient_bytes
-        elif step % self.case.period == 0:
-            moves = self._gossip(step) if self.case.method == "gossip" else self._round(step)
-        batches = zip(self.nodes, self.batches[step - 1], strict=True)
-        loss = sum(node.step(*self.train_set.part(samples), self.lr_factor(step)) for node, samples in batches)
-        for node, move in moves.items():
-            node.move(move)
-        return loss
+        elif self._server is not None:
+            self._server.answer()
+            if is_due:
+                self._server.push_and_pull()
+                self.bytes_sent += self._gradient_bytes
+        elif is_due:
+            return self._gossip(step) if self.case.method == "gossip" else self._round(step)
+        return {}
 
     def _round(self, step: int) -> dict[Node, Tensor]:
         """Make the outer step with compressed pseudo-gradients, and return each node's move."""
@@ -261,4 +305,4 @@ class Simulation:
         states = [node.model.state_dict() for node in self.nodes]
         model = self.task.model()
         model.load_state_dict({name: sum(state[name] for state in states) / len(states) for name in states[0]})
-        return held_out_loss(model, self.held_out)
+        return self.task.held_out_loss(model, self.held_out)

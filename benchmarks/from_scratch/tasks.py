@@ -1,7 +1,8 @@
-"""Four models that train from scratch, each with its data and the optimizer settings of a single node."""
+"""The models of the benchmark, each with its data and the optimizer settings of a single node."""
 
 from __future__ import annotations
 
+import copy
 import sysconfig
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,14 +14,21 @@ import torch
 from models import alexnet
 from tensor_data import Labelled
 from torch import Tensor, nn
-from torch.nn.functional import avg_pool2d, scaled_dot_product_attention
-from torch.optim import SGD, AdamW, Optimizer
+from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, scaled_dot_product_attention
+from torch.optim import SGD, Adam, AdamW, Optimizer
 
 CONTEXT, VOCABULARY, HEADS = 32, 128, 4
 HELD_OUT_SEQUENCES = 1500
+PRETRAINED = "EleutherAI/pythia-14m"
+USERS, ITEMS, FACTORS = 2000, 1000, 8
 
 Data = tuple[Labelled, Labelled]
 """The training set and the held-out set."""
+
+
+def classification_loss(logits: Tensor, labels: Tensor) -> Tensor:
+    """Return the mean cross entropy per image or token."""
+    return cross_entropy(logits.flatten(0, -2), labels.flatten())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +43,7 @@ class Task:
         batch_size: samples in a step of one node.
         batches: the length of a run, summed over all nodes.
         clip: the limit of the gradient's norm, if any.
+        criterion: computes the loss from the model's output and the labels.
     """
 
     model: Callable[[], nn.Module]
@@ -44,6 +53,18 @@ class Task:
     batch_size: int
     batches: int
     clip: float | None = None
+    criterion: Callable[[Tensor, Tensor], Tensor] = classification_loss
+
+    def loss(self, model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
+        """Return the loss of a batch."""
+        return self.criterion(model(inputs), labels)
+
+    @torch.no_grad()
+    def held_out_loss(self, model: nn.Module, held_out: Labelled) -> float:
+        """Switch the model to evaluation mode, and return its mean loss on a dataset."""
+        model.eval()
+        batches = zip(*(tensor.split(100) for tensor in held_out), strict=True)
+        return sum(len(y) * self.loss(model, x, y).item() for x, y in batches) / len(held_out.labels)
 
 
 @cache
@@ -69,6 +90,48 @@ def python_source(data_dir: Path | None) -> Data:
     sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
     test, train = (Labelled(part[:, :-1], part[:, 1:]) for part in sequences.tensor_split([HELD_OUT_SEQUENCES]))
     return train, test
+
+
+@cache
+def ratings(data_dir: Path | None) -> Data:
+    """Return noisy entries of a random matrix of low rank, with the user and the item of each as its input."""
+    generator, count = torch.Generator().manual_seed(0), 205_000
+    users, items = (torch.randn(rows, FACTORS, generator=generator) for rows in (USERS, ITEMS))
+    pairs = torch.stack([torch.randint(rows, (count,), generator=generator) for rows in (USERS, ITEMS)], dim=1)
+    exact = (users[pairs[:, 0]] * items[pairs[:, 1]]).sum(1) / FACTORS**0.5
+    data = Labelled(pairs, exact + 0.1 * torch.randn(count, generator=generator))
+    return data.part(torch.arange(5000, count)), data.part(torch.arange(5000))
+
+
+@cache
+def _pretrained() -> tuple[nn.Module, Labelled, Labelled]:
+    from benchmarks.second_machine.loss import prepare  # imports transformers, which takes seconds
+
+    return prepare(PRETRAINED)
+
+
+class Pretrained(nn.Module):
+    """The language model of :mod:`benchmarks.second_machine.loss`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = copy.deepcopy(_pretrained()[0]).train()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.network(inputs, use_cache=False).logits
+
+
+class Factorization(nn.Module):
+    """Predicts a rating from the embeddings of a user and an item. A batch uses few of their rows."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.users, self.items = nn.Embedding(USERS, 2 * FACTORS), nn.Embedding(ITEMS, 2 * FACTORS)
+        for embedding in (self.users, self.items):
+            nn.init.normal_(embedding.weight, std=0.1)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)
 
 
 class Residual(nn.Sequential):
@@ -131,4 +194,22 @@ TASKS = {
     "gpt-small": _text_task(model=partial(gpt, width=64, depth=2), lr=5e-3, batches=4800),
     "alexnet": Task(model=alexnet, data=cifar10, optimizer=SGD, lr=0.1, batch_size=32, batches=2560),
     "gpt-3m": _text_task(model=partial(gpt, width=256, depth=4), lr=1e-3, batches=2560),
+    "fine-tuning": Task(
+        model=Pretrained,
+        data=lambda data_dir: _pretrained()[1:],
+        optimizer=partial(AdamW, betas=(0.9, 0.95), weight_decay=0.0, fused=True),
+        lr=1e-4,
+        batch_size=4,
+        batches=480,
+        clip=1.0,
+    ),
+    "embeddings": Task(
+        model=Factorization,
+        data=ratings,
+        optimizer=partial(Adam, fused=True),
+        lr=0.02,
+        batch_size=128,
+        batches=4800,
+        criterion=mse_loss,
+    ),
 }

@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch.ratios import single_nodes, wall_clock_speedup
-from benchmarks.from_scratch.simulation import held_out_loss, loss_of, lr_schedule
-from benchmarks.from_scratch.tasks import TASKS
+from benchmarks.from_scratch.simulation import lr_schedule
+from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
@@ -36,18 +36,18 @@ LINK = Link(mbit=100, round_trip_ms=40, all_far=True)
 STRATEGY = {"period": 16, "wire_dtype": "int4", "orthogonalize": True}
 
 
-class LanguageModel(Paced):
-    """The task's model, with the optimizer settings of a single node."""
+class TaskModule(Paced):
+    """A task's model with its optimizer settings, at ``lr`` times its learning rate."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0) -> None:
         super().__init__()
-        self.network, self.seconds = TASK.model(), seconds
+        self.task, self.network, self.seconds, self.lr = task, task.model(), seconds, lr * task.lr
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        return loss_of(self.network, *batch)
+        return self.task.loss(self.network, *batch)
 
     def configure_optimizers(self) -> Any:
-        optimizer, steps = TASK.optimizer(self.parameters(), lr=TASK.lr), self.trainer.estimated_stepping_batches
+        optimizer, steps = self.task.optimizer(self.parameters(), lr=self.lr), self.trainer.estimated_stepping_batches
         scheduler = LambdaLR(optimizer, lambda done: lr_schedule(done + 1, steps))
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -56,11 +56,11 @@ def fit(batches: int, seed: int, options: dict[str, Any], seconds: float) -> dic
     """Train one rank of a run that has ``batches`` batches in all."""
     train, held_out = TASK.data(None)
     pl.seed_everything(seed, verbose=False)
-    module = LanguageModel(seconds)
+    module = TaskModule(TASK, seconds)
     samples = TensorDataset(*train.part(torch.randperm(len(train.labels))[: batches * TASK.batch_size]))
     trainer = pl.Trainer(max_epochs=1, enable_checkpointing=False, gradient_clip_val=TASK.clip, **options)
     seconds = timed_fit(trainer, module, DataLoader(samples, TASK.batch_size))
-    return {"seconds": seconds, "loss": held_out_loss(module.network, held_out)}
+    return {"seconds": seconds, "loss": TASK.held_out_loss(module.network, held_out)}
 
 
 def measure(args: argparse.Namespace, seed: int) -> dict[str, float]:

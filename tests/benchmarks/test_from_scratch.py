@@ -5,6 +5,7 @@ import math
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -14,8 +15,8 @@ from torch.distributed import HashStore
 
 from benchmarks.from_scratch import ratios, report
 from benchmarks.from_scratch.__main__ import main
-from benchmarks.from_scratch.plan import planned
-from benchmarks.from_scratch.simulation import METHODS, Case, Simulation, loss_of
+from benchmarks.from_scratch.plan import DROP_IN, LARGE, SMALL, planned, recommended
+from benchmarks.from_scratch.simulation import METHODS, Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS, Labelled, Task
 from benchmarks.shared.rows import read
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
@@ -40,8 +41,9 @@ TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_s
         (partial(LocalSGD, period=16, wire_dtype="int4"), {}),
         (DiLoCo, {"method": "diloco", "period": 15, "interval": 15}),
         (partial(Gossip, period=8), {"method": "gossip", "period": 8}),
+        (Gossip, {"method": "gossip", "period": 1}),
     ],
-    ids=["local sgd", "diloco", "gossip"],
+    ids=["local sgd", "diloco", "gossip", "gossip at every step"],
 )
 def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
     simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, gain=gain, **settings)), HashStore()
@@ -54,7 +56,7 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
                 optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
                 with run.step():
                     optimizer.zero_grad()
-                    loss_of(module, *simulation.train_set.part(samples)).backward()
+                    TINY.loss(module, *simulation.train_set.part(samples)).backward()
                     optimizer.step()
         return module.state_dict()
 
@@ -62,6 +64,43 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
         real = list(pool.map(train, range(2), timeout=2 * LIMIT))
     simulation.run()
     torch.testing.assert_close([node.model.state_dict() for node in simulation.nodes], real)
+
+
+def test_the_simulated_server_loses_no_update():
+    """One worker trains as a single node does. Two with constant updates reach their sum, or about their mean."""
+    alone = Simulation(TINY, Case(task="tiny", method="ddp", nodes=1)).run()["loss"]
+    assert Simulation(TINY, Case(task="tiny", method="downpour", nodes=1, period=4)).run()["loss"] == pytest.approx(
+        alone
+    )
+    constant = replace(TINY, model=lambda: nn.Linear(4, 4).double(), criterion=lambda output, _: -output.mean(0).sum())
+    for method, factor, tolerance in (("downpour-sum", 2, 1e-12), ("downpour", 1, 0.1)):
+        simulation = Simulation(constant, Case(task="tiny", method=method, nodes=2, period=4))
+        bias = simulation.nodes[1].model.bias
+        before = bias.detach().clone()
+        simulation.run()
+        expected = factor * sum(TINY.lr * simulation.lr_factor(step) for step in range(1, 36))
+        assert (bias - before).tolist() == pytest.approx([expected] * 4, rel=tolerance)
+
+
+def test_recommended_lines_are_compared_with_ddp_of_the_same_seed():
+    def row(case, loss):
+        return {name: str(value) for name, value in (asdict(case) | {"loss": loss}).items()}
+
+    first, second = (recommended(Case(task="embeddings", seed=seed)) for seed in (0, 1))
+    rows = [*map(row, first + second, (1, 1.1, 1.2, 2, 2.6, 2.4)), row(replace(first[0], lr=2.0), 0.5)]
+    assert [case.lr for case in first] == [1, 4, 4]
+    assert list(report.drop_in_lines("embeddings", rows))[1][2:] == (
+        "2",
+        "1.5 (1 to 2)",
+        "+20.0% (+10.0% to +30.0%)",
+        "+20.0% (+20.0% to +20.0%)",
+    )
+
+
+def test_a_timed_speedup_interpolates_the_single_node_with_the_same_seed():
+    alone = [{"loss": loss, "seconds": s, "seed": seed} for loss, s, seed in ["320", "180", "291"]]
+    runs = [{"loss": loss, "seconds": "2", "seed": "0"} for loss in ("2", "0.5")]
+    assert ratios.timed_speedups(runs, alone) == pytest.approx([2])
 
 
 def test_ddp_is_one_node_with_the_batches_of_all():
@@ -111,5 +150,7 @@ def test_the_wall_clock_speedup_interpolates_the_single_nodes_steps():
 
 def test_the_plan_has_every_method_on_every_task_and_size():
     found = {(case.task, case.method, case.nodes) for case in planned()}
-    assert found >= {(task, method, nodes) for task in TASKS for method in METHODS for nodes in (2, 4, 8)}
+    methods = [method for method in METHODS if not method.startswith("downpour")]
+    assert found >= set(product(SMALL + LARGE, methods, (2, 4, 8)))
+    assert found >= set(product(DROP_IN, ("ddp", "gossip", "downpour"), (2, 4, 8)))
     assert sum(p.numel() for p in TASKS["gpt-3m"].model().parameters()) > 3e6
