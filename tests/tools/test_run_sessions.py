@@ -1,7 +1,9 @@
 """Sessions through a proxy that breaks their connections, within one process."""
 
 import asyncio
+import gc
 import random
+import weakref
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from types import SimpleNamespace
@@ -86,6 +88,38 @@ def test_both_ends_give_up_after_the_timeout(monkeypatch):
             assert await near.read() == await far.read() == b""
 
     monkeypatch.setattr(sessions, "TICK", 0.05)
+    asyncio.run(main())
+
+
+def test_only_the_id_of_an_ended_session_is_kept():
+    async def main():
+        accepting, opening, reached = Sessions(LIMIT), Opening("name", 0, is_new=True), []
+
+        async def connect():
+            near, far = await stream_pair()
+            reached.append(far)
+            return near
+
+        async def carry(opening):
+            caller, line = await stream_pair()
+            with closing(caller):
+                caller.writer.write(END_FRAME)
+                accepted = accepting.accept(line, opening, connect)
+                answer = await caller.read()
+            if accepted is not None:
+                await accepted.task
+            return accepted and weakref.ref(accepted), answer
+
+        async with asyncio.timeout(LIMIT):
+            ended, _ = await carry(opening)
+            await asyncio.sleep(0)  # for the callbacks of its task
+            gc.collect()
+            assert ended() is None
+            # an end that got no answer dials again, and would deliver its data twice to a new session
+            assert await carry(opening._replace(attempt=1)) == (None, END_FRAME)
+            [far] = reached
+            far.close()
+
     asyncio.run(main())
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
@@ -224,7 +225,7 @@ class Sessions:
 
     def __init__(self, timeout: float) -> None:
         self.timeout = timeout
-        self._accepted: dict[str, Session] = {}
+        self._accepted: dict[str, weakref.ref[Session]] = {}  # its task keeps a session alive until it has ended
         self._broken: set[Session] = set()
         self._began: float | None = None  # of the current outage
         self._resumed: float | None = None  # the last time in it that a session resumed
@@ -236,13 +237,14 @@ class Sessions:
     def accept(
         self, line: Stream, opening: Opening, connect: Callable[[], Awaitable[Stream]], node: int | None = None
     ) -> Session | None:
-        """Continue or begin the session that ``opening`` names; return None if this process does not know it."""
+        """Continue or begin the session that ``opening`` names; return None if this process does not have it."""
         if opening.is_new and opening.id not in self._accepted:
-            new = self._accepted[opening.id] = Session(self, connect, node, None)
+            self._accepted[opening.id] = weakref.ref(new := Session(self, connect, node, None))
             # If its answers were lost, the other end dials again, and must not deliver its data twice.
             later = asyncio.get_running_loop().call_later
             new.task.add_done_callback(lambda _: later(2 * self.timeout, self._accepted.pop, opening.id))
-        if (session := self._accepted.get(opening.id)) is None:
+        session = self._accepted[opening.id]() if opening.id in self._accepted else None
+        if session is None:
             _say_end(line)
         else:
             session.accept(line, opening.attempt)
