@@ -1,7 +1,8 @@
 """A connection to a ``TCPStore`` that is replaced when it breaks, as long as the store lives.
 
 Requests without an answer are repeated on the new connection, so the store may get one twice. All protocols of this
-package allow that: lists ignore a repeated entry, and a counter may skip a number, as it does when a rank dies.
+package must allow that: lists ignore a repeated entry, and a counter may skip a number, as it does when a rank dies. So
+no reader may wait for the key of the next number. ``tests/coordination/test_repeated_requests.py`` checks this.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial, partialmethod
 from operator import methodcaller
@@ -72,6 +74,24 @@ def stores_at(host: str, port: int) -> list[ReconnectingStore]:
             return [store for store in _stores if store.address == (host, port)]
 
 
+@dataclass
+class _Silence:
+    """The time for which a request has had no answer, without long pauses of this process.
+
+    After a C call that has kept the GIL, the watching thread may run before the thread whose answer has arrived.
+    """
+
+    limit: float
+    looked_at: float
+    seconds: float = 0.0
+
+    def is_too_long(self, now: float) -> bool:
+        """Look at the request. It takes at least three looks to exceed the limit."""
+        gap, self.looked_at = now - self.looked_at, now
+        self.seconds += min(gap, 0.4 * self.limit)
+        return self.seconds > self.limit
+
+
 class ReconnectingStore(Store):
     """Passes requests on, and raises ``DistNetworkError`` only if the store has ended or stays out of reach.
 
@@ -95,13 +115,14 @@ class ReconnectingStore(Store):
         self._lock, self._closed = threading.RLock(), threading.Event()
         self._identity = b""
         self._unconfirmed: list[Callable[[Store], Any]] = []
-        self._answer_due = self._confirmation_due = math.inf
+        self._silence: _Silence | None = None  # of the current request
+        self._confirmation_due = math.inf
         self._use(connection)
         _stores.add(self)
 
     def watch(self) -> None:
         """Replace a silent connection, and confirm the last writes. Call it regularly; it does not block."""
-        if time.monotonic() > self._answer_due:
+        if (silence := self._silence) is not None and silence.is_too_long(time.monotonic()):
             self._interrupt()
         elif time.monotonic() > self._confirmation_due and not self._closed.is_set():
             self._confirmation_due = math.inf
@@ -124,12 +145,12 @@ class ReconnectingStore(Store):
         with self._lock:
             deadline, repeated = time.monotonic() + self._timeout, list[Callable[[Store], Any]]()
             while not self._closed.is_set():
-                self._answer_due = time.monotonic() + patience
+                self._silence = _Silence(patience, time.monotonic())
                 try:
                     with suppress(DistNetworkError):
                         return self._send(repeated, request, has_answer)
                 finally:
-                    self._answer_due = math.inf
+                    self._silence = None
                 self._reconnect(deadline)
                 repeated, patience = self._unconfirmed, 2 * patience  # the link may only be congested
         raise DistNetworkError("the store at {}:{} has ended, or cannot be reached".format(*self.address))
