@@ -2,6 +2,10 @@
 
 The two ends may notice a break in different steps, so they cannot agree by themselves on the step of a new link. All
 ranks therefore meet at a barrier, after which every skipped link is new.
+
+A link also fails if the partner is busy for longer than ``timeout``, or waits that long for a third rank. The barrier
+would wait for a busy rank, and for a dead one until ``lost_after``. So it is requested only when all ranks have passed
+the step of the failure. Until then, the two ends skip each other.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from lightning_gossip.coordination.heartbeat import HEARTBEAT
 from lightning_gossip.exchange.stats import Misses
 from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.transport.interface import LinkFailure
 
 RECONNECT = "new connections between gossip partners"
 """The reason of the barrier, and of the requested action."""
@@ -29,29 +34,22 @@ class BrokenLinks:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._misses = Misses(membership.place.rank)
-        self._heartbeats: dict[int, int] = {}  # of each partner, when its link broke
 
-    def after_exchange(self, reached: Iterable[int], broken: Mapping[int, str]) -> None:
-        """Note the partners that an exchange has ``reached``, and why the links to others are ``broken``."""
+    def after_exchange(self, reached: Iterable[int], broken: Mapping[int, LinkFailure]) -> None:
+        """Note the partners that an exchange has ``reached``, and those whose links are ``broken``."""
         for partner in reached:
             self._misses.clear(partner)
-            self._heartbeats.pop(partner, None)
         coordinator, actions = self._membership.coordinator, self._membership.actions
-        for partner in filter(self._is_alive, broken):
-            misses = self._misses.add(partner, broken[partner])
-            if misses.bit_count() == 1 and not actions.called:  # ever more rarely, since all ranks pause
-                actions.request(RECONNECT)
-                coordinator.poll(lambda: actions.called, time.monotonic() + HEARTBEAT)  # else fast steps would pass
+        for partner, failure in broken.items():
+            if coordinator.step == failure.step:  # a new failure; this rank has yet to pass its step
+                self._misses.add(partner, failure.cause)
+            elif not actions.called and self._all_have_passed(failure) and partner in coordinator.members:
+                misses = self._misses.add(partner, failure.cause)
+                if misses.bit_count() == 1:  # ever more rarely, since all ranks pause
+                    actions.request(RECONNECT)
+                    coordinator.poll(lambda: actions.called, time.monotonic() + HEARTBEAT)  # else fast steps would pass
 
-    def _is_alive(self, partner: int) -> bool:
-        """Whether it has sent a heartbeat since the break. A barrier would wait for a dead one until ``lost_after``."""
-        coordinator, deadline = self._membership.coordinator, 0.0
-        if partner not in self._heartbeats:
-            self._heartbeats[partner] = coordinator.heartbeats_of(partner)
-            deadline = time.monotonic() + 1.2 * HEARTBEAT
-        before = self._heartbeats[partner]
-
-        def verdict() -> bool | None:
-            return partner in coordinator.members and (coordinator.heartbeats_of(partner) > before or None)
-
-        return bool(coordinator.poll(verdict, deadline, 0.05))
+    def _all_have_passed(self, failure: LinkFailure) -> bool:
+        """Right after a reset, wait until the others have published their steps. After a timeout, do not wait again."""
+        coordinator, deadline = self._membership.coordinator, failure.posted_at + 3 * HEARTBEAT
+        return bool(coordinator.poll(lambda: coordinator.have_passed(failure.step) or None, deadline, 0.05))
