@@ -34,6 +34,7 @@ class BrokenLinks:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._misses = Misses(membership.place.rank)
+        self._next_look = 0.0
 
     def after_exchange(self, reached: Iterable[int], broken: Mapping[int, LinkFailure]) -> None:
         """Note the partners that an exchange has ``reached``, and those whose links are ``broken``."""
@@ -51,5 +52,10 @@ class BrokenLinks:
 
     def _all_have_passed(self, failure: LinkFailure) -> bool:
         """Right after a reset, wait until the others have published their steps. After a timeout, do not wait again."""
+        if time.monotonic() < self._next_look:
+            return False
         coordinator, deadline = self._membership.coordinator, failure.posted_at + 3 * HEARTBEAT
-        return bool(coordinator.poll(lambda: coordinator.have_passed(failure.step) or None, deadline, 0.05))
+        if coordinator.poll(lambda: coordinator.have_passed(failure.step) or None, deadline, 0.05):
+            return True
+        self._next_look = time.monotonic() + HEARTBEAT  # else every skipped exchange would wait for the store
+        return False
