@@ -16,13 +16,13 @@ from collections.abc import Callable
 from typing import Any
 
 import lightning.pytorch as pl
-from classifier import Classifier
-from command_line import add_image_options, downpour_lr, make_parser, make_strategy, parse
-from image_data import ImageData
-from models import alexnet, crop_and_flip, preact_resnet18
+from common.classifier import Classifier
+from common.command_line import add_image_options, downpour_lr, make_parser, make_strategy, parse
+from common.image_data import ImageData
+from common.models import alexnet, crop_and_flip, preact_resnet18
+from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import MultiStepLR, ReduceLROnPlateau
-from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
 
 from lightning_gossip import RankTensorBoardLogger
 

@@ -12,7 +12,7 @@ import argparse
 from pathlib import Path
 
 import torch
-from devices import add_accelerator_option, choose_accelerator
+from common.devices import add_accelerator_option, choose_accelerator
 from lightning.fabric import Fabric
 from plain_loop import accuracy, blobs
 from torch import nn

@@ -20,13 +20,13 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from command_line import make_parser, parse
-from pretrained import FineTuned, load, logits, with_adapters
-from tensor_data import TensorLoader
-from text_data import DEFAULT_TEXT, add_text_options
-from token_data import TokenData
+from common.command_line import make_parser, parse
+from common.pretrained import FineTuned, load, logits, with_adapters
+from common.tensor_data import TensorLoader
+from common.text_data import DEFAULT_TEXT, add_text_options
+from common.token_data import TokenData
+from common.training import check_text, end_with, print_rows, train_and_test
 from torch.nn.functional import cross_entropy
-from training import check_text, end_with, print_rows, train_and_test
 from transformers import AutoTokenizer
 
 

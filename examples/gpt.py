@@ -18,10 +18,10 @@ from __future__ import annotations
 import argparse
 
 import lightning.pytorch as pl
-from command_line import make_parser, parse
-from language_model import SIZES, LanguageModel
-from text_data import DEFAULT_TEXT, TextData, add_text_options
-from training import check_text, train_and_test
+from common.command_line import make_parser, parse
+from common.language_model import SIZES, LanguageModel
+from common.text_data import DEFAULT_TEXT, TextData, add_text_options
+from common.training import check_text, train_and_test
 
 
 def fill_in(args: argparse.Namespace) -> None:

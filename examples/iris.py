@@ -12,12 +12,12 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from classifier import Classifier
-from command_line import make_parser, make_strategy, parse, sgd_by_strategy
+from common.classifier import Classifier
+from common.command_line import make_parser, make_strategy, parse, sgd_by_strategy
+from common.tensor_data import Labelled, Sets, TensorData
+from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
 from sklearn.datasets import load_iris
-from tensor_data import Labelled, Sets, TensorData
 from torch import nn
-from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
 
 from lightning_gossip import RankTensorBoardLogger
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import lightning.pytorch as pl
 import torch
-from classifier import Classifier
-from command_line import add_image_options, make_parser, make_strategy, parse, sgd_by_strategy
-from image_data import ImageData
-from models import mlp
-from training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+from common.classifier import Classifier
+from common.command_line import add_image_options, make_parser, make_strategy, parse, sgd_by_strategy
+from common.image_data import ImageData
+from common.models import mlp
+from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
 
 from lightning_gossip import RankTensorBoardLogger
 

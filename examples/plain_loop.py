@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from devices import add_accelerator_option, choose_device
+from common.devices import add_accelerator_option, choose_device
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 
 import torch
-from devices import add_accelerator_option, choose_device
+from common.devices import add_accelerator_option, choose_device
 from plain_loop import accuracy, blobs
 from torch import nn
 from torch.distributed import TCPStore

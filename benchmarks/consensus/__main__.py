@@ -17,9 +17,9 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
-from data_shards import make_sampler
-from language_model import cosine
-from tensor_data import TensorLoader
+from common.data_shards import make_sampler
+from common.language_model import cosine
+from common.tensor_data import TensorLoader
 
 from benchmarks import RESULTS
 from benchmarks.finetune.text import Text

@@ -30,8 +30,8 @@ from pathlib import Path
 
 import lightning.pytorch as pl
 import torch
-from image_data import DataNotFoundError
-from tensor_data import Sets
+from common.image_data import DataNotFoundError
+from common.tensor_data import Sets
 
 import lightning_gossip
 from benchmarks import RESULTS, ROOT

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from image_data import ImageData
+from common.image_data import ImageData
+from common.models import alexnet, mlp
+from common.tensor_data import Sets
 from iris import Iris
-from models import alexnet, mlp
-from tensor_data import Sets
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
@@ -25,7 +25,7 @@ class Experiment:
     Attributes:
         load: returns the sets, given the seed and ``--data-dir``.
         network: makes one.
-        shares: of the training set, see ``examples/data_shards.py``.
+        shares: of the training set, see ``examples/common/data_shards.py``.
         batch: batch size of the single process.
         lr, momentum: of the single process' SGD.
         n_push: steps from one push to the next, and from one pull to the next.

@@ -6,9 +6,9 @@ from abc import abstractmethod
 from collections.abc import Iterator
 
 import torch
-from data_shards import make_sampler
-from language_model import cosine
-from tensor_data import Labelled, TensorLoader
+from common.data_shards import make_sampler
+from common.language_model import cosine
+from common.tensor_data import Labelled, TensorLoader
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import copy
 
 import torch
-from pretrained import load, with_adapters
-from tensor_data import Labelled, TensorLoader
-from token_data import windows
+from common.pretrained import load, with_adapters
+from common.tensor_data import Labelled, TensorLoader
+from common.token_data import windows
 from torch import Tensor, nn
 from transformers import AutoTokenizer
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import lightning.pytorch as pl
 import numpy as np
 import torch
-from command_line import Nobody
-from models import preact_resnet18
+from common.command_line import Nobody
+from common.models import preact_resnet18
 
 from benchmarks.gpu.ranks import TIMEOUT
 from benchmarks.gpu.rows import SPEED

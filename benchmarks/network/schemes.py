@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from command_line import Nobody
+from common.command_line import Nobody
 from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks.shared.ddp_hooks import HookedDDP, bfloat16, post_local_sgd, power_sgd

@@ -24,7 +24,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from image_data import SOURCES, DataNotFoundError, prepare
+from common.image_data import SOURCES, DataNotFoundError, prepare
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.network.__main__ import PORT, RANKS, positive

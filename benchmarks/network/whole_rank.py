@@ -11,13 +11,13 @@ import lightning.pytorch as pl
 import numpy as np
 import torch
 import torch.distributed as dist
-from classifier import Classifier
-from data_shards import balanced_loader
-from image_data import SOURCES, read
+from common.classifier import Classifier
+from common.data_shards import balanced_loader
+from common.image_data import SOURCES, read
+from common.models import mlp
+from common.tensor_data import Labelled
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.callbacks import Callback
-from models import mlp
-from tensor_data import Labelled
 from torch import Tensor
 
 from benchmarks.network.whole_setups import SGD, WHOLE, make_whole_strategy

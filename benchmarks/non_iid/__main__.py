@@ -14,9 +14,9 @@ from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 
-import image_data
 import torch
-from tensor_data import Labelled
+from common import image_data
+from common.tensor_data import Labelled
 
 from benchmarks import RESULTS
 from benchmarks.non_iid.simulation import simulate

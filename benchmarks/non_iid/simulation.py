@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from tensor_data import Labelled
+from common.tensor_data import Labelled
 from torch import Tensor, nn
 
 from benchmarks.non_iid.training import SETUPS, Case, accuracy, batches_of, make_model, make_optimizer

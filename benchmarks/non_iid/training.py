@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from data_shards import dirichlet_shards, random_shards
-from tensor_data import Labelled
+from common.data_shards import dirichlet_shards, random_shards
+from common.tensor_data import Labelled
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR
 

@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import image_data
 import lightning.pytorch as pl
 import torch
-from tensor_data import Labelled
+from common import image_data
+from common.tensor_data import Labelled
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy

@@ -19,9 +19,9 @@ from typing import Any
 import lightning.pytorch as pl
 import numpy as np
 import torch
-from pretrained import FineTuned, load, logits
-from tensor_data import Labelled, TensorLoader
-from token_data import windows
+from common.pretrained import FineTuned, load, logits
+from common.tensor_data import Labelled, TensorLoader
+from common.token_data import windows
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import AutoTokenizer
 

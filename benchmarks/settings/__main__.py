@@ -27,7 +27,7 @@ from dataclasses import asdict
 from pathlib import Path
 from statistics import fmean
 
-from image_data import DataNotFoundError
+from common.image_data import DataNotFoundError
 
 from benchmarks import RESULTS
 from benchmarks.settings.tasks import TASKS, Text

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import torch
-from data_shards import make_sampler
-from image_data import ImageData
-from language_model import SIZES, LanguageModel, cosine
-from models import alexnet, crop_and_flip
-from tensor_data import TensorLoader
-from text_data import WindowLoader
+from common.data_shards import make_sampler
+from common.image_data import ImageData
+from common.language_model import SIZES, LanguageModel, cosine
+from common.models import alexnet, crop_and_flip
+from common.tensor_data import TensorLoader
+from common.text_data import WindowLoader
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR

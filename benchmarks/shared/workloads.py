@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import lightning.pytorch as pl
 import torch
-from language_model import Block
-from models import mlp
+from common.language_model import Block
+from common.models import mlp
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 

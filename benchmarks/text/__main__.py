@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from language_model import SIZES
+from common.language_model import SIZES
 
 import lightning_gossip
 from benchmarks import RESULTS

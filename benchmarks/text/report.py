@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import numpy as np
-from language_model import GPT, SIZES
+from common.language_model import GPT, SIZES
 from numpy.typing import NDArray
 
 from benchmarks.shared.rows import Row as Line

@@ -14,10 +14,10 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
-from language_model import SIZES, LanguageModel
+from common.language_model import SIZES, LanguageModel
+from common.text_data import CACHE, TextData
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.callbacks import Callback
-from text_data import CACHE, TextData
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters

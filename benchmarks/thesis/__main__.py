@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from image_data import SOURCES, DataNotFoundError, prepare
+from common.image_data import SOURCES, DataNotFoundError, prepare
 
 from benchmarks import EXAMPLES, RESULTS, ROOT
 from benchmarks.shared.options import at_least, listed, make_parser

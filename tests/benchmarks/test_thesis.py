@@ -214,8 +214,8 @@ def test_without_a_network_it_says_which_files_to_put_where(tmp_path, monkeypatc
     def unreachable(*_, **__):
         raise OSError("no route")
 
-    monkeypatch.setattr("image_data.CACHE", tmp_path)
-    monkeypatch.setattr("image_data.Source.dataset", unreachable)
+    monkeypatch.setattr("common.image_data.CACHE", tmp_path)
+    monkeypatch.setattr("common.image_data.Source.dataset", unreachable)
     with pytest.raises(SystemExit, match=r"put train-images-idx3-ubyte, .* into .*MNIST.raw"):
         benchmark("--table", "mnist-short")
 

@@ -44,7 +44,7 @@ def test_a_command_line_selects_the_same_strategy(line: str) -> None:
     name, *options = command.split()
     parsed = parser_of(program(name)).parse_args(options)
     if strategy:
-        from command_line import make_strategy
+        from common.command_line import make_strategy
 
         assert type(make_strategy(parsed)).__name__ == strategy.strip()
 

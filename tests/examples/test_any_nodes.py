@@ -31,7 +31,7 @@ sysconfig.get_path = lambda name, *a, **k: str(home / "lib") if name == "stdlib"
 
 del sys.argv[0]
 sys.path.insert(0, os.path.dirname(sys.argv[0]))
-import text_data, token_data
+from common import text_data, token_data
 
 token_data.CACHE = home
 text_data.corpus.__defaults__ = (home,)
@@ -84,7 +84,7 @@ def parsed(monkeypatch):
             monkeypatch.setenv(name, str(value))
         monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
         monkeypatch.setattr(sys, "argv", ["example.py", *options.split()])
-        command_line = import_module("command_line")
+        command_line = import_module("common.command_line")
         return command_line.parse(command_line.make_parser(None, batch_size=16))
 
     return parse
@@ -141,18 +141,18 @@ def test_the_newest_checkpoint_is_resumed(parsed, tmp_path, options, index):
         file.touch()
         os.utime(file, (age, age))
     logger = RankTensorBoardLogger(tmp_path, name="iris")
-    assert import_module("training").checkpoint_to_resume(parsed(options), logger) == files[index]
+    assert import_module("common.training").checkpoint_to_resume(parsed(options), logger) == files[index]
 
 
 def test_the_default_text_has_its_documented_checksum(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
-    path = import_module("text_data").DEFAULT_TEXT
-    text = b"".join(import_module("text_files").Texts(path).documents(None))
+    path = import_module("common.text_data").DEFAULT_TEXT
+    text = b"".join(import_module("common.text_files").Texts(path).documents(None))
     assert hashlib.sha256(text).hexdigest() in path.with_name("README.md").read_text()
 
 
 def test_files_have_the_same_order_on_windows(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(EXAMPLES)
-    texts = import_module("text_files").Texts
+    texts = import_module("common.text_files").Texts
     monkeypatch.setattr(texts, "_find", lambda _: map(PureWindowsPath, ["a.txt", "B.txt"]))
     assert [path.name for path in texts(tmp_path).files] == ["B.txt", "a.txt"]

@@ -27,7 +27,7 @@ def machine(monkeypatch):
 
 
 def parsed(options):
-    command_line = import_module("command_line")
+    command_line = import_module("common.command_line")
     with mock.patch.object(sys, "argv", ["example.py", *options.split()]):
         return command_line.parse(command_line.make_parser(None))
 
@@ -69,7 +69,7 @@ def test_machines_that_choose_for_themselves_have_a_common_backend(machine, gpus
 def test_a_rank_of_a_plain_loop_takes_its_own_gpu(machine, monkeypatch, gpus, expected):
     machine(gpus)
     monkeypatch.setattr(torch.cuda, "set_device", (current := []).append)
-    assert import_module("devices").choose_device("auto", 2, 4) == torch.device(expected)
+    assert import_module("common.devices").choose_device("auto", 2, 4) == torch.device(expected)
     assert current == [2] * (expected != "cpu")
 
 

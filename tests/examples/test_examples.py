@@ -23,11 +23,9 @@ from torchvision.transforms.functional import crop, hflip, normalize, pad
 sys.path.insert(0, str(EXAMPLES))
 
 import cifar10
-import command_line
 import iris
 import mnist
-import models
-import training
+from common import command_line, models, training
 
 
 def parsed(monkeypatch: pytest.MonkeyPatch, *options: str, fill_in: Callable[..., None] | None = None) -> Any:

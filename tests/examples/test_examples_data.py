@@ -14,11 +14,9 @@ from helpers.fake_images import EXAMPLES, idx_files, image_folders, random_image
 
 sys.path.insert(0, str(EXAMPLES))
 
-import data_shards
-import image_data
-import training
-from image_data import SOURCES, DataNotFoundError, ImageData
-from tensor_data import Labelled, TensorLoader
+from common import data_shards, image_data, training
+from common.image_data import SOURCES, DataNotFoundError, ImageData
+from common.tensor_data import Labelled, TensorLoader
 
 LABELS = torch.arange(1000) % 10
 

@@ -21,11 +21,9 @@ from helpers.waiting import LIMIT
 
 sys.path.insert(0, str(EXAMPLES))
 
-import command_line
-import text_data
-import text_files
-from data_shards import make_sampler
-from language_model import GPT, SIZES, LanguageModel
+from common import command_line, text_data, text_files
+from common.data_shards import make_sampler
+from common.language_model import GPT, SIZES, LanguageModel
 
 pytestmark = pytest.mark.forks
 

@@ -27,7 +27,7 @@ def test_a_script_imports_no_helper(name):
     """Forked ranks would find the helpers that other tests have imported."""
     imported = re.findall(r"^\s*(?:from|import) (\w+)", (EXAMPLES / name).read_text(), re.MULTILINE)
     assert "lightning_gossip" in imported
-    assert not set(imported) & {"benchmarks", *(file.stem for file in EXAMPLES.glob("*.py"))}
+    assert not set(imported) & {"benchmarks", "common", *(file.stem for file in EXAMPLES.glob("*.py"))}
 
 
 @pytest.mark.forks
@@ -73,7 +73,12 @@ def test_the_hugging_face_script_saves_a_better_model(tmp_path, ranks):
 def test_the_readme_links_every_file():
     linked = set(re.findall(r"\]\(([^#)]+)\)", (EXAMPLES / "README.md").read_text()))
     files = {file.name for file in EXAMPLES.iterdir() if file.suffix in (".py", ".ipynb", ".sh", ".yaml")}
-    assert linked == files | {"data/README.md"}
+    helpers = {f"common/{file.name}" for file in EXAMPLES.glob("common/[!_]*.py")}
+    assert linked == files | helpers | {"data/README.md"}
+
+
+def test_the_folder_lists_only_what_can_be_run():
+    assert [file.name for file in EXAMPLES.glob("*.py") if '__name__ == "__main__"' not in file.read_text()] == []
 
 
 @pytest.mark.forks

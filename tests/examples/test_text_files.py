@@ -11,9 +11,7 @@ from helpers.fake_images import EXAMPLES
 
 sys.path.insert(0, str(EXAMPLES))
 
-import text_data
-import text_files
-import token_data
+from common import text_data, text_files, token_data
 
 TEXT = "Zoë était déjà à Besançon, où l'été\nest très chaud.\n"
 RUSSIAN = "Вчера вечером мы долго гуляли по старому городу и говорили о книгах.\n"

@@ -484,7 +484,7 @@ def test_the_examples_and_benchmarks_keep_load_balancing(monkeypatch):
     from benchmarks.shared.workloads import Model, convnet, nesterov
 
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "examples")
-    from language_model import GPT, SIZES, TokenPredictor
+    from common.language_model import GPT, SIZES, TokenPredictor
 
     assert doubt_of(TokenPredictor(GPT(SIZES["nano"]), 0.1, 0.9, 0.1, 0.1)) == ""
     assert doubt_of(Model(convnet(), nesterov)) == ""
@@ -495,8 +495,8 @@ def test_the_examples_and_benchmarks_keep_load_balancing(monkeypatch):
 def test_the_pretrained_and_image_models_of_the_examples_keep_load_balancing(monkeypatch):
     transformers = pytest.importorskip("transformers")
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "examples")
-    from models import crop_and_flip, mlp, preact_resnet18
-    from pretrained import FineTuned
+    from common.models import crop_and_flip, mlp, preact_resnet18
+    from common.pretrained import FineTuned
 
     config = transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1)
     assert doubt_of(FineTuned(transformers.GPT2LMHeadModel(config), 0.1, 0.9)) == ""

@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import lightning.pytorch as pl
 import torch
-from data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 from torch import Tensor
 from torch.utils.data import Sampler, SequentialSampler
+
+from common.data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 
 EVALUATION_BATCH = 256
 

@@ -13,14 +13,15 @@ from typing import Any, BinaryIO, NamedTuple
 import lightning.pytorch as pl
 import numpy as np
 import torch
-from data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 from numpy.typing import NDArray
-from text_files import Texts
 from torch import Tensor
 from torch.utils.data import Sampler, SequentialSampler
 
+from common.data_shards import IndexSampler, balanced_loader, make_sampler, place_of
+from common.text_files import Texts
+
 CACHE = Path("~/.cache/lightning-gossip").expanduser()
-DEFAULT_TEXT = Path(__file__).resolve().parent / "data" / "tiny_shakespeare.txt"
+DEFAULT_TEXT = Path(__file__).resolve().parents[1] / "data" / "tiny_shakespeare.txt"
 EVALUATION_BATCH = 64
 BLOCK = 16  # adjacent windows are held out together, so that few of them continue training text
 PARTS = 20  # of 20 blocks, one is for validation and one for the test

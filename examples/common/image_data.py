@@ -18,8 +18,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from tensor_data import Labelled, Sets, TensorData
 from torch import Tensor
+
+from common.tensor_data import Labelled, Sets, TensorData
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", "~/.cache")).expanduser() / "lightning-gossip"
 """Folder for downloads and decoded image folders (one file per folder, replaced if the folder has changed)."""

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from data_shards import DATA_SHARDS
-from devices import add_accelerator_option, choose_accelerator
 from lightning.pytorch.strategies import DDPStrategy
 from numpy.typing import NDArray
-from run_size import fill_in_sizes, world_size
 
+from common.data_shards import DATA_SHARDS
+from common.devices import add_accelerator_option, choose_accelerator
+from common.run_size import fill_in_sizes, world_size
 from lightning_gossip import (
     DiLoCoStrategy,
     DownpourStrategy,

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from language_model import TokenPredictor
 from peft import LoraConfig, get_peft_model
 from torch import Tensor
 from transformers import AutoModelForCausalLM
+
+from common.language_model import TokenPredictor
 
 
 def load(name: str) -> Any:

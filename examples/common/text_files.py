@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import charset_normalizer
-from image_data import DataNotFoundError
+
+from common.image_data import DataNotFoundError
 
 Chat = Callable[[list[dict[str, Any]]], str]
 """Turns messages with ``role`` and ``content`` into text."""

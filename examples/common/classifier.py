@@ -7,9 +7,10 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from data_shards import mixed_seed
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+
+from common.data_shards import mixed_seed
 
 
 class Classifier(pl.LightningModule):

@@ -10,10 +10,11 @@ from typing import Any, BinaryIO
 
 import torch
 from jinja2 import TemplateError
-from tensor_data import Labelled, Sets, TensorData, TensorLoader
-from text_data import CACHE, cached, least_windows, print_sources, reading
-from text_files import Texts, as_lines
 from torch import Tensor
+
+from common.tensor_data import Labelled, Sets, TensorData, TensorLoader
+from common.text_data import CACHE, cached, least_windows, print_sources, reading
+from common.text_files import Texts, as_lines
 
 HELD_OUT = 0.2
 """Part of the text that is held out: the last files of a random order."""

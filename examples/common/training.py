@@ -14,14 +14,14 @@ from typing import Any, NoReturn, TypeVar
 
 import lightning.pytorch as pl
 import torch.distributed as dist
-from command_line import NO_REPLICAS
-from image_data import DataNotFoundError
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
-from progress import CompactBar, EpochLines
 from typing_extensions import override
 
 import lightning_gossip
+from common.command_line import NO_REPLICAS
+from common.image_data import DataNotFoundError
+from common.progress import CompactBar, EpochLines
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
