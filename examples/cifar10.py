@@ -1,96 +1,180 @@
-"""Train a convolutional network on CIFAR-10 with gossip or a parameter server.
+"""Train AlexNet on CIFAR-10 with gossip or a parameter server.
 
 python examples/cifar10.py --devices 4
 python examples/cifar10.py --devices 3 --strategy downpour --data-shares whole --batch-size 192 --n-push 3 --n-pull 3
 
---model alexnet has the settings of the DistBelief project: plain SGD with learning rate 0.1, under downpour divided by
---n-push. --model preact_resnet18 has those of arXiv:1812.02407: Nesterov momentum 0.9, learning rate 0.01, halved at
-epochs 15, 30 and 40 of 50, and random crops and flips of the training images. The thesis also augments the validation
-images; this example does not.
+AlexNet trains for 20 epochs with plain SGD, as in the DistBelief project. The learning rate starts at 0.1, and the
+plateau schedule divides it by 10, down to 0.001, when a replica's validation loss has not fallen for two epochs.
+Under downpour it is divided by --n-push.
+
+--model preact_resnet18 trains as in arXiv:1812.02407: 50 epochs with Nesterov momentum 0.9, and random crops and flips
+(the thesis also augments the validation images). The milestones schedule halves its 0.01 at epochs 15, 30 and 40.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import lightning.pytorch as pl
-from common.classifier import Classifier
-from common.command_line import add_image_options, downpour_lr, make_parser, make_strategy, parse
-from common.image_data import ImageData
-from common.models import alexnet, crop_and_flip, preact_resnet18
-from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
-from torch.optim import Optimizer
+import torch
+from common import command_line, data_shards, image_data, models, tensor_data, training
+from lightning.pytorch.strategies import DDPStrategy, Strategy
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import MultiStepLR, ReduceLROnPlateau
 
-from lightning_gossip import RankTensorBoardLogger
+from lightning_gossip import (
+    DiLoCoStrategy,
+    DownpourStrategy,
+    ElasticGossipStrategy,
+    GossipStrategy,
+    LocalSGDStrategy,
+    RankTensorBoardLogger,
+)
 
-MODELS = {"alexnet": alexnet, "preact_resnet18": preact_resnet18}
-SCHEDULES = ("constant", "milestones", "plateau")
+SCHEDULES = {
+    "constant": None,
+    "milestones": partial(MultiStepLR, milestones=[15, 30, 40], gamma=0.5),
+    "plateau": partial(ReduceLROnPlateau, factor=0.1, patience=1, min_lr=1e-3),
+}
+
+
+def alexnet() -> nn.Sequential:
+    """Return the default network: the DistBelief project's AlexNet for 32×32 images, with 2.5 million parameters."""
+    network = nn.Sequential(
+        models.Normalize(mean=(0.5,) * 3, std=(0.5,) * 3),
+        nn.Conv2d(3, 64, 11, stride=4, padding=5), nn.ReLU(), nn.MaxPool2d(2),
+        nn.Conv2d(64, 192, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
+        nn.Conv2d(192, 384, 3, padding=1), nn.ReLU(),
+        nn.Conv2d(384, 256, 3, padding=1), nn.ReLU(),
+        nn.Conv2d(256, 256, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
+        nn.Flatten(), nn.Linear(256, 10),
+    )  # fmt: skip
+    return models.kaiming(network)  # from torch's initial weights, plain SGD stays near chance for an epoch
+
+
+class Classifier(pl.LightningModule):
+    """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
+
+    def __init__(
+        self, network: nn.Module, lr: float, momentum: float, seed: int, augment: bool = False, schedule: Any = None
+    ) -> None:
+        super().__init__()
+        self.network = network
+        self.lr, self.momentum, self.seed, self.augment, self.schedule = lr, momentum, seed, augment, schedule
+
+    def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
+        if batch_idx == 0:  # each rank draws its own crops and flips, and a resumed run draws the same
+            torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
+        inputs, labels = batch
+        if self.augment:
+            inputs = models.crop_and_flip(inputs)
+        loss = cross_entropy(self.network(inputs), labels)
+        self.log("train_loss", loss, prog_bar=True)
+        return loss
+
+    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "val")
+
+    def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "test")
+
+    def _evaluate(self, batch: tuple[Tensor, Tensor], stage: str) -> None:
+        inputs, labels = batch
+        logits = self.network(inputs)
+        accuracy = (logits.argmax(dim=1) == labels).float().mean()
+        metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
+        self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
+
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+        if self.schedule is None:
+            return optimizer
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": self.schedule(optimizer), "monitor": "val_loss"}}
+
+
+class CIFAR10(pl.LightningDataModule):
+    """Color images in 10 classes: 50,000 for training, less --validation held-out ones, and 10,000 for testing."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        super().__init__()
+        self.args, self.source, self.sets = args, image_data.SOURCES["cifar10"], None
+
+    def prepare_data(self) -> None:  # torchvision downloads the images, unless --data-dir has them
+        image_data.prepare(self.source, self.args.data_dir)
+
+    def setup(self, stage: str) -> None:
+        if self.sets is None:
+            train, test = image_data.read(self.source, self.args.data_dir)  # uint8 tensors in memory
+            self.sets = image_data.hold_out(train, test, self.args)
+
+    def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
+
+    def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
+        return tensor_data.TensorLoader(self.sets.validation, batch_size=256)
+
+    def test_dataloader(self) -> Any:
+        return tensor_data.TensorLoader(self.sets.test, batch_size=256)
+
+
+def make_strategy(args: argparse.Namespace) -> Strategy | str:
+    """Return the strategy that --strategy selects."""
+    more = command_line.strategy_options(args)  # from the other flags, such as --peers and --min-replicas
+    match args.strategy:
+        case "elastic-gossip":  # every `period` steps, pairs of ranks move toward each other by `alpha`
+            return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
+        case "gossip":  # a rank averages its weights with those of a peer
+            return GossipStrategy(variant=args.variant, period=args.period, **more)
+        case "downpour":  # workers push their updates to a parameter server
+            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "local-sgd":
+            return LocalSGDStrategy(period=args.period, **more)
+        case "diloco":
+            return DiLoCoStrategy(period=args.period, **more)
+        case "all-reduce":
+            return DDPStrategy(**more)
+    return command_line.make_strategy(args)  # local and none, which do not communicate
 
 
 def default_to_model(args: argparse.Namespace) -> None:
-    """Fill in the options left out, by model and strategy; raise ``ValueError`` for a bad --n-push."""
-    resnet = args.model == "preact_resnet18"
-    plain = downpour_lr(0.1, args.n_push) if args.strategy == "downpour" else 0.1
+    """Fill in the options that were left out."""
+    lr = command_line.downpour_lr(0.1, args.n_push) if args.strategy == "downpour" else 0.1
     defaults = {
-        "lr": 0.01 if resnet else plain,
-        "momentum": 0.9 if resnet else 0.0,
-        "epochs": 50 if resnet else 20,
-        "schedule": "milestones" if resnet else "plateau",
-        "augment": resnet,
+        "alexnet": {"lr": lr, "momentum": 0.0, "epochs": 20, "schedule": "plateau", "augment": False},
+        "preact_resnet18": {"lr": 0.01, "momentum": 0.9, "epochs": 50, "schedule": "milestones", "augment": True},
     }
-    for name, value in defaults.items():
-        if getattr(args, name) is None:
-            setattr(args, name, value)
-
-
-def make_schedule(name: str) -> Callable[[Optimizer], Any] | None:
-    """Return a function that makes the learning-rate scheduler, or None for a constant learning rate."""
-    return {
-        "constant": None,
-        "milestones": lambda optimizer: MultiStepLR(optimizer, [15, 30, 40], gamma=0.5),
-        "plateau": lambda optimizer: ReduceLROnPlateau(optimizer, factor=0.1, patience=1, min_lr=1e-3),
-    }[name]
+    vars(args).update({name: value for name, value in defaults[args.model].items() if getattr(args, name) is None})
 
 
 def main() -> None:
-    parser = make_parser(__doc__, batch_size=128, lr=None, momentum=None, epochs=None)
-    add_image_options(parser, validation=5200, models=tuple(MODELS))
-    add = parser.add_argument_group("this example; None: the default of the model").add_argument
-    add(
-        "--schedule",
-        choices=SCHEDULES,
-        help="learning rate. milestones: halved at epochs 15, 30 and 40; plateau: divided by 10, but not below 0.001,"
-        " when the validation loss of the replica has not fallen for two epochs",
-    )
+    parser = command_line.make_parser(__doc__, batch_size=128, lr=None, momentum=None, epochs=None)
+    parser.set_defaults(strategy="elastic-gossip")
+    add = command_line.add_image_options(parser, validation=5200, models=("alexnet", "preact_resnet18")).add_argument
+    add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")
-    args = parse(parser, default_to_model)
-    pl.seed_everything(args.seed, verbose=False)
-    model = Classifier(
-        MODELS[args.model](),
-        args.lr,
-        args.momentum,
-        args.seed,
-        augment=crop_and_flip if args.augment else None,
-        schedule=make_schedule(args.schedule),
-    )
-    data = ImageData(args, "cifar10")
-    prepare_before_launch(data)
+    args = command_line.parse(parser, default_to_model)
 
-    logger = RankTensorBoardLogger(args.log_dir, name="cifar10", version=args.run_id)
+    pl.seed_everything(args.seed, verbose=False)
+    network = alexnet() if args.model == "alexnet" else models.preact_resnet18()
+    model = Classifier(network, args.lr, args.momentum, args.seed, args.augment, SCHEDULES[args.schedule])
+    data = CIFAR10(args)
+    training.prepare_before_launch(data)
+
+    logger = RankTensorBoardLogger(args.log_dir, name="cifar10", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        strategy=make_strategy(args),
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,
-        **shared_options(args, epoch_lines=True),  # GossipMonitor, ModelCheckpoint and the progress bar
+        **training.shared_options(args, epoch_lines=True),  # GossipMonitor, ModelCheckpoint and the progress bar
     )
-    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
-    evaluate_and_report(args, trainer, model, data)
+    trainer.fit(model, data, ckpt_path=training.checkpoint_to_resume(args, logger))
+    training.evaluate_and_report(args, trainer, model, data)  # tests each replica and their average
 
 
 if __name__ == "__main__":

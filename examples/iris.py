@@ -8,57 +8,136 @@ workers, and the defaults are 0.9 and 0.03 divided by --n-push, chosen on the va
 
 from __future__ import annotations
 
+import argparse
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from common.classifier import Classifier
-from common.command_line import make_parser, make_strategy, parse, sgd_by_strategy
-from common.tensor_data import Labelled, Sets, TensorData
-from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+from common import command_line, data_shards, tensor_data, training
+from lightning.pytorch.strategies import DDPStrategy, Strategy
 from sklearn.datasets import load_iris
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 
-from lightning_gossip import RankTensorBoardLogger
+from lightning_gossip import (
+    DiLoCoStrategy,
+    DownpourStrategy,
+    ElasticGossipStrategy,
+    GossipStrategy,
+    LocalSGDStrategy,
+    RankTensorBoardLogger,
+)
 
-TRAIN, VALIDATION = 100, 25  # of 150; the rest is the test set
-
-default_to_strategy = sgd_by_strategy(usual=(0.01, 0.99), downpour=(0.03, 0.9))
+default_to_strategy = command_line.sgd_by_strategy(usual=(0.01, 0.99), downpour=(0.03, 0.9))  # lr and momentum
 
 
-class Iris(TensorData):
-    """The Iris dataset, with its 4 features standardized."""
+def mlp() -> nn.Sequential:
+    """Return a network from 4 measurements of a flower to the logits of 3 species."""
+    return nn.Sequential(nn.Linear(4, 10), nn.ReLU(), nn.Linear(10, 3))
 
-    def load(self) -> Sets:
-        data: Any = load_iris()
-        inputs = torch.tensor(data.data, dtype=torch.float32)
+
+class Classifier(pl.LightningModule):
+    """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
+
+    def __init__(self, network: nn.Module, lr: float, momentum: float, seed: int) -> None:
+        super().__init__()
+        self.network = network
+        self.lr, self.momentum, self.seed = lr, momentum, seed
+
+    def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
+        if batch_idx == 0:  # each rank draws its own random numbers, and a resumed run draws the same
+            torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
+        inputs, labels = batch
+        loss = cross_entropy(self.network(inputs), labels)
+        self.log("train_loss", loss, prog_bar=True)
+        return loss
+
+    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "val")
+
+    def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "test")
+
+    def _evaluate(self, batch: tuple[Tensor, Tensor], stage: str) -> None:
+        inputs, labels = batch
+        logits = self.network(inputs)
+        accuracy = (logits.argmax(dim=1) == labels).float().mean()
+        metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
+        self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+
+
+class Iris(pl.LightningDataModule):
+    """150 flowers with standardized features: 100 for training, 25 for validation and 25 for testing."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        super().__init__()
+        self.args = args
+
+    def load(self) -> tensor_data.Sets:
+        features, labels = load_iris(return_X_y=True)
+        inputs = torch.tensor(features, dtype=torch.float32)
         order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(self.args.seed))
-        train, validation, test = order.tensor_split((TRAIN, TRAIN + VALIDATION))
-        flowers = Labelled((inputs - inputs[train].mean(0)) / inputs[train].std(0), torch.tensor(data.target))
-        return Sets(*map(flowers.part, (train, validation, test)))
+        train, validation, test = order.tensor_split((100, 125))
+        flowers = tensor_data.Labelled((inputs - inputs[train].mean(0)) / inputs[train].std(0), torch.tensor(labels))
+        return tensor_data.Sets(flowers.part(train), flowers.part(validation), flowers.part(test))
+
+    def setup(self, stage: str) -> None:
+        self.sets = self.load()
+
+    def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
+
+    def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
+        return tensor_data.TensorLoader(self.sets.validation, batch_size=256)
+
+    def test_dataloader(self) -> Any:
+        return tensor_data.TensorLoader(self.sets.test, batch_size=256)
+
+
+def make_strategy(args: argparse.Namespace) -> Strategy | str:
+    """Return the strategy that --strategy selects."""
+    more = command_line.strategy_options(args)  # from the other flags, such as --peers and --min-replicas
+    match args.strategy:
+        case "elastic-gossip":  # every `period` steps, pairs of ranks move toward each other by `alpha`
+            return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
+        case "gossip":  # a rank averages its weights with those of a peer
+            return GossipStrategy(variant=args.variant, period=args.period, **more)
+        case "downpour":  # workers push their updates to a parameter server
+            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "local-sgd":
+            return LocalSGDStrategy(period=args.period, **more)
+        case "diloco":
+            return DiLoCoStrategy(period=args.period, **more)
+        case "all-reduce":
+            return DDPStrategy(**more)
+    return command_line.make_strategy(args)  # local and none, which do not communicate
 
 
 def main() -> None:
-    parser = make_parser(__doc__, epochs=20, batch_size=4, lr=None, momentum=None, log_every=10)
-    args = parse(parser, default_to_strategy)
-    pl.seed_everything(args.seed, verbose=False)
-    network = nn.Sequential(nn.Linear(4, 10), nn.ReLU(), nn.Linear(10, 3))
-    model = Classifier(network, args.lr, args.momentum, args.seed)
-    data = Iris(args)
-    prepare_before_launch(data)
+    parser = command_line.make_parser(__doc__, epochs=20, batch_size=4, lr=None, momentum=None, log_every=10)
+    parser.set_defaults(strategy="elastic-gossip")
+    args = command_line.parse(parser, default_to_strategy)
 
-    logger = RankTensorBoardLogger(args.log_dir, name="iris", version=args.run_id)
+    pl.seed_everything(args.seed, verbose=False)
+    model = Classifier(mlp(), args.lr, args.momentum, args.seed)
+    data = Iris(args)
+    training.prepare_before_launch(data)
+
+    logger = RankTensorBoardLogger(args.log_dir, name="iris", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        strategy=make_strategy(args),
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,
-        **shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
+        **training.shared_options(args),  # GossipMonitor, ModelCheckpoint and the progress bar
     )
-    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
-    evaluate_and_report(args, trainer, model, data)
+    trainer.fit(model, data, ckpt_path=training.checkpoint_to_resume(args, logger))
+    training.evaluate_and_report(args, trainer, model, data)  # tests each replica and their average
 
 
 if __name__ == "__main__":

@@ -8,40 +8,140 @@ workers, and the defaults are plain SGD and 0.1 divided by --n-push, as in the D
 
 from __future__ import annotations
 
+import argparse
+from typing import Any
+
 import lightning.pytorch as pl
 import torch
-from common.classifier import Classifier
-from common.command_line import add_image_options, make_parser, make_strategy, parse, sgd_by_strategy
-from common.image_data import ImageData
-from common.models import mlp
-from common.training import checkpoint_to_resume, evaluate_and_report, prepare_before_launch, shared_options
+from common import command_line, data_shards, image_data, models, tensor_data, training
+from lightning.pytorch.strategies import DDPStrategy, Strategy
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 
-from lightning_gossip import RankTensorBoardLogger
+from lightning_gossip import (
+    DiLoCoStrategy,
+    DownpourStrategy,
+    ElasticGossipStrategy,
+    GossipStrategy,
+    LocalSGDStrategy,
+    RankTensorBoardLogger,
+)
 
-default_to_strategy = sgd_by_strategy(usual=(0.001, 0.99), downpour=(0.1, 0.0))
+default_to_strategy = command_line.sgd_by_strategy(usual=(0.001, 0.99), downpour=(0.1, 0.0))  # lr and momentum
+
+
+def mlp() -> nn.Sequential:
+    """Return the thesis' network, with 2.9 million parameters."""
+    network = nn.Sequential(
+        models.Normalize(mean=(0.1307,), std=(0.3081,)), nn.Flatten(), nn.Dropout(0.2),
+        nn.Linear(784, 1024), nn.ReLU(), nn.Dropout(0.5),
+        nn.Linear(1024, 1024), nn.ReLU(), nn.Dropout(0.5),
+        nn.Linear(1024, 1024), nn.ReLU(), nn.Dropout(0.5),
+        nn.Linear(1024, 10),
+    )  # fmt: skip
+    return models.kaiming(network)
+
+
+class Classifier(pl.LightningModule):
+    """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
+
+    def __init__(self, network: nn.Module, lr: float, momentum: float, seed: int) -> None:
+        super().__init__()
+        self.network = network
+        self.lr, self.momentum, self.seed = lr, momentum, seed
+
+    def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
+        if batch_idx == 0:  # each rank draws its own dropout masks, and a resumed run draws the same
+            torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
+        inputs, labels = batch
+        loss = cross_entropy(self.network(inputs), labels)
+        self.log("train_loss", loss, prog_bar=True)
+        return loss
+
+    def validation_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "val")
+
+    def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        self._evaluate(batch, "test")
+
+    def _evaluate(self, batch: tuple[Tensor, Tensor], stage: str) -> None:
+        inputs, labels = batch
+        logits = self.network(inputs)
+        accuracy = (logits.argmax(dim=1) == labels).float().mean()
+        metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
+        self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+
+
+class MNIST(pl.LightningDataModule):
+    """Digits of 28×28 pixels: 60,000 for training, less --validation held-out ones, and 10,000 for testing."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        super().__init__()
+        self.args, self.source, self.sets = args, image_data.SOURCES["mnist"], None
+
+    def prepare_data(self) -> None:  # torchvision downloads the images, unless --data-dir has them
+        image_data.prepare(self.source, self.args.data_dir)
+
+    def setup(self, stage: str) -> None:
+        if self.sets is None:
+            train, test = image_data.read(self.source, self.args.data_dir)  # uint8 tensors in memory
+            self.sets = image_data.hold_out(train, test, self.args)
+
+    def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
+
+    def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
+        return tensor_data.TensorLoader(self.sets.validation, batch_size=256)
+
+    def test_dataloader(self) -> Any:
+        return tensor_data.TensorLoader(self.sets.test, batch_size=256)
+
+
+def make_strategy(args: argparse.Namespace) -> Strategy | str:
+    """Return the strategy that --strategy selects."""
+    more = command_line.strategy_options(args)  # from the other flags, such as --peers and --min-replicas
+    match args.strategy:
+        case "elastic-gossip":  # every `period` steps, pairs of ranks move toward each other by `alpha`
+            return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
+        case "gossip":  # a rank averages its weights with those of a peer
+            return GossipStrategy(variant=args.variant, period=args.period, **more)
+        case "downpour":  # workers push their updates to a parameter server
+            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "local-sgd":
+            return LocalSGDStrategy(period=args.period, **more)
+        case "diloco":
+            return DiLoCoStrategy(period=args.period, **more)
+        case "all-reduce":
+            return DDPStrategy(**more)
+    return command_line.make_strategy(args)  # local and none, which do not communicate
 
 
 def main() -> None:
-    parser = make_parser(__doc__, epochs=5, batch_size=128, lr=None, momentum=None)
-    add_image_options(parser, validation=8800, models=("mlp",))
-    args = parse(parser, default_to_strategy)
+    parser = command_line.make_parser(__doc__, epochs=5, batch_size=128, lr=None, momentum=None)
+    parser.set_defaults(strategy="elastic-gossip")
+    command_line.add_image_options(parser, validation=8800, models=("mlp",))
+    args = command_line.parse(parser, default_to_strategy)
+
     pl.seed_everything(args.seed, verbose=False)
     model = Classifier(mlp(), args.lr, args.momentum, args.seed)
-    data = ImageData(args, "mnist")
-    prepare_before_launch(data)
+    data = MNIST(args)
+    training.prepare_before_launch(data)
 
-    logger = RankTensorBoardLogger(args.log_dir, name="mnist", version=args.run_id)
+    logger = RankTensorBoardLogger(args.log_dir, name="mnist", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),  # by default ElasticGossipStrategy(alpha=0.5, period=1, evaluate="replica")
+        strategy=make_strategy(args),
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,
-        **shared_options(args, epoch_lines=True),  # GossipMonitor, ModelCheckpoint and the progress bar
+        **training.shared_options(args, epoch_lines=True),  # GossipMonitor, ModelCheckpoint and the progress bar
     )
-    trainer.fit(model, data, ckpt_path=checkpoint_to_resume(args, logger))
-    evaluate_and_report(args, trainer, model, data)
+    trainer.fit(model, data, ckpt_path=training.checkpoint_to_resume(args, logger))
+    training.evaluate_and_report(args, trainer, model, data)  # tests each replica and their average
 
 
 if __name__ == "__main__":

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from cifar10 import alexnet
 from common.image_data import ImageData
-from common.models import alexnet, mlp
 from common.tensor_data import Sets
 from iris import Iris
+from mnist import mlp
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 

@@ -17,12 +17,11 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from common.classifier import Classifier
 from common.image_data import SOURCES, DataNotFoundError, ImageData, prepare
-from common.models import mlp
 from common.tensor_data import EVALUATION_BATCH, TensorLoader
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.callbacks import Callback
+from mnist import Classifier, mlp
 
 from benchmarks import RESULTS
 from benchmarks.network.schemes import ACCURACY, ACCURACY_FILE, GOSSIP, make_strategy

@@ -11,13 +11,12 @@ import lightning.pytorch as pl
 import numpy as np
 import torch
 import torch.distributed as dist
-from common.classifier import Classifier
 from common.data_shards import balanced_loader
 from common.image_data import SOURCES, read
-from common.models import mlp
 from common.tensor_data import Labelled
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 from lightning.pytorch.callbacks import Callback
+from mnist import Classifier, mlp
 from torch import Tensor
 
 from benchmarks.network.whole_setups import SGD, WHOLE, make_whole_strategy

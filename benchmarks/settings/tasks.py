@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import torch
+from cifar10 import alexnet
 from common.data_shards import make_sampler
 from common.image_data import ImageData
 from common.language_model import SIZES, LanguageModel, cosine
-from common.models import alexnet, crop_and_flip
+from common.models import crop_and_flip
 from common.tensor_data import TensorLoader
 from common.text_data import WindowLoader
 from torch import nn

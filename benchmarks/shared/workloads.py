@@ -9,7 +9,7 @@ from itertools import pairwise
 import lightning.pytorch as pl
 import torch
 from common.language_model import Block
-from common.models import mlp
+from mnist import mlp
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.strategies import DDPStrategy, Strategy
 from numpy.typing import NDArray
 
 from common.data_shards import DATA_SHARDS
@@ -47,9 +47,10 @@ def period(text: str) -> int | str:
 
 def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
     """Return a parser with the options shared by all examples; ``defaults`` override their default values."""
-    parser = argparse.ArgumentParser(description=description, formatter_class=_Formatter, allow_abbrev=False)
-    scheme = parser.add_argument_group("strategy")
-    add = scheme.add_argument
+    parser = argparse.ArgumentParser(
+        usage="%(prog)s [options]", description=description, formatter_class=_Formatter, allow_abbrev=False
+    )
+    add = parser.add_argument  # --help lists these first
     add(
         "--strategy",
         choices=STRATEGIES,
@@ -62,6 +63,23 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         default=4,
         help="ranks per node. If omitted, it follows the launcher, or is lowered to the number of GPUs",
     )
+    add(
+        "--period",
+        type=period,
+        default=1,
+        help="sync interval in steps. With auto, local-sgd and diloco adapt it to the bandwidth and the step times",
+    )
+    add("--epochs", type=int, default=20, help="passes over the training data")
+    add(
+        "--batch-size",
+        type=int,
+        default=128,
+        help="global batch size. The default is rounded to a multiple of the world size",
+    )
+    add("--lr", type=float, default=0.01, help="learning rate; None: a default for the model and the strategy")
+    add("--log-dir", default="logs", help="folder of the TensorBoard event files and checkpoints")
+    scheme = parser.add_argument_group("more options of the strategy")
+    add = scheme.add_argument
     add(
         "--num-nodes",
         type=int,
@@ -81,12 +99,6 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="gossip: whether a rank pulls its peer's parameters or pushes its own",
     )
     add("--probability", type=float, default=1.0, help="probability that a rank or pair takes part in a round")
-    add(
-        "--period",
-        type=period,
-        default=1,
-        help="sync interval in steps. With auto, local-sgd and diloco adapt it to the bandwidth and the step times",
-    )
     add("--peers", choices=tuple(SELECTORS), default="matching", help="gossip topology")
     add(
         "--delay",
@@ -162,15 +174,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="torch.distributed backend. None: the strategy's default, or gloo with --accelerator auto on several"
         " nodes",
     )
-    add = parser.add_argument_group("training").add_argument
-    add("--epochs", type=int, default=20, help="passes over the training data")
-    add(
-        "--batch-size",
-        type=int,
-        default=128,
-        help="global batch size. The default is rounded to a multiple of the world size",
-    )
-    add("--lr", type=float, default=0.01, help="learning rate")
+    add = parser.add_argument_group("more options of training").add_argument
     add("--momentum", type=float, default=0.9, help="Nesterov momentum of SGD, or the first beta of AdamW")
     add("--seed", type=int, default=1234, help="seed for the data, initial weights, dropout and topology")
     add = parser.add_argument_group("data").add_argument
@@ -193,7 +197,6 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     )
     add("--non-iid", type=float, metavar="ALPHA", help="the same as --dirichlet")
     add = parser.add_argument_group("results").add_argument
-    add("--log-dir", default="logs", help="folder of the TensorBoard event files and checkpoints")
     add(
         "--run-id", default=None, help="name of the run's folder, which must be new without --resume; None: version_<n>"
     )
@@ -219,9 +222,11 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     return parser
 
 
-def add_image_options(parser: argparse.ArgumentParser, validation: int, models: tuple[str, ...]) -> None:
-    """Add the options of examples on images; the first of ``models`` is the default."""
-    add = parser.add_argument_group("images").add_argument
+def add_image_options(
+    parser: argparse.ArgumentParser, validation: int, models: tuple[str, ...]
+) -> argparse._ArgumentGroup:
+    """Add the options of examples on images, and return their group; the first of ``models`` is the default."""
+    add = parser.add_argument
     add("--model", choices=models, default=models[0], help="network architecture")
     add(
         "--data-dir",
@@ -230,6 +235,8 @@ def add_image_options(parser: argparse.ArgumentParser, validation: int, models: 
         help="folder with torchvision's files, or with images DIR/train/<class>/* and DIR/test/<class>/*; by default"
         " torchvision downloads the data to ~/.cache/lightning-gossip",
     )
+    group = parser.add_argument_group("images")
+    add = group.add_argument
     add(
         "--validation",
         type=int,
@@ -243,6 +250,7 @@ def add_image_options(parser: argparse.ArgumentParser, validation: int, models: 
         help="test: hold nothing out, and validate on the test set, like the DistBelief project. The plateau schedule"
         " then depends on the test set, so the reported test accuracy is too optimistic",
     )
+    return group
 
 
 class _Formatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
@@ -341,40 +349,54 @@ def check(args: argparse.Namespace) -> None:
         raise ValueError(f"--period auto needs --strategy local-sgd or diloco, got {args.strategy}")
     if args.resume and not args.run_id:
         raise ValueError("--resume needs --run-id, the name of the run to continue")
-
-
-def make_strategy(args: argparse.Namespace) -> Any:
-    """Return the value for ``Trainer(strategy=…)``; each replica is evaluated unchanged, on the whole data.
-
-    Raises:
-        ValueError: for an argument that the strategy does not allow.
-    """
     if args.orthogonalize and args.strategy in ("local", "all-reduce", "none", "downpour"):
         raise ValueError(f"--orthogonalize needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
     if not args.overlap and args.strategy in ("local", "all-reduce", "none", "downpour"):
         raise ValueError(f"--no-overlap needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
-    timeout = timedelta(seconds=args.timeout)
-    if args.strategy == "local":
-        return "auto"
-    if args.strategy == "all-reduce":
-        return DDPStrategy(timeout=timeout, process_group_backend=args.process_group_backend)
-    common: dict[str, Any] = {"evaluate": "replica", "timeout": timeout}
-    common |= {"process_group_backend": args.process_group_backend, "load_balancing": args.data_shares == "dealt"}
+
+
+def make_strategy(args: argparse.Namespace) -> Strategy | str:
+    """Return the value for ``Trainer(strategy=…)``, for the scripts that do not write it out as ``iris.py`` does.
+
+    Raises:
+        ValueError: for an argument that the strategy does not allow.
+    """
+    more = strategy_options(args)
+    match args.strategy:
+        case "elastic-gossip":
+            return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
+        case "gossip":
+            return GossipStrategy(variant=args.variant, period=args.period, **more)
+        case "downpour":
+            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "local-sgd":
+            return LocalSGDStrategy(period=args.period, **more)
+        case "diloco":
+            return DiLoCoStrategy(period=args.period, **more)
+        case "all-reduce":
+            return DDPStrategy(**more)
+        case "none":
+            return ElasticGossipStrategy(peers=Nobody(), **more)
+    return "auto"
+
+
+def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the selected strategy's arguments, except the main ones that :func:`make_strategy` passes by name."""
+    options = {"timeout": timedelta(seconds=args.timeout), "process_group_backend": args.process_group_backend}
+    if args.strategy in NO_REPLICAS:
+        return options
+    # Each replica is evaluated unchanged, so that TensorBoard shows how the ranks differ.
+    options |= {"evaluate": "replica", "load_balancing": args.data_shares == "dealt"}
     if args.strategy == "none":
-        return ElasticGossipStrategy(peers=Nobody(), **common)
-    common |= {"min_replicas": args.min_replicas, "restarts": args.restarts}
+        return options
+    options |= {"min_replicas": args.min_replicas, "restarts": args.restarts}
     if args.strategy == "downpour":
-        return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, shards=args.shards, **common)
-    common |= {"period": args.period, "delay": args.delay, "overlap": args.overlap, "orthogonalize": args.orthogonalize}
-    common |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
-    given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
-    outer = {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}
-    if args.strategy == "local-sgd":
-        return LocalSGDStrategy(fragments=args.fragments, **common)
-    if args.strategy == "diloco":
-        return DiLoCoStrategy(fragments=args.fragments, **common, **outer)
-    common |= {"probability": args.probability, "peers": args.peers, "seed": args.seed}
-    common |= {"asynchronous": args.asynchronous}
-    if args.strategy == "gossip":
-        return GossipStrategy(variant=args.variant, **common)
-    return ElasticGossipStrategy(alpha=args.alpha, **common, **outer)
+        return options | {"shards": args.shards}
+    options |= {"delay": args.delay, "overlap": args.overlap, "orthogonalize": args.orthogonalize}
+    options |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
+    if args.strategy in ("elastic-gossip", "diloco"):
+        given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
+        options |= {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}
+    if args.strategy in ROUNDS:
+        return options | {"fragments": args.fragments}
+    return options | {name: getattr(args, name) for name in ("probability", "peers", "seed", "asynchronous")}

@@ -77,8 +77,7 @@ class ImageData(TensorData):
     """A dataset of images, uint8, of shape ``(samples, channels, height, width)``.
 
     Args:
-        args: as for :class:`TensorData`, and ``data_dir``, ``validation`` (images of the training set that are held
-            out, drawn at random) and ``validate_on``: ``"test"`` holds nothing out and validates on the test set.
+        args: as for :class:`TensorData` and :func:`hold_out`, and ``data_dir``.
         source: a key of ``SOURCES``.
     """
 
@@ -91,17 +90,25 @@ class ImageData(TensorData):
         prepare(self.source, self.args.data_dir)
 
     def load(self) -> Sets:
-        train, test = read(self.source, self.args.data_dir)
-        if self.args.validate_on == "test":
-            return Sets(train, test, test)
-        held_out = self.args.validation
-        if not 0 < held_out < len(train.labels):
-            raise ValueError(
-                f"--validation must be from 1 to {len(train.labels) - 1}: there are {len(train.labels)} training"
-                f" images; got {held_out}"
-            )
-        order = torch.randperm(len(train.labels), generator=torch.Generator().manual_seed(self.args.seed))
-        return Sets(train.part(order[held_out:]), train.part(order[:held_out]), test)
+        return hold_out(*read(self.source, self.args.data_dir), self.args)
+
+
+def hold_out(train: Labelled, test: Labelled, args: argparse.Namespace) -> Sets:
+    """Move ``args.validation`` random training images into a validation set, unless ``args.validate_on`` is "test".
+
+    Raises:
+        ValueError: if the training set or the validation set would be empty.
+    """
+    if args.validate_on == "test":
+        return Sets(train, test, test)
+    held_out = args.validation
+    if not 0 < held_out < len(train.labels):
+        raise ValueError(
+            f"--validation must be from 1 to {len(train.labels) - 1}: there are {len(train.labels)} training"
+            f" images; got {held_out}"
+        )
+    order = torch.randperm(len(train.labels), generator=torch.Generator().manual_seed(args.seed))
+    return Sets(train.part(order[held_out:]), train.part(order[:held_out]), test)
 
 
 def prepare(source: Source, data_dir: Path | None) -> None:

@@ -1,9 +1,8 @@
-"""The networks of the examples, from raw pixels (uint8) to logits, and augmentation of complete batches."""
+"""Parts of the networks on raw pixels (uint8), the ResNet, and augmentation of complete batches."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
@@ -24,39 +23,12 @@ class Normalize(nn.Module):
         return torch.addcmul(shift, pixels.float(), scale)
 
 
-def mlp() -> nn.Sequential:
-    """Return 784-1024-1024-1024-10 with dropout of 0.2 and 0.5 and Kaiming-normal weights (arXiv:1812.02407, MNIST)."""
-    sizes = (784, 1024, 1024, 1024)
-    layers: list[nn.Module] = [Normalize((0.1307,), (0.3081,)), nn.Flatten(), nn.Dropout(0.2)]
-    for inputs, outputs in pairwise(sizes):
-        layers += [nn.Linear(inputs, outputs), nn.ReLU(), nn.Dropout(0.5)]
-    return kaiming(nn.Sequential(*layers, nn.Linear(sizes[-1], 10)))
-
-
 def kaiming(network: nn.Sequential) -> nn.Sequential:
     """Draw weights whose variance keeps that of the activations under ReLU (He et al. 2015, arXiv:1502.01852)."""
     for layer in network:
         if isinstance(layer, (nn.Linear, nn.Conv2d)):
             nn.init.kaiming_normal_(layer.weight)
     return network
-
-
-def alexnet() -> nn.Sequential:
-    """Return AlexNet for 32×32 images: 2.5 million parameters.
-
-    Layers as in the DistBelief project, weights Kaiming-normal: from torch's default ones, which the project took,
-    plain SGD stays near chance for the first epoch.
-    """
-    network = nn.Sequential(
-        Normalize((0.5,) * 3, (0.5,) * 3),
-        nn.Conv2d(3, 64, 11, stride=4, padding=5), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Conv2d(64, 192, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Conv2d(192, 384, 3, padding=1), nn.ReLU(),
-        nn.Conv2d(384, 256, 3, padding=1), nn.ReLU(),
-        nn.Conv2d(256, 256, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
-        nn.Flatten(), nn.Linear(256, 10),
-    )  # fmt: skip
-    return kaiming(network)
 
 
 class PreActivationBlock(nn.Module):

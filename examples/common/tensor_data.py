@@ -73,11 +73,26 @@ class TensorLoader:
             yield self.data.part(indices)
 
 
+def shard_loader(train: Labelled, args: argparse.Namespace, trainer: pl.Trainer | None) -> Any:
+    """Return a loader of this rank's training batches.
+
+    Args:
+        train: the complete training set.
+        args: the options ``batch_size`` (over all ranks), ``data_shares``, ``non_iid`` and ``seed``.
+        trainer: knows this rank, and which others are alive; None for a single process.
+    """
+    share, shares, workers = place_of(trainer)
+    if args.data_shares == "dealt":
+        return balanced_loader(len(train.labels), args.batch_size // workers, train.part)
+    sampler = make_sampler(args.data_shares, train.labels, share, shares, args.seed, args.non_iid)
+    return TensorLoader(train, args.batch_size // workers, sampler)
+
+
 class TensorData(pl.LightningDataModule):
     """Gives each rank its shard of the training set, and the complete sets for validation and test.
 
     Args:
-        args: the options ``batch_size`` (over all ranks), ``data_shares``, ``non_iid`` and ``seed``.
+        args: as for :func:`shard_loader`.
     """
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -99,12 +114,7 @@ class TensorData(pl.LightningDataModule):
         return self.sets
 
     def train_dataloader(self) -> Any:
-        args, train = self.args, self._loaded().train
-        share, shares, workers = place_of(self.trainer)
-        if args.data_shares == "dealt":
-            return balanced_loader(len(train.labels), args.batch_size // workers, train.part)
-        sampler = make_sampler(args.data_shares, train.labels, share, shares, args.seed, args.non_iid)
-        return TensorLoader(train, args.batch_size // workers, sampler)
+        return shard_loader(self._loaded().train, self.args, self.trainer)
 
     def val_dataloader(self) -> Any:
         return TensorLoader(self._loaded().validation, EVALUATION_BATCH)

@@ -116,7 +116,7 @@ def evaluate_and_report(
     Return the run's folder on rank 0, and None on the others. ``model`` is then the consensus model.
 
     Args:
-        args: the result of :func:`command_line.parse`.
+        args: the result of :func:`common.command_line.parse`.
         trainer: the Trainer that has fitted ``model``, built with :func:`shared_options`.
         model: a module that logs ``metric`` in its test step.
         data: a data module that gives each rank the complete test set.

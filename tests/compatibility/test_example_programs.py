@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -44,8 +45,9 @@ def test_a_command_line_selects_the_same_strategy(line: str) -> None:
     name, *options = command.split()
     parsed = parser_of(program(name)).parse_args(options)
     if strategy:
-        from common.command_line import make_strategy
+        from common import command_line
 
+        make_strategy = getattr(import_module(name), "make_strategy", command_line.make_strategy)
         assert type(make_strategy(parsed)).__name__ == strategy.strip()
 
 

@@ -74,6 +74,54 @@ def test_invalid_options_end_with_status_2(
     assert message in capsys.readouterr().err
 
 
+SHARED = {"timeout": 7.0, "process_group_backend": "gloo", "dealt": True, "evaluate": "replica"}
+TOLERANT = SHARED | {"min_replicas": 2, "restarts": 3}
+EXCHANGE = TOLERANT | {"period": 8, "delay": 2, "wire_dtype": "int8", "orthogonalize": 1.5}
+GOSSIP = EXCHANGE | {"probability": 0.75, "peers": "ring", "seed": 5}
+OUTER = {"outer_lr": 0.5, "outer_momentum": 0.25, "outer_warmup": 9}
+
+
+@pytest.mark.parametrize("script", [iris, mnist, cifar10, command_line])
+@pytest.mark.parametrize(
+    ("strategy", "kind", "arguments"),
+    [
+        ("elastic-gossip", "ElasticGossipStrategy", GOSSIP | OUTER | {"alpha": 0.125}),
+        ("gossip", "GossipStrategy", GOSSIP | {"variant": "push"}),
+        ("downpour", "DownpourStrategy", TOLERANT | {"n_push": 3, "n_pull": 4, "shards": 2}),
+        ("local-sgd", "LocalSGDStrategy", EXCHANGE | {"fragments": 2}),
+        ("diloco", "DiLoCoStrategy", EXCHANGE | OUTER | {"fragments": 2}),
+        ("none", "ElasticGossipStrategy", SHARED),
+    ],
+)
+def test_every_script_passes_the_flags_to_its_strategy(monkeypatch, script, strategy, kind, arguments):
+    """Three scripts write the constructors out, so one of them could drop a flag."""
+    flags = {name: value for name, value in arguments.items() if name not in ("dealt", "evaluate")}
+    options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+    made = script.make_strategy(parsed(monkeypatch, "--strategy", strategy, "--data-shares=dealt", *options))
+    assert type(made).__name__ == kind
+    assert {name: made.hyperparameters[name] for name in arguments} == arguments
+
+
+@pytest.mark.parametrize("script", [iris, mnist, cifar10, command_line])
+def test_every_script_has_the_baselines(monkeypatch, script):
+    assert script.make_strategy(parsed(monkeypatch, "--strategy=local")) == "auto"
+    ddp = script.make_strategy(parsed(monkeypatch, "--strategy=all-reduce", "--process-group-backend=gloo"))
+    assert (type(ddp).__name__, ddp.process_group_backend) == ("DDPStrategy", "gloo")
+
+
+@pytest.mark.parametrize("script", [iris, mnist, cifar10])
+def test_help_lists_the_main_flags_first(monkeypatch, capsys, script):
+    monkeypatch.setattr(sys, "argv", ["example.py", "--help"])
+    with pytest.raises(SystemExit):
+        script.main()
+    printed = capsys.readouterr().out
+    assert printed.splitlines()[0] == "usage: example.py [options]"
+    first = set(re.findall(r"^  (--[\w-]+)", printed.partition("more options")[0], re.MULTILINE))
+    assert {"--strategy", "--devices", "--epochs", "--batch-size", "--lr"} <= first
+    assert ("--data-dir" in first) == (script is not iris)
+    assert len(first) <= 10
+
+
 def test_cifar10_takes_its_defaults_from_model_and_strategy(monkeypatch: pytest.MonkeyPatch) -> None:
     def of(*options: str) -> Any:
         return parsed(monkeypatch, *options, fill_in=cifar10.default_to_model)
@@ -117,7 +165,7 @@ def test_defaults_that_cannot_be_computed_end_with_status_2(
 def test_schedules_follow_their_papers() -> None:
     def rates(name: str, lr: float, losses: list[float]) -> list[float]:
         optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=lr)
-        make = cifar10.make_schedule(name)
+        make = cifar10.SCHEDULES[name]
         assert make is not None
         scheduler, found = make(optimizer), []
         for loss in losses:
@@ -136,8 +184,8 @@ def test_schedules_follow_their_papers() -> None:
 @pytest.mark.parametrize(
     ("network", "pixels", "parameters"),
     [
-        (models.mlp, (1, 28, 28), 784 * 1024 + 2 * 1024**2 + 1024 * 10 + 3 * 1024 + 10),
-        (models.alexnet, (3, 32, 32), 2_472_266),
+        (mnist.mlp, (1, 28, 28), 784 * 1024 + 2 * 1024**2 + 1024 * 10 + 3 * 1024 + 10),
+        (cifar10.alexnet, (3, 32, 32), 2_472_266),
         (models.preact_resnet18, (3, 32, 32), 11_172_170),
     ],
 )
@@ -264,7 +312,7 @@ def test_results_of_all_ranks_are_summarized(tmp_path: Path) -> None:
     assert "replica of rank 1" in "\n".join(printed)
     summary = json.loads((tmp_path / "run.json").read_text())
     assert (summary["updates"], summary["world_size"], summary["seed"]) == (2 * 5, 2, 1234)
-    parameters = 4 * sum(p.numel() for p in models.mlp().parameters())
+    parameters = 4 * sum(p.numel() for p in mnist.mlp().parameters())
     assert summary["bytes_sent_per_rank"] == pytest.approx(5 * parameters, rel=1e-3)  # every other step; padded
     assert len(summary["test_accuracy"]) == 2
     for rank, accuracy in enumerate(summary["test_accuracy"]):

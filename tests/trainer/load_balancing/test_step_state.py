@@ -495,8 +495,9 @@ def test_the_examples_and_benchmarks_keep_load_balancing(monkeypatch):
 def test_the_pretrained_and_image_models_of_the_examples_keep_load_balancing(monkeypatch):
     transformers = pytest.importorskip("transformers")
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "examples")
-    from common.models import crop_and_flip, mlp, preact_resnet18
+    from common.models import crop_and_flip, preact_resnet18
     from common.pretrained import FineTuned
+    from mnist import mlp
 
     config = transformers.GPT2Config(n_layer=1, n_embd=4, n_head=1)
     assert doubt_of(FineTuned(transformers.GPT2LMHeadModel(config), 0.1, 0.9)) == ""
