@@ -1,11 +1,11 @@
 """Train AlexNet on CIFAR-10 with gossip or a parameter server.
 
 python examples/cifar10.py --devices 4
-python examples/cifar10.py --devices 3 --strategy downpour --data-shares whole --batch-size 192 --n-push 3 --n-pull 3
+python examples/cifar10.py --devices 4 --strategy downpour --reduction mean
 
 AlexNet trains for 20 epochs with plain SGD, as in the DistBelief project. The learning rate starts at 0.1, and the
 plateau schedule divides it by 10, down to 0.001, when a replica's validation loss has not fallen for two epochs.
-Under downpour it is divided by --n-push.
+Without --reduction mean, Downpour's server sums the workers' updates, and the rate is divided by --n-push.
 
 --model preact_resnet18 trains as in arXiv:1812.02407: 50 epochs with Nesterov momentum 0.9, and random crops and flips
 (the thesis also augments the validation images). The milestones schedule halves its 0.01 at epochs 15, 30 and 40.
@@ -128,8 +128,8 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
             return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
         case "gossip":  # a rank averages its weights with those of a peer
             return GossipStrategy(variant=args.variant, period=args.period, **more)
-        case "downpour":  # workers push their updates to a parameter server
-            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "downpour":  # workers push updates to a parameter server; reduction="mean" keeps DDP's learning rate
+            return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
         case "diloco":
@@ -141,7 +141,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def default_to_model(args: argparse.Namespace) -> None:
     """Fill in the options that were left out."""
-    lr = command_line.downpour_lr(0.1, args.n_push) if args.strategy == "downpour" else 0.1
+    lr = command_line.downpour_lr(0.1, args.n_push) if command_line.sums_updates(args) else 0.1
     defaults = {
         "alexnet": {"lr": lr, "momentum": 0.0, "epochs": 20, "schedule": "plateau", "augment": False},
         "preact_resnet18": {"lr": 0.01, "momentum": 0.9, "epochs": 50, "schedule": "milestones", "augment": True},
@@ -151,7 +151,7 @@ def default_to_model(args: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = command_line.make_parser(__doc__, batch_size=128, lr=None, momentum=None, epochs=None)
-    parser.set_defaults(strategy="elastic-gossip")
+    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
     add = command_line.add_image_options(parser, validation=5200, models=("alexnet", "preact_resnet18")).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")

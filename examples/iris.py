@@ -1,9 +1,10 @@
 """Train a small network on Iris with replicas that gossip (the smallest experiment of arXiv:1812.02407).
 
 python examples/iris.py --devices 4 --strategy elastic-gossip
+python examples/iris.py --devices 4 --strategy downpour --reduction mean
 
-The defaults are Nesterov momentum 0.99 and learning rate 0.01. Under downpour the server adds up the updates of all
-workers, and the defaults are 0.9 and 0.03 divided by --n-push, chosen on the validation set.
+The defaults are Nesterov momentum 0.99 and learning rate 0.01. Without --reduction mean, Downpour's server sums the
+workers' updates, and the defaults are 0.9 and 0.03 divided by --n-push, chosen on the validation set.
 """
 
 from __future__ import annotations
@@ -105,8 +106,8 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
             return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
         case "gossip":  # a rank averages its weights with those of a peer
             return GossipStrategy(variant=args.variant, period=args.period, **more)
-        case "downpour":  # workers push their updates to a parameter server
-            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+        case "downpour":  # workers push updates to a parameter server; reduction="mean" keeps DDP's learning rate
+            return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
         case "diloco":
@@ -118,7 +119,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=20, batch_size=4, lr=None, momentum=None, log_every=10)
-    parser.set_defaults(strategy="elastic-gossip")
+    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
     args = command_line.parse(parser, default_to_strategy)
 
     pl.seed_everything(args.seed, verbose=False)

@@ -30,8 +30,7 @@ class Classifier(L.LightningModule):
         self.log("val_accuracy", (self.network(x).argmax(1) == y).float().mean(), sync_dist=True)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        # The server sums the updates of all workers, so more workers need a lower learning rate.
-        return torch.optim.SGD(self.parameters(), lr=0.2 / self.trainer.world_size)
+        return torch.optim.SGD(self.parameters(), lr=0.2)
 
 
 def make_dataset(samples: int) -> TensorDataset:
@@ -49,7 +48,8 @@ if __name__ == "__main__":
     val_loader = DataLoader(make_dataset(512), batch_size=128)
     trainer = L.Trainer(
         # The strategy starts the server. Every 4 steps, a worker pushes its update and pulls the parameters.
-        strategy=DownpourStrategy(n_push=4, n_pull=4),
+        # With "mean", the server averages the workers' updates, so the learning rate is the same as with DDP.
+        strategy=DownpourStrategy(reduction="mean", n_push=4, n_pull=4),
         accelerator="cuda" if torch.cuda.device_count() >= args.devices else "cpu",
         devices=args.devices,
         max_epochs=3,

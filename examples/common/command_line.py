@@ -58,6 +58,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="local trains in a single process, all-reduce is DDP, and none trains replicas that never communicate",
     )
     add(
+        "--reduction",
+        choices=("mean", "sum"),
+        help="downpour: how the server combines the workers' updates. mean works with the learning rate of DDP. sum is"
+        " the paper's rule, and needs a lower one. None: sum, with a warning",
+    )
+    add(
         "--devices",
         type=int,
         default=4,
@@ -145,7 +151,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         const=True,
         default=False,
         metavar="GAIN",
-        help="synchronous gossip, local-sgd, diloco: orthogonalize each replica's updates, for training from scratch",
+        help="synchronous gossip, local-sgd, diloco, downpour with --reduction mean: orthogonalize each replica's"
+        " updates, for training from scratch",
     )
     add("--n-push", type=int, default=5, help="downpour: steps between pushes to the parameter server")
     add("--n-pull", type=int, default=5, help="downpour: steps between pulls from the parameter server")
@@ -285,8 +292,13 @@ def parse(
     return args
 
 
+def sums_updates(args: argparse.Namespace) -> bool:
+    """Whether a parameter server sums the workers' updates, so that the learning rate of DDP is too high."""
+    return args.strategy == "downpour" and args.reduction != "mean"
+
+
 def downpour_lr(lr: float, n_push: int) -> float:
-    """Return a worker's learning rate under downpour: that of a single process, divided by the steps of a push.
+    """Return a worker's learning rate for Downpour's sum: that of a single process, divided by the steps of a push.
 
     Raises:
         ValueError: for ``n_push`` below 1.
@@ -300,12 +312,12 @@ def sgd_by_strategy(usual: tuple[float, float], downpour: tuple[float, float]) -
     """Return a function that sets ``--lr`` and ``--momentum`` if they are missing; it raises as :func:`downpour_lr`.
 
     Args:
-        usual: both values, under any other strategy.
-        downpour: both values, for a single process; see :func:`downpour_lr`.
+        usual: both values, unless a parameter server sums the updates.
+        downpour: both values if it does, for a single process; see :func:`downpour_lr`.
     """
 
     def fill_in(args: argparse.Namespace) -> None:
-        lr, momentum = (downpour_lr(downpour[0], args.n_push), downpour[1]) if args.strategy == "downpour" else usual
+        lr, momentum = (downpour_lr(downpour[0], args.n_push), downpour[1]) if sums_updates(args) else usual
         args.lr = lr if args.lr is None else args.lr
         args.momentum = momentum if args.momentum is None else args.momentum
 
@@ -349,8 +361,11 @@ def check(args: argparse.Namespace) -> None:
         raise ValueError(f"--period auto needs --strategy local-sgd or diloco, got {args.strategy}")
     if args.resume and not args.run_id:
         raise ValueError("--resume needs --run-id, the name of the run to continue")
-    if args.orthogonalize and args.strategy in ("local", "all-reduce", "none", "downpour"):
-        raise ValueError(f"--orthogonalize needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
+    if args.orthogonalize and (args.strategy in ("local", "all-reduce", "none") or sums_updates(args)):
+        raise ValueError(
+            "--orthogonalize needs synchronous gossip, local-sgd, diloco, or downpour with --reduction mean;"
+            f" got {args.strategy}"
+        )
     if not args.overlap and args.strategy in ("local", "all-reduce", "none", "downpour"):
         raise ValueError(f"--no-overlap needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
 
@@ -368,7 +383,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
         case "gossip":
             return GossipStrategy(variant=args.variant, period=args.period, **more)
         case "downpour":
-            return DownpourStrategy(n_push=args.n_push, n_pull=args.n_pull, **more)
+            return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
         case "diloco":
@@ -389,10 +404,10 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     options |= {"evaluate": "replica", "load_balancing": args.data_shares == "dealt"}
     if args.strategy == "none":
         return options
-    options |= {"min_replicas": args.min_replicas, "restarts": args.restarts}
+    options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}
     if args.strategy == "downpour":
         return options | {"shards": args.shards}
-    options |= {"delay": args.delay, "overlap": args.overlap, "orthogonalize": args.orthogonalize}
+    options |= {"delay": args.delay, "overlap": args.overlap}
     options |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     if args.strategy in ("elastic-gossip", "diloco"):
         given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}

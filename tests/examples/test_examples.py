@@ -59,6 +59,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch, *options: str, fill_in: Callable[...
         ("--alpha 2", "`alpha` must be a number in (0, 1], got 2.0"),
         ("--strategy downpour --n-push 0", "`n_push` must be an integer of at least 1, got 0"),
         ("--strategy downpour --asynchronous", "--asynchronous needs --strategy gossip or elastic-gossip"),
+        ("--strategy downpour --orthogonalize", "or downpour with --reduction mean"),
         ("--asynchronous --period 4 --delay 2", "`delay` must be 0 with `asynchronous=True`, got 2"),
         ("--strategy ring", "invalid choice: 'ring'"),
         ("--data-shares even", "invalid choice: 'even'"),
@@ -88,6 +89,7 @@ OUTER = {"outer_lr": 0.5, "outer_momentum": 0.25, "outer_warmup": 9}
         ("elastic-gossip", "ElasticGossipStrategy", GOSSIP | OUTER | {"alpha": 0.125}),
         ("gossip", "GossipStrategy", GOSSIP | {"variant": "push"}),
         ("downpour", "DownpourStrategy", TOLERANT | {"n_push": 3, "n_pull": 4, "shards": 2}),
+        ("downpour", "DownpourStrategy", {"reduction": "mean", "orthogonalize": 1.5}),
         ("local-sgd", "LocalSGDStrategy", EXCHANGE | {"fragments": 2}),
         ("diloco", "DiLoCoStrategy", EXCHANGE | OUTER | {"fragments": 2}),
         ("none", "ElasticGossipStrategy", SHARED),
@@ -130,6 +132,8 @@ def test_cifar10_takes_its_defaults_from_model_and_strategy(monkeypatch: pytest.
     assert (alexnet.lr, alexnet.momentum, alexnet.schedule, alexnet.augment) == (0.1, 0.0, "plateau", False)
     assert (resnet.lr, resnet.momentum, resnet.schedule, resnet.augment) == (0.01, 0.9, "milestones", True)
     assert of("--strategy", "downpour", "--n-push", "4").lr == 0.025
+    assert of("--strategy", "downpour", "--n-push", "4", "--reduction", "sum").lr == 0.025
+    assert of("--strategy", "downpour", "--reduction", "mean").lr == 0.1
     assert of("--strategy", "downpour", "--lr", "0.3").lr == 0.3
 
 
@@ -147,8 +151,8 @@ def test_mnist_and_iris_take_their_defaults_from_the_strategy(
         args = parsed(monkeypatch, "--epochs", "1", *options, fill_in=fill_in)
         return args.lr, args.momentum
 
-    assert of() == of("--strategy", "all-reduce") == usual
-    assert of("--strategy", "downpour") == downpour
+    assert of() == of("--strategy", "all-reduce") == of("--strategy", "downpour", "--reduction", "mean") == usual
+    assert of("--strategy", "downpour") == of("--strategy", "downpour", "--reduction", "sum") == downpour
     assert of("--strategy", "downpour", "--lr", "0.3", "--momentum", "0.5") == (0.3, 0.5)
 
 
