@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 
-import image_data
 import torch
-from models import alexnet
-from tensor_data import Labelled
+from cifar10 import alexnet
+from common import image_data
+from common.tensor_data import Labelled
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, scaled_dot_product_attention
 from torch.optim import SGD, Adam, AdamW, Optimizer
