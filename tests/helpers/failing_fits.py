@@ -68,7 +68,7 @@ def fitting(*callbacks, scheme="elastic", options=(), saving=(), workers=0, modu
         data = DataLoader(regression(4 * STEPS * int(os.environ["WORLD_SIZE"])), 4, num_workers=workers)
         trainer.fit(model := module(), data, DataLoader(regression(24), 4), ckpt_path=path)
         ended = {"first": model.first, "state": model.state_dict(), "members": trainer.strategy.members}
-        return ended | {"loss": float(trainer.callback_metrics["val_loss"])}
+        return ended | {"last": trainer.global_step, "loss": float(trainer.callback_metrics.get("val_loss", "nan"))}
 
     return body
 

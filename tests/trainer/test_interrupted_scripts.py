@@ -13,7 +13,7 @@ import torch
 from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, spike
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.waiting import LIMIT, SOON
-from lightning.pytorch.callbacks import EMAWeightAveraging
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging
 
 from lightning_gossip.host.signals import Signals
 
@@ -51,10 +51,15 @@ def test_buffers_with_missing_values_train_and_are_saved(tmp_path):
         assert rank["state"]["running_mean"].isnan().tolist() == [False, True]
 
 
+def die(trainer):
+    trainer.strategy.running.membership.report_lost(trainer.global_rank, "killed")  # as a launcher would
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 @pytest.mark.cases("2-1.0-elastic")
 @pytest.mark.parametrize("scheme", ["elastic", "diloco, delay", "local sgd, auto", "downpour"])
 @pytest.mark.parametrize(("epochs", "interval"), [(1, 1.0), (2, 1.0), (1.5, 0.5), (2, 0.5)])
-def test_a_resumed_run_makes_up_for_the_interrupted_validation(tmp_path, scheme, epochs, interval):
+def test_a_resumed_run_makes_up_only_for_its_last_validation(tmp_path, scheme, epochs, interval):
     def run(*faults):
         options = {
             "scheme": scheme,
@@ -63,18 +68,73 @@ def test_a_resumed_run_makes_up_for_the_interrupted_validation(tmp_path, scheme,
         }
         return run_nodes(tmp_path, "ab", fitting(EMAWeightAveraging(decay=0.5), *faults, **options))
 
-    def die(trainer):
-        trainer.strategy.running.membership.report_lost(1, "killed")  # as a launcher would
-        os.kill(os.getpid(), signal.SIGKILL)
-
     assert run(at(int(epochs * STEPS), die, "on_validation_batch_start", ranks=(1,))) == [None, None]
     first, _ = run()
     every, saved = int(interval * STEPS), tmp_path / "a" / "saved"
-    names = [f"epoch={(step - 1) // STEPS}-step={step}.ckpt" for step in range(every, 2 * STEPS + 1, every)]
+    steps = [step for step in range(every, 2 * STEPS, every) if step != epochs * STEPS] + [2 * STEPS]
+    names = [f"epoch={(step - 1) // STEPS}-step={step}.ckpt" for step in steps]
     assert {file.name for file in saved.glob("epoch*.ckpt")} == set(names)
     assert first["first"] == epochs * STEPS
     averaged = torch.load(saved / names[-1])["state_dict"]
     torch.testing.assert_close(first["state"]["layer.1.weight"], averaged["layer.1.weight"])
+
+
+class AveragesLosses(Normalized):
+    def on_train_epoch_start(self):
+        self.losses = []
+
+    def training_step(self, batch, batch_idx):
+        self.losses.append((loss := super().training_step(batch, batch_idx)).item())
+        return loss
+
+    def on_validation_epoch_end(self):
+        if not self.trainer.sanity_checking:
+            self.log("epoch_loss", sum(self.losses) / len(self.losses))
+
+
+def test_a_resumed_run_trains_before_it_validates(tmp_path):
+    run_nodes(tmp_path, "ab", fitting(at(STEPS, preempt, "on_validation_batch_start"), module=AveragesLosses))
+    resumed = run_nodes(tmp_path, "ab", fitting(module=AveragesLosses))
+    assert None not in resumed, logs_of(tmp_path, 0)
+    assert [(rank["first"], rank["last"]) for rank in resumed] == [(STEPS, 2 * STEPS)] * 2
+
+
+@pytest.mark.cases("on_validation_epoch_end-raise-1")
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("failure", [spike, die], ids=["raise", "die"])
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_save_checkpoint", "on_train_end"])
+def test_a_make_up_that_has_failed_does_not_block_the_next_resume(tmp_path, hook, failure, rank):
+    run_nodes(tmp_path, "ab", fitting(at(2 * STEPS, preempt, "on_validation_batch_start")))
+    saved = torch.load(emergencies(tmp_path / "a")[0])["state_dict"]
+    failing = fitting(at(2 * STEPS, failure, hook, ranks=(rank,)), num_sanity_val_steps=0)
+    assert run_nodes(tmp_path, "ab", failing) == [None, None]
+    resumed = run_nodes(tmp_path, "ab", failing)
+    assert None not in resumed, logs_of(tmp_path, rank)
+    # before `on_train_end`, the make-up has saved a regular checkpoint, which the next run prefers
+    assert hook == "on_train_end" or "only loads the checkpoint" in logs_of(tmp_path, 0)
+    for each in resumed:
+        assert each["last"] == 2 * STEPS
+        torch.testing.assert_close(each["state"]["layer.1.weight"], saved["layer.1.weight"])
+
+
+class OnPlateau(Normalized):
+    def on_validation_epoch_end(self):
+        self.log("constant", 1.0)
+
+
+@pytest.mark.cases("1.0-2", "1.0-4")
+@pytest.mark.parametrize("validation", [2, 4])
+@pytest.mark.parametrize("interval", [1.0, 0.5, 2])
+def test_early_stopping_ends_a_resumed_run_at_the_same_step(tmp_path, interval, validation):
+    def run(*faults):
+        stopping = EarlyStopping("constant", patience=3, check_on_train_epoch_end=False)
+        body = fitting(stopping, *faults, module=OnPlateau, max_epochs=9, val_check_interval=interval)
+        return run_nodes(tmp_path, "ab", body)
+
+    every = interval if isinstance(interval, int) else int(interval * STEPS)
+    assert run(at(validation * every, preempt, "on_validation_end")) == [None, None]
+    assert [(rank["first"], rank["last"]) for rank in run()] == [(validation * every, 4 * every)] * 2
+    assert torch.load(tmp_path / "a/saved/last.ckpt")["global_step"] == 4 * every
 
 
 @pytest.mark.cases("limit")

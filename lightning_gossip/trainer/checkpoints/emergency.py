@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -22,15 +24,17 @@ from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.missed_validation import (
     find_missed,
+    is_out_of_patience,
     loaded_loop_state,
     make_up,
-    run_training_hooks,
 )
-from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, pl
+from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, get_filesystem, pl
 from lightning_gossip.trainer.internals.swapped_weights import SwappedWeights
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
-_MISSED = "missed"
+log = logging.getLogger(__name__)
+
+_MISSED, _STOPS = "missed", "stops"
 
 
 class EmergencySaver:
@@ -67,20 +71,50 @@ class EmergencySaver:
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
         if EMERGENCY in entry and strategy.batches is not None:
             strategy.batches.skip_trained_batches(partial(_is_positioned, trainer, strategy.batches))
-            self._make_up = lambda: None
-            if missed := entry.get(_MISSED):
-                self._make_up = partial(make_up, trainer, missed, loaded_loop_state(trainer))
+            trainer.should_stop |= entry.get(_STOPS, False)
+            complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer))
+            self._make_up = partial(self._unless_failed, complete, path)
 
-    def make_up(self) -> None:
-        """Run the validation and save the checkpoint that the resumed run has missed, if any; a collective."""
-        pending, self._make_up = self._make_up, None
-        if pending is not None:
-            pending()
+    def note_training(self) -> None:
+        """Note that Lightning runs its training loop, so that there is nothing to make up for."""
+        self._make_up = None
 
     def end_resumed(self) -> None:
         """Complete a ``fit`` that was interrupted after its last batch, for which Lightning has called no hook."""
         if self._make_up is not None:
-            run_training_hooks(self._strategy.module.trainer)
+            self._make_up()
+
+    def _unless_failed(self, complete: Callable[[], None], path: str) -> None:
+        """Call ``complete``, unless it has failed before for the checkpoint at ``path``; a collective.
+
+        Hooks that need an earlier training hook would fail in every resume. An empty file marks the attempt in advance,
+        because a rank that fails may be unable to write anything.
+        """
+        files, mark = get_filesystem(path), f"{path}.unfinished"
+        if any(self._strategy.gather(bool(files.exists(mark)))):
+            log.warning(
+                "An earlier run has failed to complete the training in %s, so this one only loads the checkpoint,"
+                " without the last validation and `on_train_end`. To try again, delete %s.",
+                path,
+                mark,
+            )
+            return
+        if files.exists(path):  # else this node has received the checkpoint from another one
+            with logging_errors("A failure of this run would recur in the next one"):
+                files.touch(mark)
+        self._files = None  # nothing is trained, and a new emergency checkpoint would lack the mark
+        has_failed = False
+        try:
+            complete()
+            self._strategy.wait("the hooks at the end of a resumed run")
+        except Exception:  # not a signal, after which the next run tries again
+            has_failed = True
+            log.warning("No batch was left to train, so hooks ran without one. Resume again to skip them.")
+            raise
+        finally:
+            if not has_failed:
+                with suppress(OSError):  # all ranks of the node try
+                    files.rm(mark)
 
     def _end_fit(self) -> None:
         self._files = self._swapped = self._make_up = None
@@ -139,6 +173,7 @@ class EmergencySaver:
             position = {} if strategy.batches is None else strategy.batches.local_state()
         if strategy.batches is not None and (parts := strategy.batches.context) is not None:
             position[_MISSED] = find_missed(trainer, parts.intervals.is_validated)
+            position[_STOPS] = parts.intervals.is_validated and is_out_of_patience(trainer)
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)

@@ -1,8 +1,8 @@
-"""Makes up for the validation and its checkpoint that an interruption has cut off.
+"""Makes up for the last validation of a run, and for its checkpoint, if an interruption has cut them off.
 
-The emergency checkpoint continues after them, because Lightning resumes correctly from few other states. Other hooks at
-the end of that epoch do not run, since they may need the outputs of its batches. Written for, and tested with,
-lightning 2.6.6.
+An emergency checkpoint continues after its validation, because Lightning resumes correctly from few other states. While
+batches are left, that validation stays skipped: its hooks may need what training hooks have set, and callbacks may have
+counted it already. Written for, and tested with, lightning 2.6.6.
 """
 
 from __future__ import annotations
@@ -47,13 +47,31 @@ def find_missed(trainer: pl.Trainer, is_validated: bool) -> Missed | None:
     return Missed(validation=bool(validation), epoch_end=bool(epoch_end), metrics=metrics)
 
 
+def is_out_of_patience(trainer: pl.Trainer) -> bool:
+    """Whether the last check of an ``EarlyStopping`` has ended the run, which Lightning does not save.
+
+    ``trainer.should_stop`` cannot tell, because scripts also set it in their SIGTERM handlers.
+    """
+    stoppers = counters.callbacks_of(trainer, pl.callbacks.EarlyStopping)
+    return any(stopper.wait_count >= max(stopper.patience, 1) for stopper in stoppers)
+
+
 def loaded_loop_state(trainer: pl.Trainer) -> dict[str, Any]:
     """Return the position in the checkpoint that is being loaded."""
     return deepcopy(trainer._checkpoint_connector._loaded_checkpoint["loops"]["fit_loop"])
 
 
-def make_up(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) -> None:
-    """Validate and save under the epoch and step of the interruption; called on all ranks before the first batch."""
+def make_up(trainer: pl.Trainer, missed: Missed | None, loop_state: Mapping[str, Any]) -> None:
+    """Start, validate and end a run that has no batch left, which Lightning skips with all its hooks; a collective."""
+    trainer.fit_loop.reset()
+    trainer.fit_loop.on_run_start()
+    if missed is not None:
+        _validate_and_save(trainer, missed, loop_state)
+    trainer.fit_loop.on_run_end()
+
+
+def _validate_and_save(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) -> None:
+    """Use the epoch and step of the interruption. Other hooks at the epoch's end may need the outputs of batches."""
     loop, back = trainer.fit_loop.epoch_loop, int(missed["epoch_end"])
     known = trainer._logger_connector._callback_metrics
     known.update(
@@ -72,10 +90,3 @@ def make_up(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) 
         for saver in counters.callbacks_of(trainer, ModelCheckpoint) if missed["epoch_end"] else ():
             if saver.monitor in (None, "epoch", "step", *trainer.callback_metrics):
                 saver.on_train_epoch_end(trainer, trainer.lightning_module)
-
-
-def run_training_hooks(trainer: pl.Trainer) -> None:
-    """Start and end a run that has no batch left, which Lightning skips with all its hooks."""
-    trainer.fit_loop.reset()
-    trainer.fit_loop.on_run_start()
-    trainer.fit_loop.on_run_end()
