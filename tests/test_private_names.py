@@ -27,6 +27,7 @@ LIGHTNING: dict[str, str] = {
     "fabric.strategies.launchers.multiprocessing": "_check_bad_cuda_fork _check_missing_main_guard",
     "fabric.utilities.data": "_set_sampler_epoch",
     "fabric.utilities.distributed": "_init_dist_connection _sampler _set_num_threads_if_needed",
+    "fabric.utilities.imports": "_IS_INTERACTIVE",
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
     "pytorch.callbacks.model_checkpoint": """

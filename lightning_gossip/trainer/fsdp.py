@@ -63,7 +63,7 @@ def _refusal(strategy: RunStrategy) -> str:
         return "`nonfinite` must be 'error' with a sharded module, got 'heal': each rank sees only its own shards."
     if options.ddp:
         return f"A sharded module is not wrapped in DDP. Remove `{'`, `'.join(options.ddp)}`."
-    if strategy._layer_sync is not None:
+    if strategy.synchronizes_layers:
         return (
             "`sync_batchnorm=True` cannot replace layers that are sharded. Call `convert_sync_batchnorm` with"
             ' `self.device_mesh.get_group("member")` before `fully_shard`.'

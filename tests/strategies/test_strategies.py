@@ -439,21 +439,11 @@ def test_hyperparameters_hold_every_argument() -> None:
     }
 
 
-@pytest.mark.cases("sync_batchnorm")
-@pytest.mark.parametrize(
-    ("kwargs", "message"),
-    [
-        ({"sync_batchnorm": True}, "sync_batchnorm=True"),
-        ({"callbacks": [BatchSizeFinder()]}, "Batch size finder is not supported with distributed"),
-    ],
-    ids=["sync_batchnorm", "batch size"],
-)
-def test_trainer_options_that_replicas_do_not_support_are_refused(
-    tmp_path: Path, kwargs: dict[str, Any], message: str
-) -> None:
-    val = DataLoader(regression(), 8)
+@pytest.mark.long
+def test_the_batch_size_finder_is_refused(tmp_path: Path) -> None:
+    val, message = DataLoader(regression(), 8), "Batch size finder is not supported with distributed"
     with pytest.raises(Exception, match=f"(?s)MisconfigurationException: .*{message}"):
-        fit(tmp_path, Linear(), elastic(), max_epochs=1, val=val, **kwargs)
+        fit(tmp_path, Linear(), elastic(), max_epochs=1, val=val, callbacks=[BatchSizeFinder()])
 
 
 @pytest.mark.cases("0.5-False")

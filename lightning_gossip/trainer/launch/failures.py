@@ -8,11 +8,12 @@ from typing import Any
 
 from lightning_gossip.coordination.stop import DeclaredLost, RunStopped
 from lightning_gossip.exchange.failure import logging_errors
+from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.shutdown import announcing_save
 from lightning_gossip.trainer.checkpoints.directory import without_worse_emergencies
-from lightning_gossip.trainer.internals import interruptions
+from lightning_gossip.trainer.internals import counters, interruptions
 from lightning_gossip.trainer.internals.hooks import is_fitting
-from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException
+from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
 
 
 def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> Any:
@@ -33,6 +34,8 @@ def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> 
     except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded
         raise
     except BaseException as error:
+        if isinstance(error, NotFinite):
+            _advise_on_early_stopping(error, trainer)  # before the other ranks are told the message
         if (run := strategy.current_run) is not None:
             strategy.checkpoints.emergency.before_hooks(error)
             run.closing.enter_context(announcing_save())
@@ -41,6 +44,19 @@ def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> 
         if not has_hooks:
             _end(strategy, error)
         raise
+
+
+def _advise_on_early_stopping(error: NotFinite, trainer: Any) -> None:
+    """Tell a script that expects ``EarlyStopping`` to end a diverged run how to get to its best checkpoint."""
+    if not any(stopper.check_finite for stopper in counters.callbacks_of(trainer, pl.callbacks.EarlyStopping)):
+        return
+    advice = "catch `NotFinite` and `RunStopped` around `trainer.fit`, and call `trainer.test(ckpt_path='best')`"
+    if trainer.strategy.options.start_method != "popen":  # the launching process learns no path from failed ranks
+        advice = f"run a script with `start_method='popen'`, {advice}"
+    error.args = (
+        f"{str(error).removesuffix('.')}. This check comes before that of `EarlyStopping(check_finite=True)`. To"
+        f" continue with the best checkpoint, {advice}.",
+    )
 
 
 def _end(strategy: Any, error: BaseException) -> None:
