@@ -1,13 +1,14 @@
 """Run the drawn scripts under released commits and under the checkout, and report what differs: `make test-compat`.
 
 It fails on every difference that `intended_differences.py` does not list. Results are kept in `build/compat` for as
-long as the package and the scripts stay the same.
+long as the package and the scripts stay the same, so a release is observed only once.
 """
 
 import argparse
 import hashlib
 import io
 import json
+import math
 import os
 import subprocess
 import sys
@@ -52,11 +53,15 @@ def digest(tree):
     return hashlib.sha256(b"".join(file.read_bytes() for file in [*sources, HERE / "observe_scripts.py"])).hexdigest()
 
 
+def result_file(tree, script):
+    return FOLDER / f"{hashlib.sha256(f'{digest(tree)}{script}'.encode()).hexdigest()}.json"
+
+
 def observe(tree, scripts):
-    """Return what each script does with the package in ``tree``."""
-    files = [FOLDER / f"{hashlib.sha256(f'{digest(tree)}{script}'.encode()).hexdigest()}.json" for script in scripts]
-    jobs = [(asdict(script), str(file)) for script, file in zip(scripts, files, strict=True) if not file.exists()]
-    print(f"Running {len(jobs)} of {len(scripts)} scripts with {tree}", flush=True)
+    """Store what each script does with the package in ``tree``, unless that is known."""
+    files = {result_file(tree, script): script for script in scripts}
+    jobs = [(asdict(script), str(file)) for file, script in files.items() if not file.exists()]
+    print(f"Running {len(jobs)} of {len(files)} scripts with {tree}", flush=True)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, (tree, HERE.parent))), "OMP_NUM_THREADS": "1"}
 
     def work(part):
@@ -67,9 +72,9 @@ def observe(tree, scripts):
             )
 
     jobs.sort(key=lambda job: job[0]["kind"])  # so that each worker gets its share of the slow kinds
+    workers = min(WORKERS, math.ceil(len(jobs) / 10))  # each one takes as long to start as a few scripts take
     with ThreadPoolExecutor(WORKERS) as pool:
-        list(pool.map(work, filter(None, (jobs[start::WORKERS] for start in range(WORKERS)))))
-    return [json.loads(file.read_text()) for file in files]
+        list(pool.map(work, (jobs[start::workers] for start in range(workers))))
 
 
 def differences(old, new):
@@ -83,8 +88,9 @@ def compare(old, new, named):
     before, after = ((tree / "CHANGELOG.md").read_text(encoding="utf-8") for tree in (old, new))
     between = [change for change in INTENDED if change.changelog in after and change.changelog not in before]
     between = [change for change in between if f"## [{change.since}]" in before]
-    scripts, same, failed = [for_release(script, old) for script in named.values()], 0, 0
-    for name, script, *observed in zip(named, scripts, observe(old, scripts), observe(new, scripts), strict=True):
+    same = failed = 0
+    for name, script in named.items():
+        observed = [json.loads(result_file(tree, script).read_text()) for tree in (old, new)]
         lines = [line for line in differences(*observed) if not varies_between_runs(script, line)]
         same += not lines
         if unlisted := [line for line in lines if not any(change.explains(script, line) for change in between)]:
@@ -99,9 +105,20 @@ def main():
     parser.add_argument("releases", nargs="+", help="commits")
     parser.add_argument("--new", help="a commit to test in place of the checkout")
     parser.add_argument("--seeds", type=int, default=100, help="number of scripts")
+    parser.add_argument("--only", nargs="+", metavar="SCRIPT", help="seeds, or names in FOUND, in place of all scripts")
     args = parser.parse_args()
-    named = FOUND | {f"seed {seed}": draw(seed) for seed in range(args.seeds)}
-    return sum(compare(tree_of(release), tree_of(args.new), named) for release in args.releases) > 0
+    names = args.only or [*FOUND, *map(str, range(args.seeds))]
+    if unknown := [name for name in names if name not in FOUND and not name.isdecimal()]:
+        parser.error(f"--only takes seeds and the names {list(FOUND)}, got {unknown[0]!r}")
+    drawn = dict((name, FOUND[name]) if name in FOUND else (f"seed {name}", draw(int(name))) for name in names)
+    new, olds = tree_of(args.new), [tree_of(release) for release in args.releases]
+    named = {old: {name: for_release(script, old) for name, script in drawn.items()} for old in olds}
+    observe(new, [script for scripts in named.values() for script in scripts.values()])
+    failed = 0
+    for old, scripts in named.items():
+        observe(old, scripts.values())
+        failed += compare(old, new, scripts)
+    return failed > 0
 
 
 if __name__ == "__main__":

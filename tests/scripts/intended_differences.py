@@ -50,6 +50,8 @@ def varies_between_runs(script, line):
     ends_early = script["epoch_ends"] and script["uneven_shards"] and script["interruption"]
     if ends_early and re.match(r".(validation in epoch 1|warning: Resuming from)", line):
         return True
+    if script.outlasts_timeout and line[1:].startswith("warning"):  # timing decides which exchanges are skipped
+        return True
     return bool(re.match(r".file: [bc]/.*/metadata.json", line))  # all nodes have one host name here
 
 
@@ -59,6 +61,10 @@ def has_uneven_rounds(script):
 
 def swaps_while_others_train(script):
     return has_uneven_rounds(script) and script.is_loop and script["ema"] and not script["waits_for_all"]
+
+
+def is_stopped_at_validation(script):
+    return script["interruption"] in ("in validation", "after validation") and not script.is_loop
 
 
 RESULTS = r".(weights|exchanges)"
@@ -128,4 +134,22 @@ INTENDED = [
     Change("no longer deadlocks", lambda s: s["epoch_ends"] and s["replica_size"], FAILED_BEFORE),
     Change("Quantization noise in a warm-up", lambda s: s["warms_up"], "-warning: Another replica's update"),
     Change("that `WeightAveraging` loads at the end", lambda s: s["orthogonalize"] and s["ema"], "-warning: Parameter"),
+    # after 0.7.0
+    Change(
+        "makes up for an interrupted validation only if no batch is left",
+        is_stopped_at_validation,
+        rf"{RESULTS}|.(last step|validation|file)",
+        since="0.7.0",
+    ),
+    Change(
+        "Hooks that need an earlier training hook no longer crash every resume",
+        lambda s: is_stopped_at_validation(s) and s["hooks_need"],
+        FAILED_BEFORE,
+        since="0.7.0",
+    ),
+    Change(
+        "the next resume only loads the checkpoint",
+        lambda s: s["interruption"] == "in validation" and s["hooks_need"],
+        r"\+warning: An earlier run has failed",
+    ),
 ]

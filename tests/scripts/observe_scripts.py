@@ -14,7 +14,7 @@ from pathlib import Path
 from helpers import quick_imports  # noqa: F401 - before Lightning
 from lightning.fabric.utilities import registry
 from script_options import Script
-from script_runner import run
+from script_runner import resume, run
 
 import lightning_gossip
 
@@ -36,13 +36,15 @@ def observations(script, folder):
         yield f"interrupted: {bool(stopped.of('interrupted'))}"
         yield f"emergency checkpoint: {any('emergency' in file for file in stopped.files)}"
         yield f"emergency checkpoint is last: {any('last-emergency' in file for file in stopped.files)}"
-    outcome = run(folder, script.without("interruption"))
+    outcome = resume(folder, script)
     yield from (f"error: {normalized(text)}" for text in outcome.errors if not text.startswith("RunStopped"))
     yield from (f"warning: {normalized(text)}" for text in outcome.warnings)
     yield from (f"file: {file_name(script, file)}" for file in outcome.files if "emergency" not in file)
     yield from (f"validation in epoch {each['epoch']}" for each in outcome.of("validated", 0))
     yield from (f"learned: {each['accuracy'] > 0.7}" for each in outcome.of("ended"))
+    yield from (f"the others train during a pause: {each['others_continued']}" for each in outcome.of("paused"))
     if script.is_deterministic:
+        yield from (f"last step: {each['step']}" for each in outcome.of("ended", 0))
         yield from (f"first step: {each['step']}" for each in outcome.of("started", 0))
         yield from (f"exchanges: {each['count']}" for each in outcome.of("exchanged", 0))
         for each in outcome.of("ended", 0):

@@ -3,8 +3,10 @@
 import os
 import signal
 import sys
+import time
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +15,7 @@ import torch
 import torch._dynamo  # this and TensorBoard once, and not in every forked rank
 import torch.distributed as dist
 import torch.utils.tensorboard
-from helpers.waiting import LOST_AFTER, TIMEOUT, until
+from helpers.waiting import LOST_AFTER, SOON, TIMEOUT, until
 from lightning.pytorch import callbacks, plugins
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.loggers import CSVLogger
@@ -94,13 +96,45 @@ def arguments(script, **factories):
     }
     given = script.among(ARGUMENTS[script.kind])
     given |= given.pop("ddp", {})
+    if script.outlasts_timeout:
+        given["timeout"] = timedelta(seconds=2)  # not a hang guard
     return {name: factories[name]() if value == OBJECT else value for name, value in given.items()}
 
 
-def interrupt(script, record, rank, epoch, where, step):
-    """Plant the script's interruption; ``where`` is ``"start"``, ``"validation"`` or the index of a finished batch."""
-    how = script["interruption"]
-    if (epoch, where) != {None: None, "exception": (2, "start"), "in validation": (3, "validation")}.get(how, (2, 1)):
+def validations_in(script, epoch):
+    """Return the number of validations in an epoch that does not end early."""
+    every, batches = script["check_val_every_n_epoch"] or 1, script["limit_train_batches"] or BATCHES
+    return 0 if (epoch + 1) % every else {None: 1, 0.5: 2, 4: batches // 4}[script["val_check_interval"]]
+
+
+def pause(script, record, rank, epoch, where):
+    """Let the last rank pause after an early batch."""
+    finished = Path("..", "finished")
+    if script.outlasts_timeout and (rank, epoch, where) == (0, 1, BATCHES - 1):
+        finished.touch()
+    if not script["pauses"] or (rank, epoch, where) != (script.replicas * script.replica_size - 1, 1, 1):
+        return
+    if script.outlasts_timeout:
+        with suppress(AssertionError):
+            until(finished.exists, 2 * SOON, look=0.05)
+        record("paused", rank, others_continued=finished.exists())
+    else:
+        time.sleep(0.5)
+
+
+INTERRUPTED_AT = {
+    "exception": (2, "start"),
+    "sigterm": (2, 1),
+    "own handler": (2, 1),
+    "in validation": (3, "validation"),
+    "after validation": (1, "validated"),
+}
+
+
+def reach(script, record, rank, epoch, where, step):
+    """Plant the script's pause and interruption; ``where`` is a hook, or the index of a finished batch."""
+    pause(script, record, rank, epoch, where)
+    if (epoch, where) != INTERRUPTED_AT.get(how := script["interruption"]):
         return
     record("interrupted", rank, step=step)
     if script.is_synchronous:  # so that no rank hears of the stop a step earlier
@@ -121,12 +155,13 @@ class Classifier(pl.LightningModule):
         super().__init__()
         self.script, self.record = script, record
         self.network, self.mean, self.positives = Network(script), MeanMetric(), MeanMetric()
+        self.losses = []
 
     def note(self, event, **values):
         self.record(event, self.global_rank, step=self.global_step, epoch=self.current_epoch, **values)
 
     def reach(self, where):
-        interrupt(self.script, self.record, self.global_rank, self.current_epoch, where, self.global_step)
+        reach(self.script, self.record, self.global_rank, self.current_epoch, where, self.global_step)
 
     def train_dataloader(self):
         if self.script["uneven_shards"]:
@@ -143,6 +178,7 @@ class Classifier(pl.LightningModule):
 
     def on_train_epoch_start(self):
         self.reach("start")
+        self.losses, self.start_time = [], time.monotonic()
         self.unfreeze()
 
     def unfreeze(self):
@@ -152,6 +188,7 @@ class Classifier(pl.LightningModule):
     def training_step(self, batch, index):
         loss = self.network(*batch)
         self.mean.update(loss.detach())
+        self.losses.append(loss.detach())
         self.log("train_loss", loss, prog_bar=True, sync_dist=bool(self.script["sync_dist"]))
         self.log("train_mean", self.mean, on_step=False, on_epoch=True)
         return loss
@@ -169,6 +206,17 @@ class Classifier(pl.LightningModule):
         self.log("val_positives", self.positives)
         if index == 0 and not self.trainer.sanity_checking:
             self.note("validated", head=self.network.head.weight.tolist())
+
+    def on_validation_epoch_end(self):
+        self.log("constant", 1.0)
+        if self.script["hooks_need"] == "losses" and not self.trainer.sanity_checking:
+            self.log("epoch_loss", sum(self.losses) / len(self.losses))
+        if self.script["hooks_need"] == "start time" and not self.trainer.sanity_checking:
+            self.log("epoch_seconds", time.monotonic() - self.start_time)
+
+    def on_validation_end(self):
+        if not self.trainer.sanity_checking:
+            self.reach("validated")
 
     def test_step(self, batch, index):
         self.log("test_loss", self.network(*batch), sync_dist=True)
@@ -196,16 +244,20 @@ def with_trainer(script, record, shard_address, accelerator=CPUAccelerator):
         server_optimizer=lambda: partial(torch.optim.SGD, lr=0.05),
         shard_addresses=lambda: [shard_address],
     )
+    stopping = callbacks.EarlyStopping("val_loss", patience=99)
+    if script["counts_validations"]:  # the callback ends the run where `max_epochs` ends the others
+        patience = sum(validations_in(script, epoch) for epoch in range(EPOCHS)) - 1
+        stopping = callbacks.EarlyStopping("constant", patience=patience, check_on_train_epoch_end=False)
     trainer = pl.Trainer(
         strategy=CLASSES[script.kind](**given),
         accelerator="auto" if script["accelerator"] else "cpu" if accelerator is CPUAccelerator else accelerator(),
         devices=devices,
         num_nodes=nodes,
-        max_epochs=EPOCHS,
+        max_epochs=2 * EPOCHS if script["counts_validations"] else EPOCHS,
         logger=[CSVLogger(".", "csv"), RankTensorBoardLogger(".", "tensorboard")],
         callbacks=[
             callbacks.ModelCheckpoint("saved", monitor="val_loss", save_top_k=-1, save_last=True),
-            callbacks.EarlyStopping("val_loss", patience=99),
+            stopping,
             callbacks.TQDMProgressBar(),
             GossipMonitor(4),
             *([callbacks.EMAWeightAveraging(decay=0.5)] if script["ema"] else []),
@@ -245,7 +297,7 @@ def with_loop(script, record, device="cpu"):
         record("started", rank, step=replicas.steps)
         average = [parameter.detach().clone() for parameter in network.parameters()]
         for epoch in range(position["epoch"], EPOCHS):
-            interrupt(script, record, rank, epoch, "start", replicas.steps)
+            reach(script, record, rank, epoch, "start", replicas.steps)
             if epoch >= 1:
                 network.requires_grad_()
             for index, batch in list(enumerate(shard(script, rank)))[position["batch"] :]:
@@ -258,7 +310,7 @@ def with_loop(script, record, device="cpu"):
                     position["batch"] += 1
                 for mean, parameter in zip(average, network.parameters(), strict=True):
                     mean.lerp_(parameter.detach(), 0.1)
-                interrupt(script, record, rank, epoch, index, replicas.steps)
+                reach(script, record, rank, epoch, index, replicas.steps)
             if script["waits_for_all"]:
                 replicas.wait_for_all()
             if script["ema"]:
@@ -268,13 +320,14 @@ def with_loop(script, record, device="cpu"):
                 finally:
                     _swap(network, average)
             with replicas.consensus():
-                interrupt(script, record, rank, epoch, "validation", replicas.steps)
+                reach(script, record, rank, epoch, "validation", replicas.steps)
                 record("validated", rank, step=replicas.steps, epoch=epoch, head=network.head.weight.tolist())
             position = {"epoch": epoch + 1, "batch": 0}
             replicas.save("saved", **objects, **position)
+            reach(script, record, rank, epoch, "validated", replicas.steps)
         replicas.adopt_consensus()
         record("exchanged", rank, step=replicas.steps, count=replicas.stats.exchanges)
-    record("ended", rank, **network.summary())
+    record("ended", rank, step=replicas.steps, **network.summary())
 
 
 def _average_gradients(network, group):

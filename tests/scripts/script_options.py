@@ -40,6 +40,7 @@ _DOWNPOUR = {
     "server_optimizer": [OBJECT],
     "max_staleness": [2],
     "warmup_steps": [3],
+    "reduction": ["sum", "mean"],
 }
 _STRATEGY = _SHARED | {
     "evaluate": ["replica"],
@@ -86,9 +87,15 @@ _HABITS = {
     "warms_up": [True],
     "adamw": [True],
     "nan_buffer": ["from the start", "later"],
-    "interruption": ["exception", "sigterm", "own handler", "in validation"],
+    "interruption": ["exception", "sigterm", "own handler", "in validation", "after validation"],
+    "pauses": ["briefly"],
 }
-_TRAINER_HABITS = _HABITS | {"sync_dist": [True], "tests_with_workers": [True]}
+_TRAINER_HABITS = _HABITS | {
+    "sync_dist": [True],
+    "tests_with_workers": [True],
+    "hooks_need": ["losses", "start time"],
+    "counts_validations": [True],
+}
 _LOOP_HABITS = _HABITS | {"waits_for_all": [True]}
 
 _NEEDS = {
@@ -141,7 +148,20 @@ class Script:
 
     @property
     def is_deterministic(self):
-        return self.is_synchronous and not (self["dealt"] or self["epoch_ends"])
+        return self.is_synchronous and not (self["dealt"] or self["epoch_ends"] or self.outlasts_timeout)
+
+    @property
+    def outlasts_timeout(self):
+        return self["pauses"] == "beyond the timeout"
+
+    @property
+    def ends_epochs_early(self):
+        return bool(self["epoch_ends"] and self["uneven_shards"])
+
+    @property
+    def may_resume_within_epoch(self):
+        saves_within = self["val_check_interval"] or self["check_val_every_n_epoch"]
+        return bool(self["interruption"] and (saves_within or self["interruption"] in ("sigterm", "own handler")))
 
     @property
     def conflicts(self):
@@ -155,7 +175,7 @@ class Script:
         }
         names = [name for option in self.among(excluded) for name in excluded[option]]
         names += ["delay", "fragments", "overlap"] * (self["period"] == "auto")
-        names += ["orthogonalize"] * (self.kind == "DownpourStrategy")
+        names += ["orthogonalize"] * (self.kind == "DownpourStrategy" and self["reduction"] != "mean")
         names += ["dealt"] * bool(
             self["dealt"] and (self["uneven_shards"] or self["replica_size"] or self["epoch_ends"])
         )
@@ -169,6 +189,13 @@ class Script:
         if self["unfreezes"] and self.kind == "DownpourStrategy":  # a documented limit, which shows only in training
             return False
         if self["replica_size"] == "node" and self["start_method"]:  # forked ranks are on one node
+            return False
+        # As in DDP, Lightning calls no `on_train_epoch_start` for an epoch that it resumes.
+        if self["hooks_need"] == "start time" and self.may_resume_within_epoch:
+            return False
+        if self["hooks_need"] == "losses" and self["dealt"]:  # a slow rank may get no batch before a validation
+            return False
+        if self["counts_validations"] and self.ends_epochs_early:  # timing decides how many there are
             return False
         return not any(len(self.among(pair)) == 2 for pair in _IMPOSSIBLE)
 
@@ -201,8 +228,20 @@ FOUND = {
     "orthogonalize and EMA": Script("ElasticGossipStrategy", {"orthogonalize": True, "ema": True}),
     "metrics in a replica": Script("GossipStrategy", {"evaluate": "replica", "replica_size": 2, "min_replicas": 1}),
     "forked ranks exit with 0": Script("GossipStrategy", {"start_method": "fork", "interruption": "own handler"}),
+    "hooks need the losses": Script("GossipStrategy", {"hooks_need": "losses", "interruption": "after validation"}),
+    "hooks need the last epoch": Script(
+        "GossipStrategy", {"hooks_need": "start time", "interruption": "in validation"}
+    ),
+    "counted twice": Script("GossipStrategy", {"counts_validations": True, "interruption": "after validation"}),
+    "busy partner": Script(
+        "ElasticGossipStrategy",
+        {"three_replicas": True, "min_replicas": 2, "shared_memory": False, "pauses": "beyond the timeout"},
+    ),
 }
-"""Small scripts that have shown faults. A new option changes what the seeds draw, and one fault can hide another."""
+"""Small scripts that have shown faults. A new option changes what the seeds draw, and one fault can hide another.
+
+Seeds draw no pause beyond the timeout, because most options let the other ranks wait for it by design.
+"""
 
 
 def _candidate(rng, kind, conflicts):

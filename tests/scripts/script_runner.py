@@ -68,6 +68,14 @@ def run(folder, script, accelerator=None):
     return Outcome([json.loads(line) for line in journal.read_text().splitlines()], sorted(files))
 
 
+def resume(folder, script, run=run):
+    """Continue an interrupted script. A run that has no batch left may fail once, in hooks that need one."""
+    outcome = run(folder, script.without("interruption"))
+    if script["hooks_need"] and any("No batch was left to train" in text for text in outcome.warnings):
+        return run(folder, script.without("interruption"))
+    return outcome
+
+
 def _record(journal, event, rank, **values):
     with journal.open("ab", buffering=0) as file:
         file.write(json.dumps({"event": event, "rank": rank, **values}).encode() + b"\n")

@@ -7,9 +7,9 @@ from itertools import combinations, product
 import pytest
 import torch
 from helpers.on_device import Accelerator, needs_mock_gpu, on_device
-from script_bodies import BATCHES, CLASSES, EPOCHS, SPIKE
+from script_bodies import CLASSES, EPOCHS, INTERRUPTED_AT, SPIKE, validations_in
 from script_options import ALIASES, ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
-from script_runner import run
+from script_runner import resume, run
 
 from lightning_gossip.loops.replicas import LoopOptions
 
@@ -76,10 +76,11 @@ def check(folder, script, run):
     check_training(script, whole)
     check_validations(script, whole.of("validated", 0))
     check_exchanges(script, whole)
+    assert [each["others_continued"] for each in whole.of("paused")] == [True] * script.outlasts_timeout
     check_checkpoints(script, whole, folder / "whole" / "a" / "saved")
     if script["interruption"]:
         stopped = run(folder / "parts", script)
-        check_resume(script, whole, stopped, run(folder / "parts", script.without("interruption")))
+        check_resume(script, whole, stopped, resume(folder / "parts", script, run))
 
 
 def check_training(script, outcome, also_expected=()):
@@ -98,18 +99,20 @@ def check_training(script, outcome, also_expected=()):
         expected += ["A step contains a collective", "`Classifier` has `on_train_batch_end`"]
     if script.is_loop and script["ema"] and script["uneven_shards"] and not script["waits_for_all"]:
         expected += ["its weights were changed after its last step", "it waits at a barrier"]
+    if script.kind == "DownpourStrategy" and not (script["reduction"] or script["server_optimizer"]):
+        expected.append("reduction")
+    if script.outlasts_timeout:
+        expected.append("rank 2")
     unexpected = [text for text in outcome.warnings if not any(part in text for part in expected)]
     assert not unexpected, unexpected
 
 
 def check_validations(script, validations):
-    every, batches = script["check_val_every_n_epoch"] or 1, script["limit_train_batches"] or BATCHES
-    in_epoch = {None: 1, 0.5: 2, 4: batches // 4}[script["val_check_interval"]]
-    is_cut = script["epoch_ends"] and script["uneven_shards"]
+    assert validations[-1]["epoch"] == EPOCHS - 1
     for epoch in range(EPOCHS):
-        found = sum(each["epoch"] == epoch for each in validations)
-        allowed = [0] if (epoch + 1) % every else range(1 if is_cut else in_epoch, in_epoch + 1)
-        assert found in allowed, f"{found} validations in epoch {epoch}"
+        found, most = sum(each["epoch"] == epoch for each in validations), validations_in(script, epoch)
+        least = min(1, most) if script.ends_epochs_early else most
+        assert least <= found <= most, f"{found} validations in epoch {epoch}"
 
 
 def check_exchanges(script, outcome):
@@ -144,7 +147,8 @@ def check_resume(script, whole, stopped, resumed):
     if not stopped.of("interrupted"):
         pytest.fail(f"the script has ended before its interruption: {stopped.errors}")
     is_rounded = script["precision"] == "64-true"  # Lightning loads the weights before it converts them, as in DDP
-    check_training(script, resumed, ["has a newer checkpoint", *["was changed between two steps"] * is_rounded])
+    expected = ["has a newer checkpoint", "only loads the checkpoint", *["was changed between two steps"] * is_rounded]
+    check_training(script, resumed, expected)
     if script["interruption"] == "exception":
         assert any(SPIKE in text for text in stopped.errors + stopped.warnings), stopped.errors
         # with `val_check_interval` or `check_val_every_n_epoch`, Lightning saves before the end of the epoch
@@ -154,7 +158,20 @@ def check_resume(script, whole, stopped, resumed):
             assert resumed.of("ended", 0)[0]["weights"] == whole.of("ended", 0)[0]["weights"]
     elif not (script["start_method"] or script["server_optimizer"]):  # these prefer the regular checkpoint
         assert any("last-emergency" in file for file in stopped.files), stopped.warnings
-        for interrupted in stopped.of("interrupted", 0):
-            assert resumed.of("started", 0)[0]["step"] >= interrupted["step"]
+        for interrupted, started in product(stopped.of("interrupted", 0), resumed.of("started", 0)):
+            assert started["step"] >= interrupted["step"]
+    check_end(script, whole, stopped, resumed)
+
+
+def check_end(script, whole, stopped, resumed):
+    """A resumed script stops at the same step, and skips no validation but the one that was cut off."""
     validated = {each["epoch"] for outcome in (stopped, resumed) for each in outcome.of("validated", 0)}
-    assert validated == {each["epoch"] for each in whole.of("validated", 0)}
+    expected = {each["epoch"] for each in whole.of("validated", 0)}
+    is_cut_off = script["interruption"] == "in validation"
+    if is_cut_off and script["counts_validations"]:  # it was not counted, so the callback waits for one more
+        assert len(stopped.of("validated", 0) + resumed.of("validated", 0)) == len(whole.of("validated", 0))
+        return
+    if script.is_deterministic:
+        assert resumed.of("ended", 0)[0]["step"] == whole.of("ended", 0)[0]["step"]
+    may_lack = is_cut_off and (script["hooks_need"] or script.ends_epochs_early)
+    assert validated | ({INTERRUPTED_AT["in validation"][0]} if may_lack else set()) == expected
