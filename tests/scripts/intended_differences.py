@@ -152,4 +152,20 @@ INTENDED = [
         lambda s: s["interruption"] == "in validation" and s["hooks_need"],
         r"\+warning: An earlier run has failed",
     ),
+    Change(
+        "Downpour warns that its server sums the updates",
+        lambda s: s.kind == "DownpourStrategy" and not (s["reduction"] or s["server_optimizer"]),
+        r"\+warning: Downpour's server sums",
+    ),
+    Change(
+        "It works with `orthogonalize`",
+        lambda s: "orthogonalize" in s.conflicts,
+        ".error: ValueError: `orthogonalize` must be False",
+    ),
+    Change(
+        "A busy partner no longer counts as a broken link",
+        lambda s: s.outlasts_timeout,
+        r"-the others train during a pause: False|\+the others train during a pause: True",
+        since="0.7.0",
+    ),
 ]

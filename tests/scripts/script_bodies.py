@@ -214,10 +214,6 @@ class Classifier(pl.LightningModule):
         if self.script["hooks_need"] == "start time" and not self.trainer.sanity_checking:
             self.log("epoch_seconds", time.monotonic() - self.start_time)
 
-    def on_validation_end(self):
-        if not self.trainer.sanity_checking:
-            self.reach("validated")
-
     def test_step(self, batch, index):
         self.log("test_loss", self.network(*batch), sync_dist=True)
 
@@ -227,6 +223,14 @@ class Classifier(pl.LightningModule):
 
     def on_fit_end(self):
         self.note("ended", **self.network.summary())
+
+
+class AfterValidation(pl.Callback):
+    """Acts after `EarlyStopping` and before `ModelCheckpoint`. The module's own hook would come after both."""
+
+    def on_validation_end(self, trainer, module):
+        if not trainer.sanity_checking:
+            module.reach("validated")
 
 
 def with_trainer(script, record, shard_address, accelerator=CPUAccelerator):
@@ -258,6 +262,7 @@ def with_trainer(script, record, shard_address, accelerator=CPUAccelerator):
         callbacks=[
             callbacks.ModelCheckpoint("saved", monitor="val_loss", save_top_k=-1, save_last=True),
             stopping,
+            AfterValidation(),
             callbacks.TQDMProgressBar(),
             GossipMonitor(4),
             *([callbacks.EMAWeightAveraging(decay=0.5)] if script["ema"] else []),

@@ -248,7 +248,8 @@ def _candidate(rng, kind, conflicts):
     options = options_of(kind)
     while True:
         # habits are what users differ in most, and the default periods are longer than these runs
-        chances = dict.fromkeys(_HABITS, 0.4) | {"period": 1 if "fragments" in options else 0.5}
+        chances = dict.fromkeys([*_HABITS, "hooks_need", "counts_validations"], 0.4)
+        chances["period"] = 1 if "fragments" in options else 0.5
         drawn = {name: rng.choice(values) for name, values in options.items() if rng.random() < chances.get(name, 0.2)}
         if (script := completed(kind, drawn)).is_possible and bool(script.conflicts) == conflicts:
             return script
