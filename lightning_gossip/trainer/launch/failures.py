@@ -53,9 +53,9 @@ def _advise_on_early_stopping(error: NotFinite, trainer: Any) -> None:
     advice = "catch `NotFinite` and `RunStopped` around `trainer.fit`, and call `trainer.test(ckpt_path='best')`"
     if trainer.strategy.options.start_method != "popen":  # the launching process learns no path from failed ranks
         advice = f"run a script with `start_method='popen'`, {advice}"
-    error.args = (
-        f"{str(error).removesuffix('.')}. This check comes before that of `EarlyStopping(check_finite=True)`. To"
-        f" continue with the best checkpoint, {advice}.",
+    error.advising(
+        "This check comes before that of `EarlyStopping(check_finite=True)`. To continue with the best checkpoint,"
+        f" {advice}"
     )
 
 
