@@ -163,7 +163,7 @@ INTENDED = [
         ".error: ValueError: `orthogonalize` must be False",
     ),
     Change(
-        "A busy partner no longer counts as a broken link",
+        "trains on while one rank is busy for longer than `timeout`",
         lambda s: s.outlasts_timeout,
         r"-the others train during a pause: False|\+the others train during a pause: True",
         since="0.7.0",
