@@ -11,9 +11,9 @@ from matplotlib import colormaps
 
 from benchmarks.shared import plots
 from benchmarks.shared.plots import COLOURS, Axes, Figure
-from benchmarks.thesis.plots import BAND, draw_curve
+from benchmarks.thesis.plots import BAND, KEY_TO_P, describe, draw_curve
 from benchmarks.thesis.results import Results
-from benchmarks.thesis.rows import EXPERIMENTS, SEED
+from benchmarks.thesis.rows import EXPERIMENTS, SEED, parse
 
 _EPOCHS, _UPDATES = EXPERIMENTS["mnist"].epochs, 40_000
 _RATES = ("0.031", "0.008", "0.002")
@@ -46,8 +46,8 @@ FIGURES: dict[str, dict[tuple[int, int], Panel]] = {
     "pairs": _PAIRS,
     "alpha": {
         (0, 0): Panel(_alphas("EG-4-0.031"), (97.6, 98.8)),
-        (1, 0): Panel(_alphas("EG-4-0.0005"), (95.8, 98.5)),
-        (1, 1): Panel(_alphas("EG-8-0.0005")[:3], (93.8, 97.9)),
+        (0, 1): Panel(_alphas("EG-4-0.0005"), (95.8, 98.5)),
+        (0, 2): Panel(_alphas("EG-8-0.0005")[:3], (93.8, 97.9)),
     },
 }
 """The panels of each figure, by line and column."""
@@ -64,10 +64,12 @@ def figure(results: Results, panels: Mapping[tuple[int, int], Panel]) -> Figure 
     if all(results.curve((row_id, SEED, _EPOCHS)).empty for panel in panels.values() for row_id in panel.ids):
         return None
     lines, columns = (max(places) + 1 for places in zip(*panels, strict=True))
-    drawn = plots.new_figure(*((6.5, 3.8) if len(panels) == 1 else (9.0, 6.2)))
+    drawn = plots.new_figure(*((7.5, 4.2) if len(panels) == 1 else (9.0, 1.8 * lines + 1.8)))
     for (line, column), panel in panels.items():
-        _draw_panel(drawn.add_subplot(lines, columns, line * columns + column + 1), results, panel)
-    drawn.suptitle(f"MNIST: {BAND}", fontsize=9)
+        first = line * columns + column + 1
+        alone = sum(other == line for other, _ in panels) == 1  # it takes the whole line, so that no cell is empty
+        _draw_panel(drawn.add_subplot(lines, columns, (first, first + alone * (columns - 1))), results, panel)
+    drawn.suptitle(f"MNIST: {BAND}\n{KEY_TO_P}", fontsize=9)
     drawn.supxlabel("Updates of each replica", fontsize=9)
     drawn.supylabel("Validation accuracy (%)", fontsize=9)
     return drawn
@@ -75,12 +77,16 @@ def figure(results: Results, panels: Mapping[tuple[int, int], Panel]) -> Figure 
 
 def _draw_panel(axes: Axes, results: Results, panel: Panel) -> None:
     crowded = len(panel.ids) > len(COLOURS)
-    for row_id, colour in zip(panel.ids, colormaps["tab20"].colors if crowded else COLOURS, strict=False):
+    title, labels = describe([parse(row_id) for row_id in panel.ids])
+    for row_id, label, colour in zip(
+        panel.ids, labels, colormaps["tab20"].colors if crowded else COLOURS, strict=False
+    ):
         curve = results.curve((row_id, SEED, _EPOCHS))
         if curve.empty:
-            axes.plot([], [], " ", label=f"{row_id}: not run")
+            axes.plot([], [], " ", label=f"{label}: not run")
         else:
-            draw_curve(axes, curve, curve["updates"], row_id, color=colour, lw=1.1)
+            draw_curve(axes, curve, curve["updates"], label, color=colour, lw=1.1)
+    axes.set_title(title, fontsize=9)
     axes.set(xlim=(0, _UPDATES), ylim=panel.limits, xticks=range(0, _UPDATES + 1, 10_000))
     if crowded:
         axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5), fontsize=7.5)

@@ -18,14 +18,37 @@ import pandas as pd
 from benchmarks.shared import plots
 from benchmarks.shared.plots import COLOURS, Axes, Figure
 from benchmarks.thesis.results import Results
-from benchmarks.thesis.rows import DEFAULT_ALPHA, METHODS, SEED, Experiment, Row, parse
+from benchmarks.thesis.rows import DEFAULT_ALPHA, SEED, Experiment, Row, parse
 from benchmarks.thesis.table import in_order, published
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
 _SHOWN_FROM = {"mnist": 96.0}
 """Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
+_METHOD_NAMES = {"EG": "elastic gossip", "GS": "gossiping SGD", "AR": "all-reduce", "NC": "no communication"}
 BAND = "mean over the replicas (line), min–max (band)"
+KEY_TO_P = "p: the probability that a rank starts an exchange in a step"
+
+
+def describe(rows: Sequence[Row]) -> tuple[str, list[str]]:
+    """Return a panel's title, with the settings that all ``rows`` share, and a label for each row, with its others."""
+    with_alpha = any(row.alpha not in (None, DEFAULT_ALPHA) for row in rows)
+    settings = [_settings(row, with_alpha) for row in rows]
+    shared = [setting for setting in settings[0] if all(setting in other for other in settings)]
+    # a row that has only shared settings still needs an entry in the legend
+    labels = [", ".join(setting for setting in own if setting not in shared) or own[0] for own in settings]
+    return ", ".join(shared), labels
+
+
+def _settings(row: Row, with_alpha: bool) -> list[str]:
+    settings = [_METHOD_NAMES[row.method], f"{row.workers} rank{'s' * (row.workers > 1)}"]
+    if row.probability is not None:
+        settings.append(f"p = 1/{1 / row.probability:g}" if row.probability < 1 else f"period {row.period}")
+    if row.delay:
+        settings.append(f"delay {row.delay}")
+    if with_alpha and row.alpha is not None:
+        settings.append(f"α = {row.alpha:g}")
+    return settings
 
 
 def draw(experiment: Experiment, results: Results, folder: Path) -> list[Path]:
@@ -59,8 +82,10 @@ def _table(experiment: Experiment, results: Results) -> Figure | None:
     if rows.empty:
         return None
     ids = list(dict.fromkeys(rows["id"]))
-    figure = plots.new_figure(max(4.0, 0.55 * len(ids) + 1.5), 3.6)
+    title, labels = describe([parse(row_id) for row_id in ids])
+    figure = plots.new_figure(max(4.0, 0.55 * len(ids) + 1.5), 5.0)
     axes = figure.add_subplot(ylabel="Test accuracy (%)")
+    axes.set_title(title, fontsize=9)
     for place, row_id in enumerate(ids):
         seeds, gossips = rows[rows["id"] == row_id], parse(row_id).probability is not None
         for nth, (_, row) in enumerate(seeds.iterrows()):
@@ -75,7 +100,7 @@ def _table(experiment: Experiment, results: Results) -> Figure | None:
             mean, consensus = (100 * value for value in published(results, row_id))
             axes.plot(place + 0.18, mean, "o", color=COLOURS[0], mfc="none", label="thesis: mean (one run)")
             axes.plot(place + 0.26, consensus, "D", color=COLOURS[1], mfc="none", label="thesis: consensus")
-    axes.set_xticks(range(len(ids)), ids, rotation=45, ha="right")
+    axes.set_xticks(range(len(ids)), labels, rotation=45, ha="right")
     axes.set_xlim(-0.5, len(ids) - 0.5)
     _legend(figure, axes, columns=2, title=f"{experiment.title}, {experiment.epochs} epochs; a point a seed")
     return figure
@@ -94,7 +119,7 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
             if gossips and row.rate != rate:
                 continue
             curve = _curve(results, row)
-            label = METHODS[row.method][0]
+            label = _METHOD_NAMES[row.method]
             draw_curve(
                 axes, curve, curve["updates"], label, color=_METHOD_COLOURS[row.method], lw=1.4 if gossips else 0.8
             )
@@ -103,9 +128,10 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
         axes.plot([], [], "o", color="0.35", label="test accuracy, ours")
         if results.compared:
             axes.plot([], [], "o", color="0.35", mfc="none", label="test accuracy, thesis")
-        axes.set_title(f"{workers} workers, probability 1/{1 / rate:g}", fontsize=8)
+        axes.set_title(f"{workers} ranks, gossip with p = 1/{1 / rate:g}", fontsize=9)
         _finish(axes, experiment, "Updates of each replica")
-    _legend(figure, all_axes[0], columns=3, title=f"{experiment.title}: {BAND}")
+    figure.suptitle(f"{experiment.title}: {BAND}", fontsize=9)
+    _legend(figure, all_axes[0], columns=3, title=KEY_TO_P)
     return figure
 
 
@@ -121,9 +147,9 @@ def _mark_test(axes: Axes, results: Results, row: Row, epochs: int, last: float)
 def _together(experiment: Experiment, results: Results) -> Figure | None:
     """Plot validation accuracy against updates, with all probabilities in one panel."""
 
-    def draw_row(axes: Axes, row: Row) -> None:
+    def draw_row(axes: Axes, row: Row, label: str) -> None:
         curve = _curve(results, row)
-        draw_curve(axes, curve, curve["updates"], row.id, **_style(row))
+        draw_curve(axes, curve, curve["updates"], label, **_style(row))
 
     return _by_workers(experiment, _main_rows(results), draw_row, "Updates of each replica")
 
@@ -131,23 +157,23 @@ def _together(experiment: Experiment, results: Results) -> Figure | None:
 def _bytes(experiment: Experiment, results: Results) -> Figure | None:
     """Plot validation accuracy against bytes sent by a worker."""
 
-    def draw_row(axes: Axes, row: Row) -> None:
+    def draw_row(axes: Axes, row: Row, label: str) -> None:
         curve = _curve(results, row)
         if row.rate:
-            draw_curve(axes, curve, curve["bytes_sent_per_rank"] / 1e9, row.id, **_style(row))
+            draw_curve(axes, curve, curve["bytes_sent_per_rank"] / 1e9, label, **_style(row))
         else:  # a logarithmic axis has no 0
-            axes.axhline(100 * curve["mean"].iloc[-1], label=f"{row.id}, at the end", **_style(row))
+            axes.axhline(100 * curve["mean"].iloc[-1], label=f"{label}, at the end", **_style(row))
 
     rows = _main_rows(results)
     sending = {row.workers for row in rows if row.rate}
     rows = [row for row in rows if row.workers in sending]
-    return _by_workers(experiment, rows, draw_row, "Sent by a worker since the start (GB)", xscale="log")
+    return _by_workers(experiment, rows, draw_row, "Sent by a rank since the start (GB)", xscale="log")
 
 
 def _by_workers(
     experiment: Experiment,
     rows: Sequence[Row],
-    draw_row: Callable[[Axes, Row], None],
+    draw_row: Callable[[Axes, Row, str], None],
     abscissa: str,
     xscale: str = "linear",
 ) -> Figure | None:
@@ -155,29 +181,32 @@ def _by_workers(
     counts = sorted({row.workers for row in rows})
     if not counts:
         return None
-    figure = plots.new_figure(6.0, 3.6 * len(counts) + 0.4)
-    figure.suptitle(f"{experiment.title}: {BAND}", fontsize=9)
+    figure = plots.new_figure(7.5, 3.0 * len(counts) + 0.6)
+    figure.suptitle(f"{experiment.title}: {BAND}\n{KEY_TO_P}", fontsize=9)
     for axes, workers in zip(figure.subplots(len(counts), sharex=True, squeeze=False).flat, counts, strict=True):
         axes.set(ylabel="Validation accuracy (%)", xscale=xscale)
         axes.tick_params(labelbottom=True)
-        for row in (row for row in rows if row.workers == workers):
-            draw_row(axes, row)
+        own = [row for row in rows if row.workers == workers]
+        title, labels = describe(own)
+        for row, label in zip(own, labels, strict=True):
+            draw_row(axes, row, label)
+        axes.set_title(title, fontsize=9)
         _finish(axes, experiment, abscissa)
-        axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.17), ncols=4)
+        axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5))
     return figure
 
 
 def _alphas(experiment: Experiment, results: Results) -> Figure | None:
     """Plot rows of elastic gossip with the same workers and probability, and different α."""
     rows = (row for row in _first_seed(results) if row.method == "EG" and row.period == 1)
-    return _sweeps(experiment, results, _alike(rows), lambda row: f"α = {row.alpha:g}")
+    return _sweeps(experiment, results, _alike(rows))
 
 
 def _periods(experiment: Experiment, results: Results) -> Figure | None:
     """Plot rows of a method with equally frequent exchanges: random or periodic, applied immediately or late."""
     rows = (row for row in _first_seed(results) if row.probability is not None and row.alpha in (None, DEFAULT_ALPHA))
     groups = {key: group for key, group in _alike(rows).items() if any(row.period > 1 for row in group)}
-    return _sweeps(experiment, results, groups, lambda row: row.id)
+    return _sweeps(experiment, results, groups)
 
 
 _Group = tuple[str, int, float]
@@ -192,25 +221,22 @@ def _alike(rows: Iterable[Row]) -> dict[_Group, list[Row]]:
     return {key: group for key, group in sorted(groups.items()) if len(group) > 1}
 
 
-def _sweeps(
-    experiment: Experiment, results: Results, groups: Mapping[_Group, Sequence[Row]], name: Callable[[Row], str]
-) -> Figure | None:
+def _sweeps(experiment: Experiment, results: Results, groups: Mapping[_Group, Sequence[Row]]) -> Figure | None:
     """Plot validation accuracy against updates, up to the shortest row of a group, and test accuracies."""
     if not groups:
         return None
     known = results.curves[results.curves["seed"] == SEED]
     figure, all_axes = _panels(2 * len(groups))
-    for nth, ((method, workers, rate), group) in enumerate(groups.items()):
+    figure.suptitle(f"{experiment.title}: {BAND}\n{KEY_TO_P}", fontsize=9)
+    for nth, group in enumerate(groups.values()):
         curves, tests = all_axes[2 * nth : 2 * nth + 2]
         epochs = min(known.loc[known["id"] == row.id, "epochs"].max() for row in group)
-        names = [name(row) for row in group]
+        title, names = describe(group)
         for row, label, colour in zip(group, names, COLOURS, strict=False):
             curve = _curve(results, row, epochs)
             draw_curve(curves, curve, curve["updates"], label, color=colour)
         of = "" if epochs == experiment.epochs else f" of {experiment.epochs}"
-        curves.set_title(
-            f"{METHODS[method][0]}, {workers} workers, rate 1/{1 / rate:g}: {epochs}{of} epochs", fontsize=8
-        )
+        curves.set_title(f"{title}: {epochs}{of} epochs", fontsize=9)
         _finish(curves, experiment, "Updates of each replica")
         curves.legend(loc="best")
         _compare_tests(tests, experiment, results, group, names, epochs)
@@ -228,7 +254,8 @@ def _compare_tests(
     axes.set_ylabel("Test accuracy (%), mean")
     axes.margins(x=0.15, y=0.4)
     # inside the panel, the legend's markers would look like results
-    axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2, borderaxespad=0)
+    axes.legend(loc="upper center", bbox_to_anchor=(0.5, -0.1), ncols=2, borderaxespad=0)
+    axes.set_title("test accuracy after the last epoch", fontsize=9)
 
 
 def _first_seed(results: Results) -> list[Row]:
@@ -253,7 +280,7 @@ def _curve(results: Results, row: Row, epochs: int | None = None) -> pd.DataFram
 def _panels(number: int) -> tuple[Figure, Sequence[Axes]]:
     columns = 1 if number == 1 else 2
     lines = math.ceil(number / columns)
-    figure = plots.new_figure(max(5.6, 4.0 * columns), 2.8 * lines + 0.3)
+    figure = plots.new_figure(max(5.6, 4.0 * columns), 2.8 * lines + 0.7)
     return figure, [figure.add_subplot(lines, columns, n + 1, ylabel="Validation accuracy (%)") for n in range(number)]
 
 

@@ -19,7 +19,7 @@ from benchmarks import RESULTS, ROOT
 from benchmarks.thesis import __main__ as thesis
 from benchmarks.thesis.checks import RATES, check
 from benchmarks.thesis.figures import FIGURES, figure
-from benchmarks.thesis.plots import draw
+from benchmarks.thesis.plots import describe, draw
 from benchmarks.thesis.progress import Progress
 from benchmarks.thesis.results import (
     COLUMNS,
@@ -154,8 +154,8 @@ def test_a_figure_names_the_rows_that_have_not_run() -> None:
     one = Results(stored.rows, stored.curve(("EG-4-0.125", 1234, 100)), stored.reference)
     first = figure(one, FIGURES["pairs"]).axes[0]
     assert {line.get_label(): len(line.get_xdata()) for line in first.lines} == {
-        "EG-4-0.125": 100,
-        "GS-4-0.125: not run": 0,
+        "elastic gossip": 100,
+        "gossiping SGD: not run": 0,
     }
     assert figure(one, FIGURES["alpha"]) is None
 
@@ -166,8 +166,22 @@ def test_runs_on_any_number_of_ranks_are_drawn_and_can_be_told_apart(name, tmp_p
     monkeypatch.setattr("benchmarks.shared.plots.draw", pictures.update)
     draw(EXPERIMENTS["mnist"], load(RESULTS, "mnist", "thesis_mnist"), tmp_path)
     panels = pictures[tmp_path / f"thesis_mnist_{name}.png"]().axes
-    ranks = [{parse(line.get_label().split(",")[0]).workers for line in axes.lines} for axes in panels]
-    assert ranks == [{4}, {8}]
+    assert [axes.get_title() for axes in panels] == ["4 ranks", "8 ranks"]
+    for axes in panels:
+        assert len({line.get_label() for line in axes.lines}) == len(axes.lines) > 1
+
+
+@pytest.mark.parametrize(
+    ("ids", "title", "labels"),
+    [
+        (["EG-4-0.125", "NC-8"], "", ["elastic gossip, 4 ranks, p = 1/8", "no communication, 8 ranks"]),
+        (["EG-4-0.031-0.25", "EG-4-0.031"], "elastic gossip, 4 ranks, p = 1/32", ["α = 0.25", "α = 0.5"]),
+        (["GS-4-tau8d7", "GS-4-0.125"], "gossiping SGD, 4 ranks", ["period 8, delay 7", "p = 1/8"]),
+        (["AR-1"], "all-reduce, 1 rank", ["all-reduce"]),
+    ],
+)
+def test_shared_settings_form_the_title_and_the_others_the_labels(ids, title, labels) -> None:
+    assert describe([parse(row_id) for row_id in ids]) == (title, labels)
 
 
 def test_the_remaining_time_counts_start_up_once_per_run_and_ignores_an_earlier_attempt(tmp_path, capsys) -> None:
