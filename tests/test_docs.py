@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.doc_pages import FENCE, LINKED, PAGES, ROOT
+from helpers.forked_ranks import run_program
 from helpers.logged_curves import AsProcess
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.accelerators import CUDAAccelerator, MPSAccelerator
@@ -100,6 +101,33 @@ def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.Monk
         compiled = compile(code, str(ROOT / page), "exec", dont_inherit=True)  # without this file's `__future__`
         if not info:
             exec(compiled, names)
+
+
+def run_guide(name: str, folder: Path) -> list[str]:
+    """Run the script that a guide starts with on its four ranks, and return the lines that it prints."""
+    script = folder / "train.py"
+    script.write_text(next(FENCE.finditer((ROOT / "docs" / "howto" / f"{name}.md").read_text()))["body"])
+    return run_program(folder, script, [], 4)
+
+
+@pytest.mark.long
+@pytest.mark.forks
+@pytest.mark.parametrize("name", ["gossip", "downpour"])
+def test_the_script_of_a_guide_learns(name: str, tmp_path: Path) -> None:
+    pytest.importorskip("sklearn")
+    accuracies = re.findall(r"^accuracy ([\d.]+),", "\n".join(run_guide(name, tmp_path)), re.MULTILINE)
+    assert len(accuracies) == 3
+    assert float(accuracies[-1]) > 0.8  # chance is 0.1, and Downpour's result depends on timing
+
+
+@pytest.mark.long
+@pytest.mark.forks
+def test_the_script_of_the_tensorboard_guide_logs_every_rank(tmp_path: Path) -> None:
+    event_files = pytest.importorskip("lightning_gossip.tools.event_files")
+    run_guide("tensorboard", tmp_path)
+    run = event_files.read_run(tmp_path / "logs" / "regression" / "version_0")
+    for tag in ("train_loss", "gossip/partner_distance"):
+        assert (run.last(tag) < 0.01).tolist() == [True] * 4
 
 
 # Links
