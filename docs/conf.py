@@ -54,7 +54,7 @@ nitpick_ignore_regex = [  # documented by other packages; the build does not loo
     ("py:.*", r"(typing|typing_extensions|functools|pathlib|os|nn|pl|dist)\..*"),
     ("py:class", r"Accelerator|CheckpointIO|ClusterEnvironment|Precision|Tensor|timedelta"),
     # type aliases, as written in signatures
-    ("py:class", r"Evaluate|StartMethod|EpochEnds|NonFinite|ReplicaSize|Peers|Period|Choices|Neighbors"),
+    ("py:class", r"Evaluate|StartMethod|EpochEnds|NonFinite|Reduction|ReplicaSize|Peers|Period|Choices|Neighbors"),
     # the base of the classes for plain loops, whose methods and options the reference lists under `Gossip`
     ("py:class", r"lightning_gossip\.loops\.replicas\.(Replicas|LoopOptions|T)"),
     # short names; the reference has them with their full names

@@ -1,4 +1,4 @@
-"""Documented arguments are those of the signatures: in docstrings, and in the table of docs/reference.md."""
+"""Documented arguments are those of the signatures: in docstrings, and in the tables of docs/reference.md."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ from lightning_gossip.trainer.options import CommonOptions
 STRATEGIES = {
     "elastic gossip": ["ElasticGossip"],
     "gossiping SGD": ["Gossip"],
-    "gossip": ["ElasticGossip", "Gossip"],
+    "Gossip": ["ElasticGossip", "Gossip"],
     "LocalSGD": ["LocalSGD"],
     "DiLoCo": ["DiLoCo"],
+    "LocalSGD and DiLoCo": ["LocalSGD", "DiLoCo"],
     "Downpour": ["Downpour"],
-    "all": ["ElasticGossip", "Gossip", "LocalSGD", "DiLoCo", "Downpour"],
+    "All strategies": ["ElasticGossip", "Gossip", "LocalSGD", "DiLoCo", "Downpour"],
 }
-"""The strategies by their names in the table's column "of"."""
+"""The strategies by the headings of the tables, and by their names in the column "of"."""
 
 
 def documented(docstring: str | None, section: str = "Args") -> list[str]:
@@ -71,7 +72,7 @@ class Link:
     assert list(unknown_arguments(source)) == ["Link(store)"]
 
 
-@pytest.mark.parametrize("name", STRATEGIES["all"])
+@pytest.mark.parametrize("name", STRATEGIES["All strategies"])
 def test_each_argument_of_a_strategy_is_described_once(name):
     strategy = getattr(lightning_gossip, f"{name}Strategy")
     arguments = list(inspect.signature(strategy.__init__).parameters)[1:]
@@ -90,13 +91,18 @@ def test_type_checkers_see_the_options_of_the_loops():
 
 
 def table() -> Iterator[tuple[str, str, str | None]]:
-    """Yield the strategy, the name and the default of each argument in the table; None for a default left out."""
+    """Yield the strategy, the name and the default of each argument in the tables; None for a default left out."""
     page = (ROOT / "docs" / "reference.md").read_text(encoding="utf-8")
-    for row in page.partition("| argument | of | default | meaning |\n")[2].split("\n\n")[0].splitlines()[1:]:
-        names, owners, defaults = (cell.strip().replace("`", "").split(", ") for cell in row.split("|")[1:4])
-        for strategy in (strategy for owner in owners for strategy in STRATEGIES[owner]):
-            for name, default in zip(names, defaults if any(defaults) else [None] * len(names), strict=True):
-                yield strategy, name, default
+    for section in page.partition("\n## Metrics")[0].split("\n### ")[1:]:
+        heading, *lines = section.splitlines()
+        head, _, *rows = (line.split("|")[1:-2] for line in lines if line.startswith("|"))
+        for row in rows:
+            cells = {key.strip(): cell.strip().replace("`", "") for key, cell in zip(head, row, strict=True)}
+            owner = cells.get("of", "both")
+            names, defaults = cells["argument"].split(", "), cells["default"].split(", ")
+            for strategy in STRATEGIES[heading if owner == "both" else owner]:
+                for name, default in zip(names, defaults if any(defaults) else [None] * len(names), strict=True):
+                    yield strategy, name, default
 
 
 def value_of(text: str) -> object:
@@ -105,7 +111,7 @@ def value_of(text: str) -> object:
     return ast.literal_eval(text)
 
 
-@pytest.mark.parametrize("name", STRATEGIES["all"])
+@pytest.mark.parametrize("name", STRATEGIES["All strategies"])
 def test_the_table_has_the_arguments_and_defaults_of_a_strategy(name):
     signature = inspect.signature(getattr(lightning_gossip, f"{name}Strategy").__init__)
     defaults = {key: value.default for key, value in signature.parameters.items() if key not in ("self", "ddp")}

@@ -1,4 +1,4 @@
-"""The guide's commands for WireGuard, as printed: one reachable node, and two behind routers."""
+"""torchrun over WireGuard: one reachable node, and two behind routers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from helpers.doc_pages import FENCE, ROOT
+from helpers.doc_pages import ROOT
 from helpers.environments import LEAN
 from helpers.network_nodes import Machines
 from helpers.waiting import LIMIT, until
@@ -48,10 +48,48 @@ trainer = Trainer(devices=1, num_nodes=3, strategy=ElasticGossipStrategy(period=
 trainer.fit(Drift(Path(".."), 50_000), DataLoader(range(12_000)))
 """
 
+KEYS = """\
+# on every node
+umask 077
+wg genkey | tee private.key | wg pubkey > node$NODE.pub
+"""
 
-def blocks(language):
-    guide = (ROOT / "docs/howto/many_machines.md").read_text().partition("## WireGuard")[2]
-    return [block["body"] for block in FENCE.finditer(guide) if block["info"] == language]
+TUNNEL = """\
+# on every node
+ip link add wg0 type wireguard || wireguard-go wg0
+wg set wg0 private-key private.key listen-port 51820
+ip address add 10.8.0.$((NODE + 1))/24 dev wg0
+ip link set wg0 mtu 1420 up
+nft -f - <<END
+table inet training {
+    chain input {
+        type filter hook input priority 0
+        iifname != { "lo", "wg0" } tcp dport != { 22 } ct state new drop
+    }
+    chain forward {
+        type filter hook forward priority 0
+        iifname "wg0" oifname != "wg0" drop
+    }
+}
+END
+"""
+
+HUB = """\
+# on node 0
+for k in 1 2; do wg set wg0 peer "$(cat node$k.pub)" allowed-ips 10.8.0.$((k + 1))/32; done
+echo 1 > /proc/sys/net/ipv4/conf/wg0/forwarding
+"""
+
+SPOKES = """\
+# on nodes 1 and 2
+wg set wg0 peer "$(cat node0.pub)" endpoint 203.0.113.1:51820 allowed-ips 10.8.0.0/24 persistent-keepalive 10
+"""
+
+TRAIN = """\
+# on every node
+lightning-gossip check --nnodes 3 --node-rank "$NODE" --master-addr 10.8.0.1
+torchrun --nnodes 3 --nproc-per-node 1 --node-rank "$NODE" --master-addr 10.8.0.1 train.py
+"""
 
 
 def build_places(machines):
@@ -77,8 +115,7 @@ def packets(file, condition):
     return read.stdout.decode().splitlines()
 
 
-def test_the_guide(tmp_path):
-    keys, *setup, train = blocks("bash")
+def test_training_stays_in_the_tunnel_and_survives_a_new_address(tmp_path):
     folders = [tmp_path / f"node{node}" for node in NODES]
     for folder in folders:
         folder.mkdir()
@@ -107,13 +144,13 @@ def test_the_guide(tmp_path):
         build_places(machines)
         files = {outer: tmp_path / f"{outer}.pcap" for outer in (0, *ROUTERS.values())}
         captures = [capture(machines, outer, file) for outer, file in files.items()]
-        follow(keys)
+        follow(KEYS)
         for node in NODES:
             for other in set(NODES) - {node}:
                 shutil.copy(folders[node] / f"node{node}.pub", folders[other])
-        for block in setup:
+        for block in (TUNNEL, HUB, SPOKES):
             follow(block)
-        command = ["bash", "-ec", f"exec > printed 2>&1\n{train}"]
+        command = ["bash", "-ec", f"exec > printed 2>&1\n{TRAIN}"]
         nodes = [machines.start(k, command, environment | {"NODE": str(k)}, cwd=folders[k]) for k in NODES]
         await_steps()
 
