@@ -1,4 +1,4 @@
-"""Calls of a GPU's runtime: the selected device, and times.
+"""Calls of a GPU's runtime: the selected device, that of a process group, and times.
 
 Every device but the CPU is treated as ``torch.cuda`` describes it, through ``torch.get_device_module``.
 """
@@ -12,6 +12,7 @@ from functools import cache
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 
 def selected(device: torch.device) -> AbstractContextManager[Any]:
@@ -21,6 +22,27 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
     pin memory. Without this selection each rank would take some hundred megabytes of the first GPU.
     """
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
+
+
+def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
+    """Return the arguments of a new process group whose NCCL takes ``device``, and connects only when it is used.
+
+    A connection needs GPU memory, a GPU for each rank, and a network that NCCL can use. Since torch 2.15, a group
+    connects at once unless its options say otherwise, and without a ``device_id`` it takes the GPU whose index is
+    ``LOCAL_RANK``, whichever is selected. In older versions a ``device_id`` makes it connect at once, and without one
+    it takes the GPU of its first tensor.
+
+    Args:
+        backend: of the group, such as ``"cpu:gloo,cuda:nccl"``.
+        device: of this rank. There are no arguments unless ``backend`` names NCCL for it.
+    """
+    if device is None or f"{device.type}:nccl" not in backend or not dist.is_nccl_available():
+        return {}
+    options: Any = dist.ProcessGroupNCCL.Options()  # one for each group, since torch writes the group's name into it
+    if not hasattr(options, "lazy_init"):
+        return {}
+    options.lazy_init = True
+    return {"device_id": device, "pg_options": options}
 
 
 def busy_probe(device: torch.device) -> Callable[[], bool]:

@@ -3,6 +3,10 @@
 * NCCL is the default for the device. A group with no other backend refuses tensors of the CPU.
 * Sends and receives run on a stream of their own. Nothing tells a rank that its partner has left or ended.
 * Destroying a group waits for all its ranks, unless it was aborted.
+* A group inherits the ``device_id`` of the default group. The barrier of a group with a device uses NCCL.
+* Up to torch 2.14, a group with a ``device_id`` connects at once, and any other on first use.
+* Since torch 2.15, every group connects at once unless its options have ``lazy_init``. Without a ``device_id`` it takes
+  the GPU whose index is ``LOCAL_RANK``, which is reported. See :func:`follow`.
 
 A wait of more than :data:`WATCHDOG` seconds is reported as a hang. Collectives block the host, which NCCL's do not.
 """
@@ -11,6 +15,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -27,12 +32,32 @@ WATCHDOG = 20.0
 """Seconds that stand for NCCL's ten minutes."""
 
 used: set[tuple[int, ...]] = set()
-"""The ranks of the groups in whose collectives this process has used NCCL."""
+"""The ranks of the groups that this process has connected over NCCL. Each takes GPU memory, and a GPU for each rank."""
 
 _NO_BACKEND = "No backend type associated with device type cpu"
 _streams: dict[str, streams.Stream] = {}  # by the name of a group that has NCCL and is not aborted
 _without_gloo: set[str] = set()
+_bound: set[str] = set()  # the groups that have NCCL and a device
 _fallbacks = torch.library.Library("_", "IMPL")  # its kernels go with it
+
+
+def follow(version: str) -> None:
+    """Connect groups as this version of torch does, instead of the installed one; before the ranks start."""
+    options = {"lazy_init": False} if tuple(map(int, version.split(".")[:2])) >= (2, 15) else {}
+    dist.ProcessGroupNCCL = SimpleNamespace(Options=lambda: SimpleNamespace(**options))
+
+
+def _bind(name: str, ranks: list[int], has_device: bool, options: Any) -> None:
+    """Give a new group of NCCL its device, and connect it if torch would."""
+    connects = has_device = has_device or (dist.is_initialized() and dist.group.WORLD.group_name in _bound)
+    if hasattr(usual := dist.ProcessGroupNCCL.Options(), "lazy_init"):
+        if not has_device:
+            streams.report(f"wrong GPU: LOCAL_RANK selects it for a group without `device_id` at {streams.where()}")
+        connects, has_device = not (options or usual).lazy_init, True
+    if has_device:
+        _bound.add(name)
+    if connects:
+        used.add(tuple(ranks))
 
 
 def _host_view(tensor: Tensor) -> Tensor:
@@ -121,6 +146,7 @@ def _batch_isend_irecv(operations: list[dist.P2POp]) -> list[_Work]:
 
 def install() -> None:
     """Let ``torch.distributed`` serve the device."""
+    follow(torch.__version__)
     tracer.handlers.update(c10d=_collective, _c10d_functional=_collective)
     if not torch._C._dispatch_has_backend_fallback(torch._C.DispatchKey.AutogradPrivateUse1):  # as in torch 2.9
         _fallbacks.fallback(torch.library.fallthrough_kernel, "AutogradPrivateUse1")
@@ -132,8 +158,11 @@ def install() -> None:
     def new_group(size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any) -> Any:
         if "nccl" in backend and not dist.is_nccl_available():
             raise RuntimeError("Distributed package doesn't have NCCL built in")
-        group, store = create(size, rank, ranks, dist.Backend("gloo"), *args, **kwargs | {"device_id": None})
+        for_gloo = {"device_id": None, "backend_options": None}
+        group, store = create(size, rank, ranks, dist.Backend("gloo"), *args, **kwargs | for_gloo)
         if "nccl" in backend and store is not None:
+            has_device = kwargs.get("device_id") is not None
+            _bind(group.group_name, ranks or list(range(size)), has_device, kwargs.get("backend_options"))
             _streams[group.group_name] = streams.Stream()
             _without_gloo.update([group.group_name] if backend == "nccl" else [])
             c10d._world.pg_map[group] = backend, store
@@ -144,6 +173,7 @@ def install() -> None:
         if _streams.pop((chosen := group or dist.group.WORLD).group_name, None):
             _Work(lambda: [_gloo(chosen).barrier()], "the others to destroy a group", streams.Event()).wait()
         _without_gloo.discard(chosen.group_name)
+        _bound.discard(chosen.group_name)
         destroy(group)
 
     def abort(group: dist.ProcessGroup) -> None:
@@ -154,7 +184,7 @@ def install() -> None:
         destroy_group()
 
     def barrier(group: dist.ProcessGroup | None = None, **_: Any) -> None:
-        is_nccl = (group or dist.group.WORLD).group_name in _without_gloo
+        is_nccl = (group or dist.group.WORLD).group_name in _without_gloo | _bound
         reduce(torch.zeros(1, device=streams.device() if is_nccl else "cpu"), group=group)
 
     def all_reduce(tensor: Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None, async_op: bool = False) -> Any:

@@ -26,7 +26,7 @@ from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 class NcclTransport(Transport):
     """One ``batch_isend_irecv`` for each step, from device memory, on a process group that all ranks create.
 
-    This class was written from NCCL's documentation, and has run only on the tests' stand-in for a GPU.
+    This class was written from NCCL's documentation and torch's source. Between ranks, it has run only on the mock GPU.
 
     Args:
         links: of this process, for the headers; closed with this object.
@@ -44,7 +44,8 @@ class NcclTransport(Transport):
         # 0: payload to send; others: received
         self._buffers = BufferPool(lambda nbytes: torch.empty(nbytes, dtype=torch.uint8, device=device))
         # NCCL's watchdog would end the process without naming the partner, so it comes later than our timeout
-        self._group = cast(dist.ProcessGroup, dist.new_group(backend="nccl", timeout=2 * coordinator.timeout))
+        group = dist.new_group(backend="nccl", timeout=2 * coordinator.timeout, device_id=device)
+        self._group = cast(dist.ProcessGroup, group)
         dist.barrier(group=self._group)  # NCCL requires a collective of all ranks as the first call on a group
 
     def send_buffer(self, nbytes: int, at_most: int) -> Tensor:
