@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_gossip.coordination.collectives import all_reduce_, collective_device
 from lightning_gossip.trainer.internals.names import DDPStrategy, ReduceOp
 from lightning_gossip.trainer.logged_numbers import is_number, reduced
 from lightning_gossip.trainer.run_strategy import RunStrategy
@@ -34,8 +35,15 @@ def barrier(strategy: RunStrategy, name: str | None, saves_end_with_one: bool) -
         return
     if strategy.current_run is not None and strategy.current_run.membership.backend != "nccl":
         strategy.wait(f"barrier {name}")
+    else:
+        strategy.collective(f"barrier {name}", partial(_barrier_of_group, strategy, name))
+
+
+def _barrier_of_group(strategy: RunStrategy, name: str | None) -> None:
+    if dist.is_initialized() and collective_device().type == "cpu":
+        all_reduce_(torch.zeros(1, device="cpu"))  # since torch 2.15, `barrier` would connect NCCL beside gloo
     else:  # NCCL's barrier also waits for the device
-        strategy.collective(f"barrier {name}", partial(DDPStrategy.barrier, strategy, name))
+        DDPStrategy.barrier(strategy, name)
 
 
 def broadcast(strategy: RunStrategy, value: T, source: int, caller: str) -> T:
