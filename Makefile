@@ -8,8 +8,10 @@ PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/
 # nproc would print OMP_NUM_THREADS. macOS has only getconf, which also counts cores that a container may not use.
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
 IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
+VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
+  print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e c123efdb
+RELEASES ?= d54d8055 a7c8162e c123efdb 28c5d221
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
@@ -18,6 +20,7 @@ RESULTS_DIR ?= logs/results
 VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
+NEWEST := .venv-newest
 DEMO := $(VENV)/.installed-demo
 THESIS := $(VENV)/.installed-thesis
 INSTALLED := $(VENV)/.installed
@@ -26,7 +29,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis test test-quick test-long test-compat test-gpu test-wine soak test-oldest lint types docs build clean
+.PHONY: help demo demo-faults thesis test test-quick test-long test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -75,12 +78,22 @@ soak: $(TORCHFT) ## run randomized and chaos tests for MINUTES=60
 
 # The oldest versions that are supported, without torchvision and so without the examples.
 test-oldest: $(OLDEST)/.installed ## run the tests with the oldest supported dependencies
+	@$(OLDEST)/bin/python -c '$(VERSIONS)'
 	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks $(IN_ORDER)
 
 $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
 	$(OLDEST)/bin/python -m pip install --constraint constraints-oldest.txt --editable '.[huggingface,report,test]' peft
 	touch $@
+
+# Every call upgrades all packages to their newest releases for this Python. uv does so in seconds, and does not
+# read pip's configuration, whose constraints could hold a release back.
+test-newest: ## run the tests with the newest releases of all dependencies
+	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
+	$(NEWEST)/bin/python -m pip install --quiet --upgrade uv
+	$(NEWEST)/bin/python -m uv pip install --python $(NEWEST)/bin/python --upgrade --compile-bytecode --editable '.[dev,huggingface]'
+	@$(NEWEST)/bin/python -c '$(VERSIONS)'
+	$(NEWEST)/bin/python -m pytest $(IN_ORDER)
 
 lint: $(INSTALLED) ## check formatting and lint with ruff
 	$(BIN)/ruff format --check .
@@ -121,4 +134,4 @@ $(DEMO) $(THESIS) $(INSTALLED): pyproject.toml
 	touch $@ $(DEMO) $(if $(filter dev,$(EXTRA)),$(THESIS))
 
 clean: ## remove the virtual environments, build output and caches
-	rm -rf $(VENV) $(OLDEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(OLDEST) $(NEWEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
