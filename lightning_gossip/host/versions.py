@@ -44,8 +44,7 @@ def warn_of_untested(package: str) -> None:
     if (installed := installed_version(package)) is None:
         return
     oldest, newest = TESTED[package]
-    numbers = tuple(int(part) for part in installed.split(".")[:2] if part.isdigit())
-    if not oldest <= numbers <= newest:
+    if not oldest <= minor_version(installed) <= newest:
         tested = _words(oldest) if oldest == newest else f"{_words(oldest)} to {_words(newest)}"
         excluded = f",{_EXCLUDED}" if package in _LIGHTNING else ""
         warnings.warn(
@@ -61,6 +60,11 @@ def installed_version(package: str) -> str | None:
         return version(package)
     except PackageNotFoundError:
         return None
+
+
+def minor_version(text: str) -> tuple[int, ...]:
+    """Return the first two numbers of a version, such as ``(2, 9)`` for ``"2.9.1+cpu"``."""
+    return tuple(int(part) for part in text.split(".")[:2] if part.isdigit())
 
 
 def _words(numbers: tuple[int, int]) -> str:

@@ -27,6 +27,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from benchmarks.shared.mock_gpu import memory, streams, tracer
 from benchmarks.shared.mock_gpu.streams import NAME
+from lightning_gossip.host.versions import minor_version
 
 WATCHDOG = 20.0
 """Seconds that stand for NCCL's ten minutes."""
@@ -43,7 +44,7 @@ _fallbacks = torch.library.Library("_", "IMPL")  # its kernels go with it
 
 def follow(version: str) -> None:
     """Connect groups as this version of torch does, instead of the installed one; before the ranks start."""
-    options = {"lazy_init": False} if tuple(map(int, version.split(".")[:2])) >= (2, 15) else {}
+    options = {"lazy_init": False} if minor_version(version) >= (2, 15) else {}
     dist.ProcessGroupNCCL = SimpleNamespace(Options=lambda: SimpleNamespace(**options))
 
 
