@@ -23,6 +23,8 @@ import torch
 
 NAME = "standin"
 
+_PRIVATE_USE = 20  # the number of the device's type in torch
+
 QUEUE = 1024
 """Number of kernels by which the host can be ahead of a stream."""
 
@@ -100,6 +102,7 @@ class Stream:
 
     def __init__(self, device: Any = None, priority: int = 0) -> None:
         self.number, self.device, self.done_at = next(_numbers), torch.device(NAME, 0), 0.0
+        self.stream_id, self.device_index, self.device_type = self.number, 0, _PRIVATE_USE  # FSDP2 reads these
         self.clock: Clock = {self.number: 0}
         self.launched: deque[float] = deque(maxlen=QUEUE)
         self.freed: list[Any] = []  # accesses of other streams to memory that this one may get again
