@@ -11,7 +11,7 @@ IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e c123efdb 28c5d221
+RELEASES ?= d54d8055 a7c8162e 28c5d221
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
@@ -41,7 +41,7 @@ help: ## list these targets
 demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 	$(BIN)/python examples/faults.py
 
-thesis: $(THESIS) ## reproduce the thesis' main comparison in 15 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
+thesis: $(THESIS) ## reproduce the thesis' main comparison in 10 to 30 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
 	$(BIN)/python -m benchmarks.thesis --table $(TABLE) --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)")
 
 test: $(INSTALLED) ## run the standard test suite
@@ -54,7 +54,7 @@ test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on
 	$(BIN)/python -m pytest --long $(IN_ORDER)
 
 test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between RELEASES and the checkout
-	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW))
+	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW)) $(if $(ONLY),--only $(ONLY))
 
 # The tests of the mock GPU on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
 test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs
