@@ -25,7 +25,7 @@ from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
 FIRST_LR, TUNING_LINK = 0.01, "1000"
-LENGTHS = {"alone": (0.25, 0.5, 2), "alone-orthogonalized": (0.5, 2)}
+LENGTHS = {"alone": (0.25, 0.5, 2, 3), "alone-orthogonalized": (0.5, 2)}
 """Further training times of a single node, as multiples of ``--seconds``."""
 
 TUNED_WITH = {"pull": "elastic"}
