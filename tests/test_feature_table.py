@@ -29,6 +29,7 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (FEATURES, "test_early_stopping_of_ranks_that_disagree_is_one_decision"),
         ("trainer/test_checkpoint.py", "test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file"),
     ],
+    "`trainer.model.no_sync()`": [("trainer/test_ddp_habits.py", "test_no_sync_does_not_change_the_result")],
     "`self.log` with and without `sync_dist`": [
         (FEATURES, "test_metrics_with_and_without_sync"),
         (FEATURES, "test_a_rank_that_is_slow_is_waited_for_where_torchmetrics_pool"),

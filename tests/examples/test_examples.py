@@ -75,7 +75,8 @@ def test_invalid_options_end_with_status_2(
     assert message in capsys.readouterr().err
 
 
-SHARED = {"timeout": 7.0, "process_group_backend": "gloo", "dealt": True, "evaluate": "replica"}
+SHARED = {"timeout": 7.0}  # not a hang guard
+SHARED |= {"process_group_backend": "gloo", "dealt": True, "evaluate": "replica"}
 TOLERANT = SHARED | {"min_replicas": 2, "restarts": 3}
 EXCHANGE = TOLERANT | {"period": 8, "delay": 2, "wire_dtype": "int8", "orthogonalize": 1.5}
 GOSSIP = EXCHANGE | {"probability": 0.75, "peers": "ring", "seed": 5}

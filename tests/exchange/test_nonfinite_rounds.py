@@ -109,7 +109,7 @@ def test_by_default_a_nonfinite_replica_ends_the_run_with_an_error() -> None:
 
     errors = run_ranks(3, body, expect_errors=True)
     assert isinstance(errors[1], NotFinite)
-    assert str(errors[1]) == "the replica of rank 1 is not finite at step 8 (found by rank 1)"
+    assert str(errors[1]).startswith("the replica of rank 1 is not finite at step 8 (found by rank 1). Lower the")
     for rank in (0, 2):
         assert "rank 1 stopped at step 8: NotFinite: the replica of rank 1 is not finite" in str(errors[rank])
 
