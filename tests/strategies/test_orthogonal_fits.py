@@ -129,14 +129,15 @@ class Pushed(Slope):
 
 def test_downpour_pushes_orthogonalized_updates_and_keeps_pulls_out_of_them(tmp_path):
     """The gradients are constant, so each worker's updates are known. The order of the pushes shifts the shares."""
-    strategy = strategy_of("downpour", n_push=5, n_pull=5, reduction="mean", load_balancing=False, orthogonalize=3)
-    weight, _ = train(tmp_path, Pushed(), strategy, steps=20)
     updates = [LR * target(rank, 1) for rank in range(2)]
     corrections = [sum(correction(5 * update, 3, step) for step in range(5, 61, 5)) for update in updates]
     parts = np.stack([*updates, *corrections]).reshape(4, -1).T
-    factors, residual, *_ = np.linalg.lstsq(parts, (weight.numpy() - initial()).ravel())
-    assert residual < 1e-18
-    np.testing.assert_allclose(factors, [30, 30, 0.5, 0.5], rtol=0.2)
+    for checkpoint in (None, tmp_path / "epoch=1.ckpt"):
+        strategy = strategy_of("downpour", n_push=5, n_pull=5, reduction="mean", load_balancing=False, orthogonalize=3)
+        weight, _ = train(tmp_path, Pushed(), strategy, steps=20, ckpt_path=checkpoint)
+        factors, residual, *_ = np.linalg.lstsq(parts, (weight.numpy() - initial()).ravel())
+        assert residual < 1e-18
+        np.testing.assert_allclose(factors, [30, 30, 0.5, 0.5], rtol=0.2)
 
 
 class SlowUntilRejoined(Pace):
