@@ -15,7 +15,6 @@ number in a table has no such comment. A table of settings, which are not measur
 from __future__ import annotations
 
 import argparse
-import math
 import re
 import sys
 from collections.abc import Iterator
@@ -108,12 +107,6 @@ def path_seconds(path: str, pick: Any = median) -> float:
     return scaling("total_seconds", 8, "paths", pick, strategy="blocking", path=path)
 
 
-def extrapolated(column: str, nodes: int) -> float:
-    """Continue the power law between the counts on 64 and on 128 nodes."""
-    small, large = (scaling(column, size, "counts") for size in (64, 128))
-    return large * (large / small) ** math.log2(nodes / 128)
-
-
 def non_iid(setup: str, split: str, column: str = "consensus", pick: Any = median) -> float:
     """Return a result of the simulated non-IID runs, by default the median over the seeds."""
     return pick([float(row[column]) for row in _rows("non_iid", {"setup": setup, "split": split, "real": False})])
@@ -178,11 +171,6 @@ def updates_to_97(setup: str) -> float:
     return min(
         int(row["updates"]) for row in _rows("network_accuracy", {"setup": setup}) if float(row["accuracy"]) >= 0.97
     )
-
-
-def seconds_to_97(setup: str) -> float:
-    """Return the time of :func:`updates_to_97` updates at 200 Mbit/s."""
-    return updates_to_97(setup) * middle("network", "step_ms", setup=setup, rate_mbit=200) / 1e3
 
 
 def thesis(row: str, column: str) -> float:
@@ -288,6 +276,33 @@ def scratch_speedup(step: float, against_rule: bool = False) -> float:
     return median(scratch_ratios.wall_clock_speedup(run, with_rule if against_rule else plain) for run in runs)
 
 
+def drop_in(task: str, method: str, nodes: int) -> float:
+    """Return the final loss of a recommended line divided by DDP's, as the mean of three seeds.
+
+    The plan repeats only the recommended lines of gossip and Downpour with further seeds.
+    """
+    runs = _rows("from_scratch", {"task": task, "method": method, "nodes": nodes})
+    settings = scratch_ratios.grouped(runs, "period", "lr", "gain", "interval")
+    gaps = [scratch_ratios.gaps_to_ddp(seeds, _file("from_scratch")) for seeds in settings if len(seeds) > 1]
+    if list(map(len, gaps)) != [3]:
+        raise ValueError(f"from_scratch.csv must have three seeds of one setting of {task}, {method} on {nodes} nodes")
+    return 1 + fmean(gaps[0])
+
+
+def _timed_runs(**where: Any) -> list[rows.Row]:
+    return rows.find(scratch_ratios.final_points(scratch_ratios.at_tuned_lr(_file("from_scratch_two_nodes"))), where)
+
+
+def timed(method: str, link: str, column: str, budget: int = 30) -> float:
+    """Return a final result of AlexNet by the wall clock, as the median over seeds."""
+    return median(float(run[column]) for run in _timed_runs(method=method, link=link, budget=budget))
+
+
+def timed_speedup(method: str, link: str) -> float:
+    """Return how many times longer one node trains AlexNet for the same loss, as the median over seeds."""
+    return median(scratch_ratios.timed_speedups(_timed_runs(method=method, link=link), _timed_runs(method="alone")))
+
+
 def rule_share(task: str) -> float:
     """Return the percentage of the CPU time that ``orthogonalize=True`` takes on four nodes."""
     runs = _rows("from_scratch", {"task": task, "nodes": 4, "method": "local-sgd", "signs": 0, "gain": 4})
@@ -320,9 +335,9 @@ FUNCTIONS = {
     function.__name__: function
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
-        updates_to_97, seconds_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, rule_share, sooner, min, max,
-        scaling, path_seconds, extrapolated, non_iid, published, curve_mean, at_98,
+        updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
+        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, rule_share, sooner, min, max,
+        scaling, path_seconds, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip
 

@@ -68,6 +68,17 @@ def final_points(rows: list[Row]) -> list[Row]:
     return [points[-1] for points in grouped(rows, "method", "link", "budget", "lr", "seed")]
 
 
+def at_tuned_lr(rows: list[Row]) -> list[Row]:
+    """Return the rows with their method's tuned learning rate, the only one that was used for further runs."""
+    finals = final_points(rows)
+
+    def chosen(method: str) -> str:
+        rates = [row["lr"] for row in find(finals, {"method": method})]
+        return max(rates, key=rates.count)
+
+    return [row for row in rows if row["lr"] == chosen(row["method"])]
+
+
 def timed_speedups(runs: list[Row], single_node: list[Row]) -> list[float]:
     """Return how many times longer a single node with the same seed takes for the final loss of each run.
 

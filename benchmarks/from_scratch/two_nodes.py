@@ -15,7 +15,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from benchmarks import RESULTS
-from benchmarks.from_scratch.ratios import final_points, timed_speedups
+from benchmarks.from_scratch.ratios import at_tuned_lr, final_points, timed_speedups
 from benchmarks.from_scratch.timed_runs import ALONE, LINKS, METHODS, TimedRun, measure
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
@@ -65,17 +65,6 @@ class Runs:
         else:
             for link in links:
                 self.loss(TimedRun(method, link, self.seconds, lr, seed))
-
-
-def at_tuned_lr(rows: list[Row]) -> list[Row]:
-    """Return the rows that have the learning rate with which their method has most runs."""
-    finals = final_points(rows)
-
-    def chosen(method: str) -> str:
-        rates = [row["lr"] for row in find(finals, {"method": method})]
-        return max(rates, key=rates.count)
-
-    return [row for row in rows if row["lr"] == chosen(row["method"])]
 
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
