@@ -37,13 +37,18 @@ def single_nodes(rows: list[Row]) -> tuple[list[Row], list[Row]]:
     return plain, [row for row in alone if row not in plain]
 
 
-def steps_to_reach(loss: float, single_node: list[Row]) -> float:
-    """Return the length of a single node's run that ends at ``loss``; NaN outside the range of its stored runs."""
-    curve = sorted((mean_loss(tuned(rows)), math.log(int(rows[0]["steps"]))) for rows in grouped(single_node, "steps"))
-    curve = [point for point in curve if math.isfinite(point[0])]
+def _cost_at(loss: float, curve: list[tuple[float, float]]) -> float:
+    """Interpolate geometrically between pairs of a loss and its cost; NaN outside their range."""
     if not curve:
         return math.nan
-    return math.exp(np.interp(loss, *zip(*curve, strict=True), left=math.nan, right=math.nan))
+    losses, costs = zip(*sorted(curve), strict=True)
+    return math.exp(np.interp(loss, losses, list(map(math.log, costs)), left=math.nan, right=math.nan))
+
+
+def steps_to_reach(loss: float, single_node: list[Row]) -> float:
+    """Return the length of a single node's run that ends at ``loss``; NaN outside the range of its stored runs."""
+    curve = [(mean_loss(tuned(rows)), int(rows[0]["steps"])) for rows in grouped(single_node, "steps")]
+    return _cost_at(loss, [point for point in curve if math.isfinite(point[0])])
 
 
 def speedup(runs: list[Row], single_node: list[Row]) -> float:
@@ -86,8 +91,6 @@ def timed_speedups(runs: list[Row], single_node: list[Row]) -> list[float]:
     """
     speedups = []
     for run in runs:
-        alone = find(single_node, {"seed": run["seed"]})
-        if curve := sorted((float(row["loss"]), math.log(float(row["seconds"]))) for row in alone):
-            needed = math.exp(np.interp(float(run["loss"]), *zip(*curve, strict=True), left=math.nan, right=math.nan))
-            speedups.append(needed / float(run["seconds"]))
+        curve = [(float(row["loss"]), float(row["seconds"])) for row in find(single_node, {"seed": run["seed"]})]
+        speedups.append(_cost_at(float(run["loss"]), curve) / float(run["seconds"]))
     return [speedup for speedup in speedups if math.isfinite(speedup)]
