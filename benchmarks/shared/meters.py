@@ -46,6 +46,7 @@ class PartsMeter(Meter):
             (FlatBuffer, "pack"),
             (PairwiseExchange, "_post"),
             (PairwiseExchange, "_receive"),
+            (PairwiseExchange, "_take"),
             (PairwiseExchange, "_apply"),
             (_AutomaticOptimization, "run"),
         ):
@@ -80,12 +81,12 @@ class PartsMeter(Meter):
         spent = self._spent
 
         def step(*args: Any, **kwargs: Any) -> Any:
-            lightnings, check, exchanges = spent["run"], spent["check"], spent["_post"] + spent["_apply"]
+            lightnings, check, exchanges = spent["run"], spent["check"], _in_exchanges(spent)
             spent["check"] = 0.0
             start = time.perf_counter()
             result = run(*args, **kwargs)
             self._added.append(time.perf_counter() - start - (spent["run"] - lightnings) + check)
-            self._busy.append(spent["_post"] + spent["_apply"] > exchanges)
+            self._busy.append(_in_exchanges(spent) > exchanges)
             return result
 
         loop.automatic_optimization.run = step  # type: ignore[method-assign]
@@ -113,8 +114,8 @@ class PartsMeter(Meter):
             "snapshot_ms": seen["pack"],
             "post_ms": seen["_post"] - seen["pack"] - seen["buffer"],
             "wait_ms": seen["_receive"] + seen["buffer"],
-            "mix_ms": seen["_apply"] - seen["_receive"],
-            "python_ms": sum(added for added, _ in self._counted) - seen["_post"] - seen["_apply"],
+            "mix_ms": seen["_apply"],
+            "python_ms": sum(added for added, _ in self._counted) - _in_exchanges(seen),
         }
         values = {name: 1e3 * seconds / steps for name, seconds in parts.items()}
         idle = [added for added, busy in self._counted if not busy]
@@ -233,3 +234,7 @@ def _sent(loopback: bool = True) -> int:
     """Return the bytes that all interfaces have sent, with or without ``lo``."""
     lines = [line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
     return sum(int(counts.split()[8]) for name, _, counts in lines if loopback or name.strip() != "lo")
+
+
+def _in_exchanges(seconds: dict[str, float]) -> float:
+    return seconds["_post"] + seconds["_take"] + seconds["_apply"]

@@ -10,8 +10,10 @@ from __future__ import annotations
 import cmath
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
 from operator import itemgetter, methodcaller
 
 import torch
@@ -21,6 +23,9 @@ from lightning_gossip.rules.graphs import Choices, choosers_of, chosen_by
 
 CHUNK = 2**17
 """Number of elements processed at a time; a few copies of them fit into a core's cache."""
+
+Differences = Iterator[tuple[list[Tensor], list[Tensor]] | None]
+"""Yields chunks of the parameters, each with its Σ_k (s − s_k), or None for a difference that is not finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,63 +133,58 @@ class PushMixing(UniformMixing):
 
 
 @torch.no_grad()
-def mix(
-    targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], weight: float, scratch: Tensor | None = None
-) -> bool:
-    """Subtract weight · Σ_k (own − received_k) from ``targets``, in one pass over each.
-
-    It stops at a difference that is not finite. The check is made while the difference is in the cache, not in a
-    separate pass. Differences subtracted before are then added again, so that the targets are unchanged except for
-    rounding.
-
-    Targets are processed in reverse order, because the optimizer has just left the last ones in the cache. The first
-    layers are then in the cache for the next forward pass.
-
-    Args:
-        targets: tensors of one dtype. Differences are computed and summed in it, or in that of ``own`` if it is wider.
-        own: snapshot of this rank, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
-        received: snapshots of the partners, with shape and dtype of ``own``, in ascending rank, so that a replay of the
-            sum is exact. At least one.
-        weight: weight of the sum.
-        scratch: buffer, 1-D, with the dtype of the differences. Its size is the number of elements processed at a time,
-            small enough that a difference stays in the cache. None processes all elements at once. Snapshots in
-            host memory are copied to the device of the targets, that many elements at a time.
+def subtract_differences(differences: Callable[[], Differences], weight: float) -> bool:
+    """Apply the mixing formula, θ ← θ − weight · Σ_k (s − s_k), on any device and for any codec.
 
     Returns:
-        Whether all differences were finite, and therefore subtracted.
+        Whether all differences were finite. If not, those that were already subtracted are added again, so that the
+        parameters are unchanged except for rounding.
     """
-    if not own.numel():
-        return True
-    chunk_size = own.numel() if scratch is None else scratch.numel()
-    device, dtype = targets[0].device, torch.promote_types(targets[0].dtype, own.dtype)
-
-    def difference(stretch: slice) -> Tensor:
-        size = stretch.stop - stretch.start
-        fits = scratch is not None and size <= chunk_size  # False for a tensor that cannot be split
-        out = scratch[:size] if scratch is not None and fits else torch.empty(size, dtype=dtype, device=device)
-        mine, *theirs = map(itemgetter(stretch), (own, *received))
-        return sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
-
-    done: list[tuple[slice, list[Tensor]]] = []
-    for stretch, chunks in reversed(_cut(targets, chunk_size)):
-        moves = difference(stretch)
-        if not is_finite(moves):
-            for earlier, mixed in done:
-                _add(mixed, difference(earlier), weight)
+    for chunk in differences():
+        if chunk is None:
+            for parameters, difference in filter(None, takewhile(bool, differences())):
+                torch._foreach_add_(parameters, difference, alpha=weight)
             return False
-        _add(chunks, moves, -weight)
-        done.append((stretch, chunks))
+        parameters, difference = chunk
+        torch._foreach_add_(parameters, difference, alpha=-weight)
     return True
 
 
-def _add(chunks: list[Tensor], flat: Tensor, weight: float) -> None:
-    """Add weight · ``flat`` (1-D) to ``chunks``, whose elements are stored consecutively in it."""
-    if len(chunks) == 1:
-        chunks[0].add_(flat.view(chunks[0].shape), alpha=weight)
-    else:
-        parts = flat.split([chunk.numel() for chunk in chunks])
+def differences_of(
+    targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], scratch: Tensor | None = None
+) -> Differences:
+    """Yield Σ_k (own − received_k) in chunks, each of which is checked and subtracted while it is in the cache.
+
+    The last targets come first, because the optimizer has just left them in the cache. The first layers are then in the
+    cache for the next forward pass.
+
+    Args:
+        targets: tensors of one dtype. Differences are computed and summed in it, or in that of ``own`` if it is wider.
+        own: this rank's snapshot, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
+        received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank, so that a replay of
+            the sum is exact. At least one.
+        scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
+            all elements. Snapshots in host memory are copied to the device of the targets chunk by chunk.
+    """
+    chunk_size = own.numel() if scratch is None else scratch.numel()
+    for stretch, chunks in reversed(_cut(targets, chunk_size)):
+        size, device = stretch.stop - stretch.start, chunks[0].device
+        if scratch is not None and size <= chunk_size:
+            out = scratch[:size]
+        else:  # also for a tensor that cannot be split
+            out = torch.empty(size, dtype=torch.promote_types(chunks[0].dtype, own.dtype), device=device)
+        mine, *theirs = map(itemgetter(stretch), (own, *received))
+        flat = sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
+        parts = (flat,) if len(chunks) == 1 else flat.split([chunk.numel() for chunk in chunks])
         views = [part.view(chunk.shape) for part, chunk in zip(parts, chunks, strict=True)]
-        torch._foreach_add_(chunks, views, alpha=weight)
+        yield (chunks, views) if is_finite(flat) else None
+
+
+def mix(
+    targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], weight: float, scratch: Tensor | None = None
+) -> bool:
+    """Call :func:`subtract_differences` with the :func:`differences_of` flat tensors, as simulations have them."""
+    return subtract_differences(partial(differences_of, targets, own, received, scratch), weight)
 
 
 def is_finite(tensor: Tensor) -> bool:

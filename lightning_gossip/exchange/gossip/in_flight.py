@@ -63,28 +63,18 @@ class InFlight:
         """Return the values in these snapshots of the exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
-    def mix(self, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
-        """Subtract weight · Σ_k (own − received_k) from the parameters.
-
-        Args:
-            received: snapshots, as ``own``.
-            weight: weight of the sum.
-            scratch: returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.mix`.
-
-        Returns:
-            Whether all differences were finite. If not, the parameters are unchanged except for rounding.
-        """
-
-        for index, segment in enumerate(self.layout.segments):
-            if not segment.mix(self.parameters, segment.of(self.own), list(map(segment.of, received)), weight, scratch):
-                for mixed in self.layout.segments[:index]:
-                    mixed.mix(self.parameters, mixed.of(self.own), list(map(mixed.of, received)), -weight, scratch)
-                return False
-        return True
+    def differences(self, received: Sequence[Tensor], scratch: Scratch) -> mixing.Differences:
+        """Yield chunks of the parameters with their Σ_k (own − received_k), which a GPU may have summed already."""
+        if self.staged is not None and (summed := self.staged.differences(len(received))) is not None:
+            yield [self.parameters[name] for name in summed.views], list(summed.views.values())
+            return
+        for segment in self.layout.segments:
+            own, *theirs = map(segment.of, (self.own, *received))
+            yield from segment.differences(self.parameters, own, theirs, scratch)
 
 
 def new_scratch(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return a buffer of a fixed size for the differences in :meth:`InFlight.mix`."""
+    """Return a buffer of a fixed size for :meth:`InFlight.differences`."""
     # a GPU is waited for once for each buffer full, and mixing holds few others
     size = mixing.CHUNK if device == HOST else 3 * chunk_size(device)
     return torch.empty(size, dtype=dtype, device=device)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from lightning_gossip.exchange.gossip.in_flight import InFlight
 from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chunk_size, ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
@@ -74,27 +75,19 @@ class OuterGossip:
         return exact
 
     @torch.no_grad()
-    def apply(
-        self,
-        parameters: Mapping[str, Tensor],
-        proposal: FlatBuffer | None,
-        own: FlatBuffer,
-        received: Sequence[FlatBuffer],
-        weight: float,
-    ) -> bool:
+    def apply(self, exchange: InFlight, received: Sequence[Tensor], weight: float) -> bool:
         """Apply the outer step and the mixing, c = −weight · Σ_k (own − received_k), in one pass over the parameters.
 
         Args:
-            parameters: the parameters given to :meth:`propose`, now with the optimizer's updates.
-            proposal: result of :meth:`propose`; None to mix only, after the outer step was applied.
-            own: snapshot that :meth:`propose` wrote.
+            exchange: holds what :meth:`propose` has written. Its proposal is used up, so a second call only mixes.
             received: partners' snapshots, in ascending rank; may be empty.
             weight: weight of the sum.
 
         Returns:
             Whether all differences were finite. If not, nothing is mixed in, but the outer step is applied.
         """
-        snapshots = [buffer.views for buffer in (own, *received)]
+        snapshots = [buffer.views for buffer in exchange.open((exchange.own, *received))]
+        parameters, proposal, exchange.proposal = exchange.parameters, exchange.proposal, None
         proposed = None if proposal is None else proposal.views
         others = self._trained.without_optimizer(parameters)
         replaced = self.state.new_among(parameters)  # since the snapshot

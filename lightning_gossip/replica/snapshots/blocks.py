@@ -19,6 +19,7 @@ from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, besid
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
 from lightning_gossip.replica.tensors import wide
+from lightning_gossip.rules.mixing import Differences
 
 
 class EncodedSegment(Segment):
@@ -73,9 +74,10 @@ class EncodedSegment(Segment):
         return self.codec.is_finite(payload.view(-1, self.codec.nbytes()))
 
     @override
-    def mix(self, tensors: Named, own: Tensor, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
+    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
         if not all(map(self.is_finite, (own, *received))):
-            return False
+            yield None
+            return
         device = tensors[self.names[0]].device
         with overlapped():
             for chunk, (moves, mine, other) in self._with_buffers(3, device):
@@ -87,8 +89,7 @@ class EncodedSegment(Segment):
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
                 with Chunks(device) as chunks:
-                    torch._foreach_add_(chunks.changed_all(tensors, chunk.batch), chunk.views(moves), alpha=-weight)
-        return True
+                    yield chunks.changed_all(tensors, chunk.batch), chunk.views(moves)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:

@@ -17,11 +17,12 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, copy_all
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
+from lightning_gossip.rules.mixing import Differences
 
 Named = Mapping[str, Tensor]
 
 Scratch = Callable[[torch.dtype, torch.device], Tensor]
-"""Returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.mix`."""
+"""Returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.differences_of`."""
 
 AddPayload = Callable[[Tensor, float], None]
 """Adds the current chunk of a payload, times a weight, to the totals of :meth:`Segment.totals`."""
@@ -79,8 +80,8 @@ class Segment(ABC):
         """Return whether all values are finite in a payload, or in whole frames of it."""
 
     @abstractmethod
-    def mix(self, tensors: Named, own: Tensor, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
-        """Subtract weight · Σ_k (own − received_k) from ``tensors`` if that is finite, and return whether it is."""
+    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
+        """Yield chunks of ``tensors`` to change in place, each with its Σ_k (own − received_k)."""
 
     @abstractmethod
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
@@ -128,9 +129,9 @@ class PlainSegment(Segment):
         return mixing.is_finite(payload)
 
     @override
-    def mix(self, tensors: Named, own: Tensor, received: Sequence[Tensor], weight: float, scratch: Scratch) -> bool:
+    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
         targets = [tensors[name] for name in self.names]
-        return mixing.mix(targets, own, received, weight, scratch(self.dtype, targets[0].device))
+        return mixing.differences_of(targets, own, received, scratch(self.dtype, targets[0].device))
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
