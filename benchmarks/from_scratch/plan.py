@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import chain, product
 
 from benchmarks.from_scratch.simulation import Case
-from lightning_gossip.exchange import diloco
+from lightning_gossip.exchange.rounds import diloco
 from lightning_gossip.rules.orthogonal import PUSH_INTERVAL, default_gain
 
 SMALL, LARGE = ("gpt-small", "resnet"), ("gpt-3m", "alexnet")

@@ -22,7 +22,7 @@ from lightning_gossip.arguments import check_choice, check_integer, check_number
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.compression.sparse_sign import SparseSign
-from lightning_gossip.exchange.diloco import WARMUP as OUTER_WARMUP
+from lightning_gossip.exchange.rounds.diloco import WARMUP as OUTER_WARMUP
 from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.mixing import ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep

@@ -23,6 +23,10 @@ class Disconnected(RuntimeError):
     """Another process of the run has died or does not answer."""
 
 
+class Disagreement(RuntimeError):
+    """An error that all ranks find in the same collective. It ends all of them, because a retry would not help."""
+
+
 class StopRequested(SystemExit):
     """Stands for the exception with which a script ends on purpose, for example in its own SIGTERM handler."""
 

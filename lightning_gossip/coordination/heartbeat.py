@@ -6,13 +6,29 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
+from lightning_gossip.arguments import check_timeout
 from lightning_gossip.host.helper_thread import HelperThread
 
 HEARTBEAT = 1.0
 """Seconds between two heartbeats."""
+
+LOST_AFTER = timedelta(seconds=30)
+"""Default time without a sign of life after which a rank is lost."""
+
+
+def check_lost_after(lost_after: timedelta) -> timedelta:
+    """Return ``lost_after`` if it is long enough.
+
+    Raises:
+        ValueError: if it is at most two heartbeats.
+    """
+    if (seconds := check_timeout("lost_after", lost_after).total_seconds()) <= 2 * HEARTBEAT:
+        raise ValueError(f"`lost_after` must be more than {2 * HEARTBEAT:g} s, two heartbeats, got {seconds:g} s")
+    return lost_after
 
 
 class Heartbeat:

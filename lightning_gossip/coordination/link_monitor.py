@@ -31,8 +31,8 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from torch.distributed import Store
 
-from lightning_gossip.coordination.store.reconnecting import ReconnectingStore
 from lightning_gossip.coordination.store.server import value_of
+from lightning_gossip.coordination.store.watch import WatchedStore
 from lightning_gossip.host.helper_thread import HelperThread, ThreadOwner, in_thread
 
 _CHECKS = 10
@@ -145,7 +145,7 @@ class LinkMonitor:
         while not self._closing.wait(self._interval):
             links = self._watched.copy()
             receiving = [self._check(watched) for watched in links.values()]
-            if isinstance(self._store, ReconnectingStore):
+            if isinstance(self._store, WatchedStore):
                 self._store.watch()
             if talking is None or talking.done():  # the limits must also hold while the store is silent or gone
                 talking = in_thread(partial(self._talk, links, any(receiving)), "monitor-store", self._threads)

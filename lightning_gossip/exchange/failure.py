@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from lightning_gossip.coordination.elastic.members import LEFT
+from lightning_gossip.coordination.changes import LEFT
 from lightning_gossip.coordination.faults import TERMINATED, StopRequested, is_external, signal_of
 from lightning_gossip.coordination.stop import RECEIVED, RunStopped
 from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT

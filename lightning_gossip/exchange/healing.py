@@ -30,7 +30,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from lightning_gossip.coordination.collectives import GatherBytes, gathered_bytes, group_size
-from lightning_gossip.coordination.elastic.retry import Disagreement
+from lightning_gossip.coordination.faults import Disagreement
 from lightning_gossip.exchange.interface import Exchange, Replica
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.membership.fixed import Membership

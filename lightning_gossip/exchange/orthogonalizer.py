@@ -17,18 +17,17 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_gossip.arguments import check_number
-from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.outer_state import for_saving
+from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NotFinite
+from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import local, whole
 from lightning_gossip.replica.snapshots.chunks import Chunks, batches, chunk_size, copy_all, host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
@@ -39,48 +38,24 @@ from lightning_gossip.rules import orthogonal
 log = logging.getLogger(__name__)
 
 
-def check_orthogonalize(value: bool | float, scheme: Scheme) -> None:
-    """Raise ``ValueError`` if ``value`` is neither a bool nor a gain, or if ``scheme`` does not support it."""
-    if not isinstance(value, bool):
-        try:
-            check_number("orthogonalize", value, low=0, open_low=True)
-        except ValueError:
-            raise ValueError(f"`orthogonalize` must be True, False or a gain above 0, got {value!r}") from None
-    if value and scheme.orthogonalizes_at is None:
-        raise ValueError(
-            f"`orthogonalize` must be False with asynchronous gossip and with Downpour's sum, got {value!r}. Use"
-            ' synchronous gossip, LocalSGD, DiLoCo, or Downpour with `reduction="mean"`.'
-        )
+class Orthogonalizer(ExchangeWrapper):
+    """Orthogonalizes a replica's updates between the calls of its exchange; the innermost wrapper.
 
-
-class Orthogonalizer:
-    """Makes the calls of an exchange that change the weights, and orthogonalizes the updates between them.
-
-    The owner must enter :meth:`ignoring` with every :func:`~lightning_gossip.replica.updates.moving`.
-
-    Args:
-        gain: η, or True to derive it from the scheme and the current number of replicas.
-        scheme: one that :func:`check_orthogonalize` accepts.
-        exchange: the exchange of that scheme on this rank.
-        replica: the replica on this rank. Each shard of a sharded matrix is orthogonalized separately.
-        membership: of this rank.
-        optimizers: returns the optimizers that have updated the replica.
+    Each shard of a sharded matrix is orthogonalized separately.
     """
 
-    def __init__(
-        self,
-        gain: bool | float,
-        scheme: Scheme,
-        exchange: Exchange,
-        replica: Replica,
-        membership: Membership,
-        optimizers: Callable[[], Iterable[Optimizer]],
-    ) -> None:
-        self._gain, self._replica, self._membership = gain, replica, membership
-        self._exchange = exchange
-        self._optimizers = optimizers
-        self._is_due = cast(Callable[[int], bool], scheme.orthogonalizes_at)
-        self._outer_momentum = scheme.as_json().get("outer_momentum", 0.0)
+    @classmethod
+    def attach(cls, run: Run) -> None:
+        """Wrap the exchange, unless this rank only copies the result of its replica's first rank."""
+        if run.exchanges:
+            super().attach(run)
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(run)
+        run.closing.callback(self.forget_updates)
+        self._gain, self._optimizers = run.replica.orthogonalize, run.copies.optimizers
+        self._is_due = partial(orthogonal.is_due, **run.scheme.orthogonalize_timing() or {})
+        self._outer_momentum = run.scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
         self._damping: dict[str, Tensor] = {}  # by block, in host memory
@@ -92,7 +67,7 @@ class Orthogonalizer:
 
     @property
     def gain(self) -> float:
-        """The current η."""
+        """The current η: the argument, or for True one derived from the scheme and the number of replicas."""
         replicas = len(self._membership.coordinator.members) // self._membership.replica_size
         return orthogonal.default_gain(replicas, self._outer_momentum) if self._gain is True else self._gain
 
@@ -122,7 +97,7 @@ class Orthogonalizer:
         self.call(self._exchange.finish)
 
     @contextmanager
-    def ignoring(self) -> Iterator[None]:
+    def around_move(self) -> Iterator[None]:
         """Keep the changes of the weights in this context out of U. Within it, the origins' memory holds U."""
         if self._is_correcting:  # all origins are set afterwards
             yield
@@ -137,35 +112,35 @@ class Orthogonalizer:
             if is_between_steps:
                 self._note_versions()
         if has_values:
-            self.note_values()
+            self.before_swap()
 
-    def note_values(self) -> None:
+    def before_swap(self) -> None:
         """Prepare for weights that are replaced and then restored before the next step."""
         if self._versions and not self._hashes:
             unchanged = {name: p for name, p in self._parameters.items() if _version(p) == self._versions[name]}
             self._hashes = dict.fromkeys(self._parameters, "overwritten") | _hashes(unchanged)
 
-    def reset(self) -> None:
+    def forget_updates(self) -> None:
         """Release the origins. The next step starts with U = 0."""
         self._parameters, self._origins, self._versions, self._hashes = {}, {}, {}, {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the origins, hashes of the weights to which they belong, and the state of the damping."""
-        self.note_values()
-        return {
-            "origins": for_saving(self._origins),
-            "hashes": dict(self._hashes),
-            "damping": for_saving(self._damping),
-        }
+        """Add the origins, hashes of the weights to which they belong, and the state of the damping."""
+        state = self._exchange.state_dict()
+        self.before_swap()
+        own = {"origins": for_saving(self._origins), "hashes": dict(self._hashes), "damping": for_saving(self._damping)}
+        return state | {"orthogonalizer": own}
 
-    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Continue from a result of :meth:`state_dict`. Without one, as on a rank that rejoins, U starts at 0."""
-        self.reset()
-        self._damping = {key: host_copy(value) for key, value in (state or {}).get("damping", {}).items()}
-        if state is not None:
-            self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in state["origins"]}
-            self._origins = {name: host_copy(state["origins"][name]) for name in self._parameters}
-            self._hashes = dict(state["hashes"])
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from :meth:`state_dict`. Without its entry, as on a rank that rejoins, U starts at 0."""
+        self._exchange.load_state_dict(state)
+        self.forget_updates()
+        own = state.get("orthogonalizer", {})
+        self._damping = {key: host_copy(value) for key, value in own.get("damping", {}).items()}
+        if own:
+            self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in own["origins"]}
+            self._origins = {name: host_copy(own["origins"][name]) for name in self._parameters}
+            self._hashes = dict(own["hashes"])
 
     def call(self, method: Callable[[], None]) -> None:
         """Call a method of the exchange that may find a replica with NaN or infinite weights."""
@@ -176,7 +151,7 @@ class Orthogonalizer:
             error.advising(self._advice())
             raise
         if self._exchange.stats.healed > healed:
-            self.reset()
+            self.forget_updates()
             self._warn_of_divergence()
 
     def _track_trained(self) -> None:

@@ -17,8 +17,7 @@ from torch import Tensor
 from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, host_copy, host_empty
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.tensors import wide
-from lightning_gossip.rules.fragments import Rows
-from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.outer import OuterStep, Rows
 
 _copies = ContextVar("copies", default=True)
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lightning_gossip.coordination.elastic.retry import Disagreement
+from lightning_gossip.coordination.faults import Disagreement
 from lightning_gossip.replica.comparison import differences
 
 log = logging.getLogger(__name__)

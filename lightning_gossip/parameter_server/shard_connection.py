@@ -16,7 +16,8 @@ from torch.distributed import DistNetworkError, Store
 
 from lightning_gossip.coordination.coordinator import POLL, Coordinator
 from lightning_gossip.coordination.link_monitor import LinkMonitor
-from lightning_gossip.coordination.store.reconnecting import ReconnectingStore, interruptible_clone, tcp_store_of
+from lightning_gossip.coordination.store.reconnecting import ReconnectingStore, interruptible_clone
+from lightning_gossip.coordination.store.watch import tcp_store_of
 from lightning_gossip.host.addresses import own_address
 from lightning_gossip.host.helper_thread import HelperThread
 from lightning_gossip.parameter_server.messages import Refused, ask

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from math import prod
 
-Rows = Mapping[str, Sequence[int]]
-"""By a parameter's name, the start and the end of a range of its first dimension that is longer than 1."""
+from lightning_gossip.rules.outer import Rows
 
 Sizes = Mapping[str, int]
 """Number of elements by the parameters' names, in the model's order."""

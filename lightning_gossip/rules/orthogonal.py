@@ -55,7 +55,7 @@ def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
     return 1 + (1 - outer_momentum) * (2 * math.sqrt(min(replicas, 4)) - 1)
 
 
-def is_due(step: int, period: int, interval: int = INTERVAL) -> bool:
+def is_due(step: int, period: int = INTERVAL, interval: int = INTERVAL) -> bool:
     """Whether the rule is applied before ``step``: about every ``interval`` steps, aligned with the exchanges."""
     cycle = period * max(1, round(interval / period))
     times = max(1, round(cycle / interval))

@@ -25,12 +25,16 @@ All functions work element by element, so a caller may pass tensors of any shape
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.arguments import check_integer, check_number
+
+Rows = Mapping[str, Sequence[int]]
+"""By a parameter's name, the start and the end of a range of its first dimension that is longer than 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,10 @@ class OuterStep:
         check_number("outer_lr", self.lr, low=0, open_low=True)
         check_number("outer_momentum", self.momentum, low=0, high=1, open_high=True)
         check_integer("outer_warmup", self.warmup, low=0)
+
+    def as_json(self) -> dict[str, float]:
+        """Return the settings under the names of the strategies' arguments."""
+        return {"outer_lr": float(self.lr), "outer_momentum": float(self.momentum), "outer_warmup": self.warmup}
 
     @property
     def is_plain(self) -> bool:

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.exchange.schemes import PairwiseGossip
+from lightning_gossip.exchange.select import gossip_scheme
 from lightning_gossip.exchange.stats import NonFinite
-from lightning_gossip.membership.replica_group import ReplicaSize
+from lightning_gossip.membership.replica_size import ReplicaSize
 from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Chooser, Peers
@@ -99,7 +99,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
-        scheme = PairwiseGossip(
+        scheme = gossip_scheme(asynchronous)(
             "elastic",
             alpha=alpha,
             probability=probability,

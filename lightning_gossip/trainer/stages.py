@@ -24,8 +24,7 @@ from typing import Any
 
 from lightning_gossip.trainer.data.evaluation_batches import aligning_batches
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
-from lightning_gossip.trainer.evaluation import ConsensusEvaluation
-from lightning_gossip.trainer.failover.evaluations import RepeatedValidation
+from lightning_gossip.trainer.evaluation import ConsensusEvaluation, SinglePass
 from lightning_gossip.trainer.internals import counters, loaders, methods
 from lightning_gossip.trainer.run_strategy import RunStrategy
 from lightning_gossip.trainer.speedup import CHECKPOINTS, VALIDATIONS
@@ -39,8 +38,7 @@ def setup_evaluation_data(
     sizes_may_differ = (scheme.is_adaptive or not scheme.synchronous) and not strategy.options.load_balancing
     if strategy.batches is not None and strategy.batches.have_members_changed():
         loaders.discard_data(loop)
-    if evaluation.repeated is not None:
-        evaluation.repeated.note_members()
+    evaluation.passes.note_members()
     with counters.including_empty_ranks(loop, strategy.gather):
         with aligning_batches(trainer, strategy.running.membership, loop) if sizes_may_differ else nullcontext():
             setup()
@@ -51,7 +49,7 @@ class FitStages:
 
     Args:
         decisions: of this ``fit``.
-        repeated: repeats a validation that loses a rank; None if none needs repeating.
+        passes: runs Lightning's validation loop, once or until it is complete.
         saving: returns a context in which the module contains the consensus model for a checkpoint.
         finish: ends the exchange and builds the final model.
     """
@@ -59,11 +57,11 @@ class FitStages:
     def __init__(
         self,
         decisions: EpochDecisions,
-        repeated: RepeatedValidation | None,
+        passes: SinglePass,
         saving: Callable[[], AbstractContextManager[None]],
         finish: Callable[[], None],
     ) -> None:
-        self._decisions, self._repeated, self._finish = decisions, repeated, finish
+        self._decisions, self._passes, self._finish = decisions, passes, finish
         self._context, self._run, trainer = decisions.context, decisions.context.run, decisions.context.trainer
         self._write: Callable[..., Any] = trainer.save_checkpoint
         # a script's own replacement may not be called on all ranks
@@ -82,7 +80,7 @@ class FitStages:
         with self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
-                return run() if self._repeated is None else self._repeated.run(run)
+                return self._passes.run(run)
             except BaseException:
                 if self._run.context is not None:
                     self._run.context.before_exception_hooks()

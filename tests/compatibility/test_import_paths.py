@@ -101,3 +101,12 @@ def test_other_paths_do_not_exist(path: str) -> None:
 def test_the_package_exports_the_documented_exceptions(name: str) -> None:
     assert name in lightning_gossip.__all__
     assert issubclass(getattr(lightning_gossip, name), RuntimeError)
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_the_former_class_of_both_gossip_schemes_creates_either(asynchronous):
+    former = import_module("lightning_gossip.exchange.schemes").PairwiseGossip
+    arguments = {"probability": 1, "period": 2, "peers": "ring", "delay": 0, "seed": 0, "asynchronous": asynchronous}
+    scheme = former("pull", wire_dtype=None, shared_memory=True, **arguments)
+    current = lightning_gossip.GossipStrategy("pull", **arguments).scheme
+    assert (type(scheme), scheme.as_json()) == (type(current), current.as_json())

@@ -18,7 +18,8 @@ from torch.distributed import HashStore
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.arrivals import Arrival, as_text, complete, from_text, outcome
 from lightning_gossip.coordination.coordinator import Coordinator
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 
 
 class Counting:

@@ -15,10 +15,11 @@ from torch import nn
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.barrier import tell_clock
+from lightning_gossip.coordination.changes import JOINED, JOINING, LOST
 from lightning_gossip.coordination.elastic.claims import claim_rank
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.elastic.member_log import MemberLog
-from lightning_gossip.coordination.elastic.members import JOINED, JOINING, LOST
 from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.membership import state_transfer

@@ -12,7 +12,8 @@ from helpers.waiting import SOON, TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic.claims import claim_rank
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance, RunOver
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, RunOver
 from lightning_gossip.coordination.stop import RunStopped
 
 TOLERANCE = FaultTolerance(1, timedelta(seconds=1), "", lambda process: False)  # its processes are not visible

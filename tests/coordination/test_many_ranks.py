@@ -12,7 +12,8 @@ from torch.distributed import HashStore
 
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.coordinator import Coordinator
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.latest_values import LatestValues
 from lightning_gossip.coordination.round_start import Rendezvous
 from lightning_gossip.coordination.store.batched import AwaitedKeys, existing_values

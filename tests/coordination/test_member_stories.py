@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from lightning_gossip.coordination.elastic.members import Change, Members, StepNotKnown
+from lightning_gossip.coordination.changes import Change
+from lightning_gossip.coordination.elastic.members import Members, StepNotKnown
 
 _, TEXT = Path(__file__).with_name("members.txt").read_text().split("\n\n\n")
 STORIES = dict(story.split("\n", 1) for story in TEXT.split("\n\n"))

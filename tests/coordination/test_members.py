@@ -13,8 +13,9 @@ import pytest
 from helpers.waiting import LIMIT
 from torch.distributed import HashStore
 
+from lightning_gossip.coordination.changes import JOINED, JOINING, LOST, Change
 from lightning_gossip.coordination.elastic.member_log import MemberLog
-from lightning_gossip.coordination.elastic.members import JOINED, JOINING, LOST, Change, Members
+from lightning_gossip.coordination.elastic.members import Members
 from lightning_gossip.host.process_id import is_gone, own_process
 
 pytestmark = pytest.mark.faults

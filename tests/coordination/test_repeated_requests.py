@@ -11,8 +11,9 @@ from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT, until
 from torch.distributed import HashStore, Store
 
 from lightning_gossip import Gossip, LocalSGD
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
-from lightning_gossip.coordination.elastic.members import JOINING
+from lightning_gossip.coordination.changes import JOINING
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.round_start import Rendezvous
 from lightning_gossip.coordination.scaling import FEW
 

@@ -17,7 +17,8 @@ from helpers.waiting import LIMIT, SOON, TIMEOUT
 from torch.distributed import HashStore, TCPStore
 
 from lightning_gossip.__main__ import main
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import server as run_store
 from lightning_gossip.coordination.store.server import VARIABLE, connect, serve_store, value_of
 from lightning_gossip.host.systems import uses_libuv

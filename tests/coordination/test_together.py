@@ -10,8 +10,10 @@ from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.barrier import Barrier
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
-from lightning_gossip.coordination.elastic.retry import Disagreement, collective_with_retry
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
+from lightning_gossip.coordination.elastic.retry import collective_with_retry
+from lightning_gossip.coordination.faults import Disagreement
 
 
 def outcomes(size: int, attempt: object, min_replicas: int = 1) -> list[BaseException | object]:

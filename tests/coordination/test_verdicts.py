@@ -13,7 +13,8 @@ from helpers.waiting import TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic import failure_detection
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import server
 from lightning_gossip.host import lifelines, process_id
 from lightning_gossip.membership.elastic import ElasticMembership

@@ -39,7 +39,7 @@ def test_updates_that_a_gradient_scaler_skips_are_no_state_from_data(tmp_path, b
     restart = Run.restart_from_first
 
     def noted(run, why):
-        recorded(run._replica.module)["restarted"] = why
+        recorded(run.replica.module)["restarted"] = why
         restart(run, why)
 
     def with_scaler():

@@ -70,7 +70,7 @@ def test_torch_binds_the_groups_of_replicas_to_the_trainers_devices(tmp_path, la
         strategy = connect_on([7, 6, 5, 4], process_group_backend="gloo" if launcher else None)
         if launcher:
             as_under_the_launcher()
-        mesh = replica_group.ReplicaGroup.create(2, TIMEOUT, strategy.root_device).mesh
+        mesh = replica_group.create_group(2, TIMEOUT, strategy.root_device).mesh
         found = [state_of(mesh[name].get_group()) for name in (["member"] if launcher else mesh.mesh_dim_names)]
         strategy.barrier()
         return set(found)

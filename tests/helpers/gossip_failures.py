@@ -18,7 +18,8 @@ from torch.distributed import HashStore, PrefixStore
 
 from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT
 from lightning_gossip.coordination.barrier import Barrier
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.elastic.retry import collective_with_retry
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import MixingRule

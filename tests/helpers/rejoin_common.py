@@ -17,12 +17,12 @@ from helpers.gossip_failures import Killed, all_at_once
 from helpers.waiting import SOON, TIMEOUT
 from lightning_gossip.coordination import coordinator as run
 from lightning_gossip.coordination import heartbeat, poller, stop
+from lightning_gossip.coordination.changes import JOINED, JOINING
 from lightning_gossip.coordination.elastic import claims as joining
 from lightning_gossip.coordination.elastic import failure_detection as watching
 from lightning_gossip.coordination.elastic import joining as member_control
 from lightning_gossip.coordination.elastic.claims import claim_rank
 from lightning_gossip.coordination.elastic.joining import RunOver
-from lightning_gossip.coordination.elastic.members import JOINED, JOINING
 from lightning_gossip.membership import state_transfer
 from lightning_gossip.transport.link import Link
 

@@ -17,7 +17,7 @@ from torch.distributed import HashStore
 
 from helpers.gossip_failures import Killed, all_at_once, control_of
 from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT
-from lightning_gossip.coordination.elastic.joining import FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.elastic.votes import Decision, Vote, Votes
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds

@@ -29,7 +29,7 @@ from lightning_gossip import Gossip
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.stop import DeclaredLost
 from lightning_gossip.exchange.asynchronous.exchange import Applied
-from lightning_gossip.loops import replicas as common
+from lightning_gossip.loops import elastic_ranks
 from lightning_gossip.membership.state_transfer import Header, Kind, StateTransfer, donor_link
 from lightning_gossip.replica.consensus import model as consensus
 from lightning_gossip.rules.mixing import ElasticMixing
@@ -131,7 +131,7 @@ class Loops:
         let_all_come_soon(monkeypatch, link_transport)
         # torch has a single hook for all threads
         monkeypatch.setattr("lightning_gossip.exchange.run.Run._before_update", lambda *_: None)
-        monkeypatch.setattr(common, "FaultTolerance", self._fault_tolerance_of)
+        monkeypatch.setattr(elastic_ranks, "FaultTolerance", self._fault_tolerance_of)
         monkeypatch.setattr("lightning_gossip.membership.elastic.StateTransfer", self._donor)
         monkeypatch.setattr(consensus, "gathered_bytes", self._dying(consensus.gathered_bytes, "within the collective"))
 

@@ -15,6 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
+from lightning_gossip.rules.orthogonal import is_due
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
 
@@ -209,8 +210,8 @@ def test_asynchronous_gossip_raises():
 
 @pytest.mark.parametrize(("n_push", "steps"), [(1, [5, 10, 15, 20]), (5, [5, 10, 15, 20]), (8, [8, 16]), (64, [16])])
 def test_downpour_applies_the_rule_to_each_push_within_limits(n_push, steps):
-    is_due = DownpourStrategy(n_push=n_push, reduction="mean", orthogonalize=True).scheme.orthogonalizes_at
-    assert list(filter(is_due, range(1, 21))) == steps
+    timing = DownpourStrategy(n_push=n_push, reduction="mean", orthogonalize=True).scheme.orthogonalize_timing()
+    assert [step for step in range(1, 21) if is_due(step, **timing)] == steps
 
 
 def test_downpours_sum_raises():

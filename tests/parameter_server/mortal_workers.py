@@ -15,7 +15,8 @@ from helpers.waiting import LIMIT, LOST_AFTER, SOON, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore
 
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 
 SIZE = 6
 

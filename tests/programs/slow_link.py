@@ -11,7 +11,8 @@ import torch
 from torch import nn
 from torch.distributed import PrefixStore, TCPStore
 
-from lightning_gossip.coordination.elastic.joining import ElasticCoordinator, FaultTolerance
+from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
+from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_gossip
-from lightning_gossip.strategies import base
+from lightning_gossip.trainer import start
 
 
 class Blobs(pl.LightningModule):
@@ -131,7 +131,7 @@ def train(name: str, args: argparse.Namespace) -> None:
             start_method=args.start_method,
         )
     if args.start_seconds:
-        vars(base)["START_TIMEOUT"] = timedelta(seconds=args.start_seconds)
+        start.START_TIMEOUT = timedelta(seconds=args.start_seconds)
     trainer = pl.Trainer(
         accelerator=args.accelerator,
         devices=args.devices,

@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
-from lightning_gossip.exchange.schemes import too_rare
+from lightning_gossip.exchange.interface import too_rare
 from lightning_gossip.trainer.usage_errors import OF_DDP
 
 pytestmark = pytest.mark.forks

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
 from lightning_gossip.coordination.store import connections
 from lightning_gossip.coordination.store.connections import Connections
-from lightning_gossip.coordination.store.reconnecting import tcp_store_of
+from lightning_gossip.coordination.store.watch import tcp_store_of
 
 pytestmark = pytest.mark.forks
 

@@ -9,7 +9,7 @@ from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from torch.distributed import HashStore
 
 from lightning_gossip import Gossip
-from lightning_gossip.exchange import schemes
+from lightning_gossip.exchange.gossip import scheme
 from lightning_gossip.transport import listener
 
 RANKS, KEPT = 6, 2
@@ -54,11 +54,11 @@ def test_synchronous_gossip_closes_idle_links_with_the_same_result(monkeypatch, 
             for _ in range(steps):
                 with gossip.step():
                     weight.cos_()
-        await_links(gossip, schemes.KEPT_LINKS + 1)
+        await_links(gossip, scheme.KEPT_LINKS + 1)
         return weight
 
     expected = on_ranks(body, shared_memory=shared_memory)
-    monkeypatch.setattr(schemes, "KEPT_LINKS", KEPT)
+    monkeypatch.setattr(scheme, "KEPT_LINKS", KEPT)
     torch.testing.assert_close(on_ranks(body, shared_memory=shared_memory), expected, rtol=0, atol=0)
 
 

@@ -107,62 +107,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-LOST, LEFT, JOINING, JOINED = "lost", "left", "joining", "joined"
+from lightning_gossip.coordination.changes import JOINED, JOINING, Change, FixedMembers
 
 
 class StepNotKnown(RuntimeError):
     """The members at a step after the known-until step are not known yet."""
 
 
-@dataclass(frozen=True)
-class Change:
-    """One entry of the log.
-
-    Attributes:
-        number: of the entry, from 1.
-        kind: ``"lost"``, ``"left"``, ``"joining"`` or ``"joined"``.
-        rank: the rank that the entry is about.
-        incarnation: of that rank's process: the number of processes that were there, or were expected, before it.
-        by: the rank that wrote it.
-        step: of that rank's exchange; if it takes no part yet, the largest step that a member has published.
-        cause: in words.
-    """
-
-    number: int
-    kind: str
-    rank: int
-    incarnation: int
-    by: int
-    step: int
-    cause: str
-
-    @property
-    def seat(self) -> int:
-        """The name of :attr:`rank` in version 0.2."""
-        return self.rank
-
-    @property
-    def ends(self) -> bool:
-        """Whether this entry removes the rank's process from the members."""
-        return self.kind in (LOST, LEFT)
-
-    def __str__(self) -> str:
-        cause = f"({self.cause})" if self.ends else self.cause
-        return f"rank {self.rank} {self.kind} at step {self.step:,} {cause}"
-
-
-class Members:
-    """The members of a run, as one of them knows them: the log as far as it was read, and the known-until step.
-
-    Args:
-        world_size: number of ranks; all are members until the log says otherwise.
-        replica_size: number of ranks that train one replica.
-    """
+class Members(FixedMembers):
+    """The members of a run, as one of them knows them: the log as far as it was read, and the known-until step."""
 
     def __init__(self, world_size: int, replica_size: int = 1) -> None:
-        self.world_size = world_size
-        self.replica_size = replica_size
-        self.changes: list[Change] = []
+        super().__init__(world_size, replica_size)
         self.known_until = 0
         self.committed = 0
         """Entries up to this number are effective at every step."""
@@ -171,11 +127,6 @@ class Members:
         self._now = _Present.at_first(world_size)
         self._after = [(0, self._now)]
         """Pairs of a step and the members from that step on."""
-
-    @property
-    def length(self) -> int:
-        """Number of entries that were read."""
-        return len(self.changes)
 
     # -- members ------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import socket
 import struct
 import threading
@@ -23,11 +22,13 @@ from datetime import timedelta
 from functools import partial, partialmethod
 from operator import methodcaller
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
-from torch.distributed import DistNetworkError, PrefixStore, Store, TCPStore
+from torch.distributed import DistNetworkError, PrefixStore, Store
 
-from lightning_gossip.host import sockets, systems
+from lightning_gossip.coordination.store.connections import Connections
+from lightning_gossip.coordination.store.watch import WatchedStore, tcp_store_of, watched_stores
+from lightning_gossip.host import forwarding, sockets, systems
 from lightning_gossip.host.helper_thread import in_thread
 
 log = logging.getLogger(__name__)
@@ -39,16 +40,6 @@ _CONFIRM_AFTER = 1.0
 """Seconds after which a write is confirmed, if no later request has done so."""
 
 _ports: WeakKeyDictionary[Store, set[int]] = WeakKeyDictionary()
-_stores: WeakSet[ReconnectingStore] = WeakSet()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_stores.clear)
-
-
-def tcp_store_of(store: Store) -> TCPStore | None:
-    """Return the connection below all prefixes; None for a store in a file or in memory."""
-    while isinstance(store, PrefixStore | ReconnectingStore):
-        store = store.underlying_store
-    return store if isinstance(store, TCPStore) else None
 
 
 def interruptible_clone(store: Store) -> Store:
@@ -67,11 +58,11 @@ def interruptible_clone(store: Store) -> Store:
     return clone
 
 
-def stores_at(host: str, port: int) -> list[ReconnectingStore]:
-    """Return this process's reconnecting connections to the store at that address."""
-    while True:
-        with suppress(RuntimeError):  # another thread has added one
-            return [store for store in _stores if store.address == (host, port)]
+def keep_connected(connections: Connections, timeout: timedelta, lost_after: timedelta) -> None:
+    """Let ``connections`` return stores that reconnect after a break, before this rank would count as lost."""
+    if tcp_store_of(connections.store) is not None and not forwarding.own_address():  # a launcher resumes them
+        connections.clone = interruptible_clone
+        connections.wrap = lambda prefix, connection: ReconnectingStore(connection, timeout, lost_after, prefix)
 
 
 @dataclass
@@ -92,7 +83,7 @@ class _Silence:
         return self.seconds > self.limit
 
 
-class ReconnectingStore(Store):
+class ReconnectingStore(WatchedStore):
     """Passes requests on, and raises ``DistNetworkError`` only if the store has ended or stays out of reach.
 
     A ``PrefixStore`` does not keep this object alive, so its owner must.
@@ -109,7 +100,7 @@ class ReconnectingStore(Store):
     ) -> None:
         super().__init__()
         tcp: Any = tcp_store_of(connection)
-        self.address: tuple[str, int] = tcp.host, tcp.port
+        self.address = tcp.host, tcp.port
         self._timeout, self._prefix = timeout.total_seconds(), prefix
         self._patience = math.inf if lost_after is None else lost_after.total_seconds() / 3
         self._lock, self._closed = threading.RLock(), threading.Event()
@@ -118,7 +109,7 @@ class ReconnectingStore(Store):
         self._silence: _Silence | None = None  # of the current request
         self._confirmation_due = math.inf
         self._use(connection)
-        _stores.add(self)
+        watched_stores.add(self)
 
     def watch(self) -> None:
         """Replace a silent connection, and confirm the last writes. Call it regularly; it does not block."""

@@ -12,14 +12,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 from lightning_gossip.coordination.heartbeat import HEARTBEAT
+from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
+from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import Misses
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.transport.interface import LinkFailure
 
 RECONNECT = "new connections between gossip partners"
 """The reason of the barrier, and of the requested action."""
+
+
+def reconnect_partners(run: Run) -> None:
+    """Let this rank take part in reconnecting, and request it if it gossips with scheduled partners."""
+    run.membership.actions.register(RECONNECT, partial(reconnect, run.membership))
+    if isinstance(run.exchange, PairwiseExchange):
+        run.exchange.after_exchange = BrokenLinks(run.membership).after_exchange
 
 
 def reconnect(membership: Membership) -> None:

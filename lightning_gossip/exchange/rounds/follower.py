@@ -8,78 +8,91 @@ out instead would make its global parameters and momentum differ from those of t
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 from lightning_gossip.coordination.barrier import Barrier
-from lightning_gossip.exchange.interface import Exchange
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.shared_replica import SharedReplica
-from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.wrapper import ExchangeWrapper
+from lightning_gossip.replica.checks.trained_weights import TrainedWeights
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(eq=False)
-class RoundFollower:
-    """Pauses and resumes an exchange at barriers, and lets it take part in rounds meanwhile.
+class RoundFollower(ExchangeWrapper):
+    """Takes part in rounds while this rank waits at a barrier.
 
-    Args:
-        exchange: of this rank. With ``shared``, only the replica's first rank has rounds.
-        membership: of this rank.
-        call: makes a call that may change the parameters outside a step.
-        shared: the replica, if several ranks train it with DDP.
-        may_move: returns whether the current barrier may change the parameters. If not, all ranks skip the rounds that
-            this rank has not posted.
-        holds_trained: returns whether the module holds the weights that training has left. If not, they skip them too.
+    All ranks skip those rounds instead if the barrier is within a step, or if the script has swapped other weights in.
     """
 
-    exchange: Exchange
-    membership: Membership
-    call: Callable[[Callable[[], None]], None]
-    shared: SharedReplica | None
-    may_move: Callable[[], bool]
-    holds_trained: Callable[[], bool]
-
-    def __post_init__(self) -> None:
+    def __init__(self, run: Run) -> None:
+        super().__init__(run)
+        self._run, self._trained = run, TrainedWeights(run.replica.parameters)
+        run.closing.callback(self._trained.forget)
+        self._notes_weights = run.replica.may_swap and run.exchanges and run.membership.place.world_size > 1
         self._paused_at = 0
         self._has_followed = self._has_warned = False
 
+    def end_step(self) -> None:
+        """End a step, and note the weights that it has left."""
+        self.inner.end_step()
+        if self._notes_weights:
+            self._trained.note()
+
+    @contextmanager
+    def around_move(self) -> Iterator[None]:
+        """Count the result of a round between two steps as trained weights."""
+        with self.inner.around_move():
+            yield
+        if self._notes_weights and self._run.may_move:
+            self._trained.note()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from a checkpoint, whose weights count as trained."""
+        self._trained.forget()
+        self.inner.load_state_dict(state)
+
+    def continue_from(self, step: int) -> None:
+        """Continue from a checkpoint without replicas, whose weights count as trained."""
+        self._trained.forget()
+        self.inner.continue_from(step)
+
     def pause(self) -> None:
         """Complete the transfers in flight, and follow the others' rounds from now on."""
-        self.exchange.pause()
+        self._exchange.pause()
         if not self._has_followed:  # else a barrier interrupts a wait in which rounds have advanced the step
-            self._paused_at = self.exchange.step
-        self._set_following(self.may_move())
+            self._paused_at = self._exchange.step
+        self._set_following(self._run.may_move)
 
     def resume(self, barrier: Barrier) -> None:
         """Continue at the step of the rank that has trained the longest."""
-        lags = barrier.clock > self._paused_at and self.may_move() and not self.membership.joining
-        self.exchange.resume(barrier)
+        lags = barrier.clock > self._paused_at and self._run.may_move and not self._membership.joining
+        self._exchange.resume(barrier)
+        lags = lags and self.inner.decide(self._trained.are_in_module())
+        if isinstance(self._exchange, Rounds) and (lags or self._has_followed):
+            self._run.call_between_steps(self._exchange.apply_due)
         if lags:
-            lags = self.holds_trained() if self.shared is None else self.shared.decide(self.holds_trained())
-        if isinstance(self.exchange, Rounds) and (lags or self._has_followed):
-            self.call(self.exchange.apply_due)
-        if lags and self.shared is not None:
-            self.shared.copy_first()
-        self._paused_at, self._has_followed = self.exchange.step, False
+            self.inner.copy_first()
+        self._paused_at, self._has_followed = self._exchange.step, False
         self._set_following(True)  # for a wait that this barrier has interrupted
 
     def _set_following(self, on: bool) -> None:
-        if isinstance(self.exchange, Rounds) and not self.membership.joining:
-            self.membership.coordinator.posted_rounds.follow = partial(self._follow, self.exchange) if on else None
+        if isinstance(self._exchange, Rounds) and not self._membership.joining:
+            self._membership.coordinator.posted_rounds.follow = partial(self._follow, self._exchange) if on else None
 
     def _follow(self, rounds: Rounds, first: int, step: int, content: int) -> None:
-        posted = self.membership.coordinator.posted_rounds
+        posted = self._membership.coordinator.posted_rounds
         if step <= rounds.posted_at:
             return
-        if not self.holds_trained():
+        if not self._trained.are_in_module():
             self._warn_of_swap(rounds.rank)
         elif content == rounds.content():
             self._has_followed = True
             posted.note_found()
-            self.call(partial(rounds.follow, first, step))
+            self._run.call_between_steps(partial(rounds.follow, first, step))
             return
         else:
             log.warning(

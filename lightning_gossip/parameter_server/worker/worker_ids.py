@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from lightning_gossip.coordination.changes import JOINING
 from lightning_gossip.coordination.coordinator import Coordinator
-from lightning_gossip.coordination.elastic.members import JOINING
 
 
 class Workers:

@@ -17,6 +17,7 @@ from torchmetrics import Metric
 
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.trainer.evaluation import SinglePass
 from lightning_gossip.trainer.internals import methods, ranks
 from lightning_gossip.trainer.internals.names import pl
 
@@ -29,7 +30,7 @@ class IncompleteResults(RuntimeError):
     ends_run = True
 
 
-class RepeatedValidation:
+class RepeatedValidation(SinglePass):
     """Repeats a validation on the remaining ranks, until ``closing`` is closed."""
 
     def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:

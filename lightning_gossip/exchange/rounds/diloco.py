@@ -13,7 +13,7 @@ import torch
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.schemes import Period, PeriodicAveraging
+from lightning_gossip.exchange.rounds.scheme import Period, PeriodicAveraging
 from lightning_gossip.rules.outer import OuterStep
 
 log = logging.getLogger(__name__)

@@ -6,9 +6,9 @@ import pickle
 from functools import partial
 from typing import Any
 
+from lightning_gossip.exchange import joining
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.elastic import ElasticMembership
-from lightning_gossip.replica.frozen import Held
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
 from lightning_gossip.trainer.internals import methods, ranks, results
 from lightning_gossip.trainer.internals.names import MisconfigurationException
@@ -18,7 +18,7 @@ from lightning_gossip.trainer.run_strategy import RunStrategy
 def offer_state(strategy: RunStrategy, checkpoints: Checkpoints) -> None:
     """Let processes join between two steps of this rank, from now on."""
     is_ready = partial(ranks.is_between_steps, strategy.module.trainer)
-    strategy.running.offer_state(partial(state_of, strategy, checkpoints), is_ready)
+    joining.offer_state(strategy.running, partial(state_of, strategy, checkpoints), is_ready)
 
 
 def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
@@ -33,9 +33,9 @@ def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
 
 def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: ElasticMembership) -> dict[str, Any]:
     """Continue from a donor's :func:`state_of`; return the checkpoint in it for Lightning."""
-    strategy.running.check_joining(strategy.module, membership.record.identity)
+    run = strategy.running
     try:
-        state = membership.fetch_state(Held(strategy.module))
+        state = joining.fetch_state(run, strategy.module, membership.record.identity, MisconfigurationException)
     except (pickle.UnpicklingError, AttributeError) as error:
         raise MisconfigurationException(
             "A checkpoint of this run contains objects that a joining rank cannot load. Save only tensors,"
@@ -49,5 +49,5 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
     ranks.restore_last_saves(trainer, state["last_saves"])
     # not now: Lightning clears the metrics after it has loaded a checkpoint
     add_metrics = partial(results.add_callback_metrics, trainer, state["metrics"])
-    methods.before_training(trainer, strategy.running.closing, add_metrics)
+    methods.before_training(trainer, run.closing, add_metrics)
     return state["checkpoint"]

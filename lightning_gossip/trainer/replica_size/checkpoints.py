@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map, tree_map_only
 
@@ -17,23 +17,56 @@ from lightning_gossip.checkpointing.references import CHECKPOINT, Reference
 from lightning_gossip.checkpointing.trees import Keys, leaves, place
 from lightning_gossip.replica.sharding import assembled, is_distributed, sharded_layers, with_shard
 from lightning_gossip.trainer.checkpoints.saved_state import CURRENT_STATE, STATE
+from lightning_gossip.trainer.replica_layout import Files, WholeTensors
 
 _SHARD = "lightning_gossip_shard"
 """Key of the values in the dict that stands for a ``DTensor`` in a replica file."""
 
 
-def for_files(
-    module: Any, replica: dict[str, Any], consensus: dict[str, Any]
-) -> tuple[dict[str, Any], dict[str, Any], dict[Keys, Reference]]:
-    """Return the contents of the replica file and of the ``.ckpt``, and which of the first are in the second.
+class ShardedTensors(WholeTensors):
+    """Converts checkpoints between the shards of this rank and whole tensors."""
 
-    For a sharded ``module``, this is a collective of the replica's ranks.
-    """
-    if not sharded_layers(module):
-        return replica, consensus, {}
-    if module.device_mesh.get_local_rank("replica") != 0:
-        return packed(replica), {}, {}
-    return packed(replica), assembled(consensus, module), slices(replica, consensus)
+    def for_files(self, replica: dict[str, Any], consensus: dict[str, Any]) -> Files:
+        """Pack this rank's shards, and assemble the consensus model on the first replica; a collective of its ranks."""
+        if self.module.device_mesh.get_local_rank("replica") != 0:
+            return packed(replica), {}, {}
+        return packed(replica), assembled(consensus, self.module), slices(replica, consensus)
+
+    def from_file(self, replica: dict[str, Any]) -> dict[str, Any]:
+        """Undo :func:`packed`, for the ranks that share ``module``."""
+        from torch.distributed.tensor import DTensor, Replicate, Shard
+
+        def is_packed(value: Any) -> bool:
+            return isinstance(value, dict) and _SHARD in value
+
+        def unpack(value: Any) -> Any:
+            if not is_packed(value):
+                return value
+            placement = Replicate() if value["dim"] is None else Shard(value["dim"])
+            shape, mesh = torch.Size(value["shape"]), self.module.device_mesh["member"]
+            return DTensor.from_local(value[_SHARD], mesh, [placement], shape=shape, stride=value["stride"])
+
+        return dict(tree_map(unpack, replica, is_leaf=is_packed))
+
+    def for_module(self, checkpoint: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return ``checkpoint`` with this rank's shards in the place of whole tensors.
+
+        ``WeightAveraging`` gets the given checkpoint next. The states that it loads into shards are cut there too.
+        """
+        present = self.module.state_dict()
+        keys = checkpoint.keys() & {STATE, CURRENT_STATE}
+        cut = {key: {name: _cut(value, present.get(name)) for name, value in checkpoint[key].items()} for key in keys}
+        averages = (getattr(callback, "_average_model", None) for callback in self.module.trainer.callbacks)
+        if not any(average is not None and sharded_layers(average) for average in averages):
+            keys.discard(STATE)
+        if isinstance(checkpoint, dict):
+            checkpoint.update({key: cut[key] for key in keys})
+        return {**checkpoint, **cut}
+
+    def for_optimizers(self, checkpoint: Mapping[str, Any], optimizers: list[Optimizer]) -> Mapping[str, Any]:
+        """Return ``checkpoint`` with shards of the optimizer states that have their parameter's shape."""
+        states = list(map(_for_optimizer, checkpoint["optimizer_states"], optimizers))
+        return {**checkpoint, "optimizer_states": states}
 
 
 def packed(checkpoint: dict[str, Any]) -> dict[str, Any]:
@@ -47,23 +80,6 @@ def packed(checkpoint: dict[str, Any]) -> dict[str, Any]:
     return dict(tree_map_only(is_distributed, pack, checkpoint))
 
 
-def unpacked(checkpoint: dict[str, Any], module: Any) -> dict[str, Any]:
-    """Undo :func:`packed`, for the ranks that share ``module``."""
-    from torch.distributed.tensor import DTensor, Replicate, Shard
-
-    def is_packed(value: Any) -> bool:
-        return isinstance(value, dict) and _SHARD in value
-
-    def unpack(value: Any) -> Any:
-        if not is_packed(value):
-            return value
-        placement = Replicate() if value["dim"] is None else Shard(value["dim"])
-        shape, stride = torch.Size(value["shape"]), value["stride"]
-        return DTensor.from_local(value[_SHARD], module.device_mesh["member"], [placement], shape=shape, stride=stride)
-
-    return dict(tree_map(unpack, checkpoint, is_leaf=is_packed))
-
-
 def slices(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[Keys, Reference]:
     """Return which shards of the :func:`packed` ``replica`` are parts of the whole tensors of ``consensus``."""
     theirs = dict(leaves(consensus))
@@ -73,31 +89,6 @@ def slices(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[Key
         if is_distributed(tensor) and is_distributed(other := theirs.get(keys)) and tensor.placements[0].is_shard()
         if place(tensor.to_local()) == place(other.to_local())
     }
-
-
-def for_module(checkpoint: Mapping[str, Any], module: Any) -> Mapping[str, Any]:
-    """Return ``checkpoint`` with this rank's shards in the place of the whole tensors that ``module`` has sharded.
-
-    ``WeightAveraging`` gets the given checkpoint next. The states that it loads into shards are cut there too.
-    """
-    if not sharded_layers(module):
-        return checkpoint
-    present = module.state_dict()
-    keys = checkpoint.keys() & {STATE, CURRENT_STATE}
-    cut = {key: {name: _cut(value, present.get(name)) for name, value in checkpoint[key].items()} for key in keys}
-    averages = (getattr(callback, "_average_model", None) for callback in module.trainer.callbacks)
-    if not any(average is not None and sharded_layers(average) for average in averages):
-        keys.discard(STATE)
-    if isinstance(checkpoint, dict):
-        checkpoint.update({key: cut[key] for key in keys})
-    return {**checkpoint, **cut}
-
-
-def for_optimizers(checkpoint: Mapping[str, Any], module: nn.Module, optimizers: list[Optimizer]) -> Mapping[str, Any]:
-    """Return ``checkpoint`` with shards of the entries in optimizers' states that have their parameter's shape."""
-    if not sharded_layers(module):
-        return checkpoint
-    return {**checkpoint, "optimizer_states": list(map(_for_optimizer, checkpoint["optimizer_states"], optimizers))}
 
 
 def _for_optimizer(state: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:

@@ -1,0 +1,62 @@
+"""The one place that knows the optional features of a strategy. A default run imports none of them."""
+
+from dataclasses import dataclass, field
+
+from lightning_gossip.exchange.run import Attach
+from lightning_gossip.replica.sharding import sharded_layers
+from lightning_gossip.trainer.internals.names import is_overridden, pl
+from lightning_gossip.trainer.replica_layout import SingleRank, WholeTensors
+from lightning_gossip.trainer.run_strategy import RunStrategy
+from lightning_gossip.trainer.start import FixedRanks
+
+
+@dataclass
+class Features:
+    """The parts of a strategy that options replace or add to. They hold no state, so no pickle contains them.
+
+    Attributes:
+        ranks: connects this process to the others.
+        layout: joins ranks to a replica.
+        tensors: converts the tensors of checkpoints.
+        attachments: wrap the exchange, the innermost first.
+    """
+
+    ranks: FixedRanks
+    layout: SingleRank
+    tensors: WholeTensors
+    attachments: list[Attach] = field(default_factory=list)
+
+
+def select_features(strategy: RunStrategy) -> Features:
+    """Import the features that the strategy's arguments and its module select."""
+    options, module = strategy.options, strategy.lightning_module
+    is_sharded = module is not None and bool(sharded_layers(module))
+    features = Features(FixedRanks(), SingleRank(strategy), WholeTensors(module))
+    if options.min_replicas is not None:
+        from lightning_gossip.exchange.gossip.broken_links import reconnect_partners
+        from lightning_gossip.trainer.failover.install import ElasticRanks
+
+        features.ranks = ElasticRanks()
+        features.attachments.append(reconnect_partners)
+    if options.orthogonalize:
+        from lightning_gossip.exchange.orthogonalizer import Orthogonalizer
+
+        features.attachments.append(Orthogonalizer.attach)
+    if options.replica_size != 1 or is_sharded or _may_shard(module):
+        from lightning_gossip.exchange.shared_replica import share_replica
+        from lightning_gossip.trainer.replica_size.layout import SeveralRanks
+
+        features.layout = SeveralRanks(strategy)
+        features.attachments.append(share_replica)
+    if is_sharded:
+        from lightning_gossip.trainer.replica_size.checkpoints import ShardedTensors
+
+        features.tensors = ShardedTensors(module)
+    return features
+
+
+def _may_shard(module: pl.LightningModule | None) -> bool:
+    """Whether the module has a hook for ``fully_shard``, which needs a clear error without ``replica_size``."""
+    return any(
+        is_overridden(hook, module, pl.LightningModule) for hook in ("configure_model", "configure_sharded_model")
+    )

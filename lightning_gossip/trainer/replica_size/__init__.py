@@ -1,0 +1,1 @@
+"""Replicas that several ranks train together, with DDP or FSDP2; :mod:`.layout` connects them to a strategy."""
