@@ -111,6 +111,7 @@ class CIFAR10(pl.LightningDataModule):
             self.sets = image_data.hold_out(train, test, self.args)
 
     def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        # Like DataLoader(TensorDataset(inputs, labels), sampler=shard, drop_last=True), but it indexes whole batches.
         return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
 
     def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
@@ -155,7 +156,7 @@ def main() -> None:
     add = command_line.add_image_options(parser, validation=5200, models=("alexnet", "preact_resnet18")).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")
-    args = command_line.parse(parser, default_to_model)
+    args = command_line.parse(parser, default_to_model, make_strategy)
 
     pl.seed_everything(args.seed, verbose=False)
     network = alexnet() if args.model == "alexnet" else models.preact_resnet18()
@@ -165,7 +166,7 @@ def main() -> None:
 
     logger = RankTensorBoardLogger(args.log_dir, name="cifar10", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),
+        strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,

@@ -89,6 +89,7 @@ class Iris(pl.LightningDataModule):
         self.sets = self.load()
 
     def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        # Like DataLoader(TensorDataset(inputs, labels), sampler=shard, drop_last=True), but it indexes whole batches.
         return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
 
     def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
@@ -120,7 +121,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=20, batch_size=4, lr=None, momentum=None, log_every=10)
     parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
-    args = command_line.parse(parser, default_to_strategy)
+    args = command_line.parse(parser, default_to_strategy, make_strategy)
 
     pl.seed_everything(args.seed, verbose=False)
     model = Classifier(mlp(), args.lr, args.momentum, args.seed)
@@ -129,7 +130,7 @@ def main() -> None:
 
     logger = RankTensorBoardLogger(args.log_dir, name="iris", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),
+        strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,

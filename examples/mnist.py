@@ -92,6 +92,7 @@ class MNIST(pl.LightningDataModule):
             self.sets = image_data.hold_out(train, test, self.args)
 
     def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
+        # Like DataLoader(TensorDataset(inputs, labels), sampler=shard, drop_last=True), but it indexes whole batches.
         return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
 
     def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
@@ -124,7 +125,7 @@ def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=5, batch_size=128, lr=None, momentum=None)
     parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
     command_line.add_image_options(parser, validation=8800, models=("mlp",))
-    args = command_line.parse(parser, default_to_strategy)
+    args = command_line.parse(parser, default_to_strategy, make_strategy)
 
     pl.seed_everything(args.seed, verbose=False)
     model = Classifier(mlp(), args.lr, args.momentum, args.seed)
@@ -133,7 +134,7 @@ def main() -> None:
 
     logger = RankTensorBoardLogger(args.log_dir, name="mnist", version=args.run_id)  # one curve for each rank
     trainer = pl.Trainer(
-        strategy=make_strategy(args),
+        strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
         devices=args.devices,
         num_nodes=args.num_nodes,

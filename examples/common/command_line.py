@@ -265,11 +265,14 @@ class _Formatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescription
 
 
 def parse(
-    parser: argparse.ArgumentParser, fill_in: Callable[[argparse.Namespace], None] | None = None
+    parser: argparse.ArgumentParser,
+    fill_in: Callable[[argparse.Namespace], None] | None = None,
+    strategy: Callable[[argparse.Namespace], Strategy | str] | None = None,
 ) -> argparse.Namespace:
     """Return the parsed options; exit with a message and status 2 if they are inconsistent.
 
-    ``fill_in`` sets missing options that depend on others; a ``ValueError`` that it raises becomes such a message.
+    ``fill_in`` sets missing options that depend on others. ``strategy`` builds ``args.strategy_object``, in place of
+    :func:`make_strategy`. A ``ValueError`` from either becomes such a message.
     """
     # These stay None unless they are given, because their defaults depend on other options and on the hardware.
     args = parser.parse_args(None, argparse.Namespace(data_shares=None, devices=None, num_nodes=None, batch_size=None))
@@ -285,7 +288,7 @@ def parse(
         check(args)
         if args.accelerator == "auto" and args.num_nodes > 1:  # only some nodes may have GPUs
             args.process_group_backend = args.process_group_backend or "gloo"
-        args.strategy_object = make_strategy(args)
+        args.strategy_object = (strategy or make_strategy)(args)
     except ValueError as error:
         parser.error(str(error))
     args.accelerator = choose_accelerator(args.accelerator, args.devices)

@@ -113,6 +113,17 @@ def test_every_script_has_the_baselines(monkeypatch, script):
 
 
 @pytest.mark.parametrize("script", [iris, mnist, cifar10])
+def test_an_error_in_the_strategy_of_a_script_is_a_usage_error(monkeypatch, capsys, script):
+    """A reader edits the script's own function, so that one must build the strategy."""
+    monkeypatch.setattr(sys, "argv", ["example.py"])
+    monkeypatch.setattr(script, "make_strategy", lambda args: script.ElasticGossipStrategy(alpha=2))
+    monkeypatch.setattr(training, "prepare_before_launch", lambda data: pytest.fail("the options were accepted"))
+    with pytest.raises(SystemExit, match="2"):
+        script.main()
+    assert "`alpha` must be a number in (0, 1], got 2" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("script", [iris, mnist, cifar10])
 def test_help_lists_the_main_flags_first(monkeypatch, capsys, script):
     monkeypatch.setattr(sys, "argv", ["example.py", "--help"])
     with pytest.raises(SystemExit):
