@@ -30,7 +30,11 @@ from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
 
 ROOT = Path(__file__).parents[1]
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+PAGES = (
+    ROOT / "README.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+    *(ROOT / "benchmarks" / name / "README.md" for name in ("from_scratch", "scaling", "second_machine")),
+)
 
 _CLAIM = re.compile(r"(?P<number>\d[\d,]*(?:\.\d+)?)<!-- (?P<source>[^>]+?) -->")
 
