@@ -54,7 +54,7 @@ class Orthogonalizer(ExchangeWrapper):
         super().__init__(run)
         run.closing.callback(self.forget_updates)
         self._gain, self._optimizers = run.replica.orthogonalize, run.copies.optimizers
-        self._is_due = partial(orthogonal.is_due, **run.scheme.orthogonalize_timing() or {})
+        self._timing = run.scheme.orthogonalize_timing() or {}
         self._outer_momentum = run.scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
         self._origins: dict[str, Tensor] = {}
@@ -88,7 +88,7 @@ class Orthogonalizer(ExchangeWrapper):
         self._note_versions()
 
     def _apply_if_due(self, step: int) -> None:
-        if self._is_due(step):
+        if orthogonal.is_due(step, **self._timing):
             self._track_trained()
             self._orthogonalize(step)
 

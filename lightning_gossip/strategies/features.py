@@ -1,12 +1,17 @@
 """The one place that knows the optional features of a strategy. A default run imports none of them."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from lightning_gossip.exchange.run import Attach
 from lightning_gossip.replica.sharding import sharded_layers
+from lightning_gossip.trainer.data.shards import BatchDistribution
+from lightning_gossip.trainer.epochs.decisions import runs_ahead
 from lightning_gossip.trainer.internals.names import is_overridden, pl
 from lightning_gossip.trainer.replica_layout import SingleRank, WholeTensors
 from lightning_gossip.trainer.run_strategy import RunStrategy
+from lightning_gossip.trainer.stages import AlignBatches
 from lightning_gossip.trainer.start import FixedRanks
 
 
@@ -19,12 +24,16 @@ class Features:
         layout: joins ranks to a replica.
         tensors: converts the tensors of checkpoints.
         attachments: wrap the exchange, the innermost first.
+        batches: creates ``strategy.batches``, which distributes the data.
+        align: evens out the ranks' evaluation batches, if their batch sizes may differ.
     """
 
     ranks: FixedRanks
     layout: SingleRank
     tensors: WholeTensors
     attachments: list[Attach] = field(default_factory=list)
+    batches: Callable[..., BatchDistribution] = BatchDistribution
+    align: AlignBatches | None = None
 
 
 def select_features(strategy: RunStrategy) -> Features:
@@ -34,10 +43,21 @@ def select_features(strategy: RunStrategy) -> Features:
     features = Features(FixedRanks(), SingleRank(strategy), WholeTensors(module))
     if options.min_replicas is not None:
         from lightning_gossip.exchange.gossip.broken_links import reconnect_partners
+        from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
         from lightning_gossip.trainer.failover.install import ElasticRanks
 
-        features.ranks = ElasticRanks()
+        features.ranks, features.batches = ElasticRanks(), ElasticBatches
         features.attachments.append(reconnect_partners)
+    if options.load_balancing or runs_ahead(strategy.scheme):
+        from lightning_gossip.trainer.data.evaluation_batches import aligning_batches
+        from lightning_gossip.trainer.load_balancing.distribution import HeterogeneousBatches
+
+        features.batches = HeterogeneousBatches  # which also handles lost ranks, and measures the speedup
+        features.align = None if options.load_balancing else aligning_batches
+    elif strategy.num_nodes > 1:
+        from lightning_gossip.trainer.speedup import SpeedupMeter
+
+        features.batches = partial(features.batches, meter=SpeedupMeter)
     if options.orthogonalize:
         from lightning_gossip.exchange.orthogonalizer import Orthogonalizer
 

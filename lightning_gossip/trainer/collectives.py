@@ -108,7 +108,7 @@ def _note(strategy: RunStrategy, name: str) -> None:
 def _evens_out_samples(strategy: RunStrategy, shapes: list[tuple[int, ...]]) -> bool:
     """Whether tensors of these shapes are the outputs of unequal shards, of which DDP gives all the same."""
     in_rows = all(shapes) and len({shape[1:] for shape in shapes}) == 1
-    is_unequal = (batches := strategy.batches) is not None and (batches.is_balanced or batches.sizes.differ)
+    is_unequal = strategy.batches is not None and strategy.batches.divides_unequally
     return is_unequal and in_rows and sum(shape[0] for shape in shapes) % len(shapes) == 0
 
 

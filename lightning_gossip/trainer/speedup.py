@@ -30,11 +30,11 @@ from lightning_gossip.exchange.stats import STALLED_AFTER
 from lightning_gossip.host.helper_thread import in_thread
 from lightning_gossip.trainer.internals import hooks
 from lightning_gossip.trainer.internals.names import pl, rank_zero_info
+from lightning_gossip.trainer.timing import KINDS, STEPS, WAITING
 from lightning_gossip.transport.gpu import Stopwatch
 
 log = logging.getLogger(__name__)
 
-STEPS, WAITING, VALIDATIONS, CHECKPOINTS = KINDS = ("steps", "waiting", "validations", "checkpoints")
 
 FIRST_ROUNDS, FIRST_SECONDS = 3, 10.0
 """The comparison with one node covers at least this many exchanges and seconds, after the first exchange."""
@@ -110,16 +110,11 @@ class SpeedupMeter:
     """Counts one rank's samples and seconds in a ``fit`` from now on, and compares the run with its fastest node.
 
     Args:
-        trainer: the Trainer, in ``fit``.
-        run: of this rank.
-        node: number of this rank's node.
         advice: returns a warning for the seconds that each replica needs for a batch, by rank; empty for none.
     """
 
-    def __init__(
-        self, trainer: pl.Trainer, run: Run, node: int, advice: Callable[[dict[int, float]], str] | None = None
-    ) -> None:
-        self._trainer, self._run, self._node, self._advice = trainer, run, node, advice
+    def __init__(self, trainer: pl.Trainer, run: Run, advice: Callable[[dict[int, float]], str] | None = None) -> None:
+        self._trainer, self._run, self._node, self._advice = trainer, run, trainer.node_rank, advice
         self._totals: defaultdict[str, float] = defaultdict(float)
         self._kind, self._since = WAITING, time.monotonic()
         self._watch = Stopwatch(trainer.strategy.root_device)
@@ -129,9 +124,11 @@ class SpeedupMeter:
         self._counted = 0.0  # seconds of the current step's exchange that were part of a wait
         self._has_ended = threading.Event()
         run.closing.callback(self._has_ended.set)
+        run.closing.callback(self._close)
 
-    def count(self, samples: int) -> None:
-        """Note the samples of a batch."""
+    def count(self, batch: Any) -> None:
+        """Count the samples of a training batch, and report them to the exchange."""
+        self._run.exchange.count(samples := samples_in(batch))
         self._totals["samples"] += samples
         self._totals["batches"] += 1
 
@@ -162,7 +159,7 @@ class SpeedupMeter:
             if self._trainer.num_nodes > 1:
                 self._compare_early("nodes", getattr(stats, "exchanges", getattr(stats, "pushes", 0)), FIRST_SECONDS)
 
-    def close(self) -> None:
+    def _close(self) -> None:
         """Release the device's event, which a forked process must not collect."""
         self._watch = Stopwatch(torch.device("cpu"))
 

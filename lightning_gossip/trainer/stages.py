@@ -20,27 +20,35 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
-from lightning_gossip.trainer.data.evaluation_batches import aligning_batches
+from lightning_gossip.membership.fixed import Membership
+from lightning_gossip.replica.updates import followed_by
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation, SinglePass
 from lightning_gossip.trainer.internals import counters, loaders, methods
+from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.run_strategy import RunStrategy
-from lightning_gossip.trainer.speedup import CHECKPOINTS, VALIDATIONS
+from lightning_gossip.trainer.timing import CHECKPOINTS, VALIDATIONS
+
+AlignBatches = Callable[[pl.Trainer, Membership, Any], AbstractContextManager[None]]
+"""Returns a context in which an evaluation loop loads its data, if the ranks' batch sizes may differ."""
 
 
 def setup_evaluation_data(
-    strategy: RunStrategy, evaluation: ConsensusEvaluation, loop: Any, setup: Callable[[], None]
+    strategy: RunStrategy,
+    evaluation: ConsensusEvaluation,
+    align: AlignBatches | None,
+    loop: Any,
+    setup: Callable[[], None],
 ) -> None:
     """Let ``setup`` load the data of a validation or test ``loop``, so that all ranks take part in it."""
-    trainer, scheme = strategy.module.trainer, strategy.scheme
-    sizes_may_differ = (scheme.is_adaptive or not scheme.synchronous) and not strategy.options.load_balancing
-    if strategy.batches is not None and strategy.batches.have_members_changed():
+    if strategy.batches is not None and strategy.batches.is_stale(training=False):
         loaders.discard_data(loop)
     evaluation.passes.note_members()
     with counters.including_empty_ranks(loop, strategy.gather):
-        with aligning_batches(trainer, strategy.running.membership, loop) if sizes_may_differ else nullcontext():
+        with align(strategy.module.trainer, strategy.running.membership, loop) if align else nullcontext():
             setup()
 
 
@@ -48,7 +56,6 @@ class FitStages:
     """The validations, the checkpoints and the end of one rank's ``fit``.
 
     Args:
-        decisions: of this ``fit``.
         passes: runs Lightning's validation loop, once or until it is complete.
         saving: returns a context in which the module contains the consensus model for a checkpoint.
         finish: ends the exchange and builds the final model.
@@ -67,16 +74,18 @@ class FitStages:
         # a script's own replacement may not be called on all ranks
         self._saving = nullcontext if "save_checkpoint" in vars(trainer) else saving
 
-    def install(self) -> None:
-        """Wrap Lightning's methods until the ``fit`` ends."""
-        self._context.requests.answer_with(self._save_together)
+    def install(self, validated: Callable[[], None]) -> None:
+        """Wrap Lightning's methods until the ``fit`` ends; ``validated`` is called after each complete validation."""
+        self._context.save = self._save_together
         trainer, closing = self._context.trainer, self._run.closing
-        methods.wrap_fit(trainer, closing, validate=self.validate, save=self.save, end=self.end_training)
+        validate = partial(self.validate, validated)
+        methods.wrap_fit(trainer, closing, validate=validate, save=self.save, end=self.end_training)
 
-    def validate(self, run: Callable[[], Any]) -> Any:
+    def validate(self, validated: Callable[[], None], run: Callable[[], Any]) -> Any:
         """Run a validation. The hooks within ``run`` swap the consensus model in and out."""
-        self._context.logged_values.settle_together()
-        self._context.intervals.is_validated = True
+        run = followed_by(run, validated)
+        self._decisions.settle_logged_values()
+        self._context.is_validated = True
         with self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
@@ -88,10 +97,7 @@ class FitStages:
 
     def save(self, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
-        if (mode := self._decisions.mode) is not None and self._context.requests.is_needed:
-            self._context.requests.request(mode.together, *args, **kwargs)  # all ranks then call `_save_together`
-            return None
-        return self._save_together(*args, **kwargs)
+        return self._context.mode.save(*args, **kwargs)
 
     def _save_together(self, *args: Any, **kwargs: Any) -> Any:
         with self._timing(CHECKPOINTS), self._saving():
@@ -99,8 +105,7 @@ class FitStages:
 
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
-        if self._context.learning_rates is not None:
-            self._context.learning_rates.finish()
+        self._decisions.end_training()
         self._finish()
         call_hooks()
 
@@ -114,4 +119,4 @@ class FitStages:
             run.settle("a validation")
 
     def _timing(self, kind: str) -> AbstractContextManager[None]:
-        return nullcontext() if self._context.speedup is None else self._context.speedup.timing(kind)
+        return nullcontext() if self._decisions.speedup is None else self._decisions.speedup.timing(kind)

@@ -146,3 +146,28 @@ def test_a_fit_and_its_resume_wrap_each_method_once_and_restore_it(tmp_path, mon
             assert {("_EvaluationLoop.run", 1), ("Trainer.save_checkpoint", 1)} <= rank["depths"]
             assert {name: depth for name, depth in sorted(rank["depths"]) if depth > 1} == {}
             assert rank["left"] == []
+
+
+OF_A_DEFAULT_RUN = {
+    "Trainer": "save_checkpoint",
+    "ModelCheckpoint": "_monitor_candidates",
+    "_CheckpointConnector": "resume_start",
+    "_SignalConnector": "_sigterm_notifier_fn",
+    "_FitLoop": "setup_data on_run_end",
+    "_TrainingEpochLoop": "run _broadcast_sigterm_tensor on_advance_end on_save_checkpoint on_load_checkpoint",
+    "_AutomaticOptimization": "run _training_step",
+    "_ManualOptimization": "run",
+    "_EvaluationLoop": "setup_data run on_run_start _on_evaluation_start on_run_end _on_evaluation_end",
+}
+"""The patched methods by class. CONTRIBUTING.md gives the reason for each."""
+
+
+@pytest.mark.forks
+def test_a_default_run_patches_only_the_listed_methods(tmp_path, monkeypatch):
+    ranks = fit(
+        tmp_path, Measured(), ElasticGossipStrategy(alpha=0.5, start_method="fork"), val=DataLoader(regression(), 8),
+        recorder=RecordsPatches(tmp_path, monkeypatch), enable_checkpointing=True, max_epochs=2,
+    )  # fmt: skip
+    expected = {f"{owner}.{name}" for owner, names in OF_A_DEFAULT_RUN.items() for name in names.split()}
+    for rank in ranks:
+        assert {name for name, _ in rank["depths"]} == expected

@@ -8,8 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from torch.utils._pytree import tree_leaves
-
 from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints
 from lightning_gossip.coordination.faults import TERMINATED
@@ -19,8 +17,6 @@ from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer.checkpoints.directory import NodeDirectory, saving_callback
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
-from lightning_gossip.trainer.data.samplers import ResumedBatches
-from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.missed_validation import (
     find_missed,
@@ -44,7 +40,6 @@ class EmergencySaver:
     or fail, so the other ranks are notified before them.
 
     Args:
-        strategy: the strategy.
         directory: where this node saves.
         entry: returns this package's entry for a checkpoint without replica files.
     """
@@ -70,7 +65,7 @@ class EmergencySaver:
             )
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
         if EMERGENCY in entry and strategy.batches is not None:
-            strategy.batches.skip_trained_batches(partial(_is_positioned, trainer, strategy.batches))
+            strategy.batches.skip_trained_batches()
             trainer.should_stop |= entry.get(_STOPS, False)
             complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer))
             self._make_up = partial(self._unless_failed, complete, path)
@@ -78,6 +73,11 @@ class EmergencySaver:
     def note_training(self) -> None:
         """Note that Lightning runs its training loop, so that there is nothing to make up for."""
         self._make_up = None
+
+    def note_validation(self) -> None:
+        """Note that a validation has completed, so that its hooks have put the replica's weights back."""
+        if self._swapped is not None:
+            self._swapped.end_validation()
 
     def end_resumed(self) -> None:
         """Complete a ``fit`` that was interrupted after its last batch, for which Lightning has called no hook."""
@@ -170,18 +170,12 @@ class EmergencySaver:
         checkpoint = interruptions.dump_interrupted(trainer)
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
-            position = {} if strategy.batches is None else strategy.batches.local_state()
-        if strategy.batches is not None and (parts := strategy.batches.context) is not None:
-            position[_MISSED] = find_missed(trainer, parts.intervals.is_validated)
-            position[_STOPS] = parts.intervals.is_validated and is_out_of_patience(trainer)
+            position = {} if strategy.batches is None else strategy.batches.state(alone=True)
+        if strategy.batches is not None and (context := strategy.batches.context) is not None:
+            position[_MISSED] = find_missed(trainer, context.is_validated)
+            position[_STOPS] = context.is_validated and is_out_of_patience(trainer)
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)
 
         files.save(salvage, trainer.global_step, write)
-
-
-def _is_positioned(trainer: pl.Trainer, batches: BatchDistribution) -> bool:
-    """Whether the training loader already yields only what a resumed epoch has left."""
-    samplers = [getattr(loader, "batch_sampler", None) for loader in tree_leaves(trainer.train_dataloader)]
-    return batches.is_balanced or batches.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)

@@ -12,12 +12,7 @@ REQUEUE = "a checkpoint before SLURM's job is requeued"
 
 
 class Requeue:
-    """Handles SLURM's signal on one rank, in one call of the Trainer.
-
-    Args:
-        trainer: the Trainer.
-        membership: membership of this rank.
-    """
+    """Handles SLURM's signal on one rank, in one call of the Trainer."""
 
     def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:
         self._trainer, self._membership = trainer, membership

@@ -1,6 +1,5 @@
-"""Which samples a rank gets in a ``fit``. Read ``shards`` first.
+"""Which samples a rank gets in a ``fit``. Read ``shards`` first: a default run needs nothing else.
 
-``shards`` gives each rank a fixed data shard, or hands the DataLoader to ``load_balancing/``. ``batch_sizes``,
-``samplers``, ``evaluation_batches`` and ``derived_settings`` serve ranks with different batch sizes.
-``remaining_batches`` lets a rank join in the middle of an epoch.
+``remaining_batches`` extends it for ranks that fail or join, and ``load_balancing/`` for ranks of different speeds.
+``batch_sizes``, ``samplers``, ``evaluation_batches`` and ``derived_settings`` serve ranks with different batch sizes.
 """

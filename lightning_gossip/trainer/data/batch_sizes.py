@@ -31,16 +31,14 @@ KEY = "rows"
 """Key of an epoch's remaining samples in this package's entry in a checkpoint."""
 
 _UNKNOWN_SIZE = 50
-"""Stands for the size of batches that have none, in advice on their proportion."""
+"""The batch size that advice assumes for a loader without a ``batch_size``."""
 
 
 class BatchSizes:
     """The batch sizes of all ranks in one ``fit``, under a scheme in which no rank waits for another.
 
     Args:
-        trainer: the Trainer, in ``fit``.
-        membership: of this rank.
-        applies: if not, the loaders stay as they are.
+        applies: False with ``load_balancing=True``, which leaves the batch sizes as they are.
         resumed: returns what a checkpoint has under a key, if the current epoch continues from it; else empty.
 
     Attributes:
@@ -173,7 +171,7 @@ class BatchSizes:
         rest = {"epoch": epoch, "seed": sharded.seed, "first": first, "left": left, "differ": self.differ}
         return {} if has_ended else {KEY: rest | {"samples": len(sharded.sampler.dataset)}}
 
-    def begin_epoch(self, balancer: bool) -> None:
+    def begin_epoch(self, is_balanced: bool) -> None:
         """Set the batch counter of a resumed epoch, whose length changes with the number of samples per step."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         self._before, length = 0, self._trainer.num_training_batches
@@ -182,7 +180,7 @@ class BatchSizes:
         if sharded.rest:
             self._before, progress.is_last_batch = min(self._skipped(sharded), int(length) - 1), False
             progress.current.increment_by(self._before - progress.current.processed)
-        elif progress.is_last_batch and not balancer:
+        elif progress.is_last_batch and not is_balanced:
             progress.current.increment_by(int(length) - progress.current.processed)
 
     def _skipped(self, sharded: ShardSampler) -> int:

@@ -32,7 +32,7 @@ def check_derived_settings(settings: Mapping[int, Mapping[str, Any]], same_steps
     """Report differences in the :func:`derived_settings` of ranks that have different batch sizes.
 
     Args:
-        settings: by rank.
+        settings: the settings of each rank.
         same_steps: whether all ranks have the same number of batches; otherwise they agree on intervals as they train.
         warns: whether this rank logs the differences with which training can continue.
 

@@ -7,13 +7,19 @@ batches of it as its donor has left.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
+from typing_extensions import override
 
 from lightning_gossip.batches.sampler import length_of, put_source, source_of
+from lightning_gossip.trainer.data.shards import BatchDistribution
+from lightning_gossip.trainer.epochs.decisions import EpochDecisions
+from lightning_gossip.trainer.epochs.logged_values import align, fingerprint
+from lightning_gossip.trainer.internals import counters, methods
 
 
 class RemainingBatches:
@@ -77,6 +83,74 @@ class TrainingData:
         self._changed.append((loader, own))
         put_source(loader, RemainingBatches(own, taken, length))
         return loader
+
+
+class ElasticBatches(BatchDistribution):
+    """With ``min_replicas``, shards the data again after ranks have failed or joined, and positions a joining rank."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._data = TrainingData()
+        self._run.closing.callback(self._data.begin_loading)  # restores the script's loaders
+        self._among: tuple[int, ...] = ()  # the members that share the data of the current epoch
+        self._loaded_for: dict[bool, object] = {}  # the processes that share the data, by whether it is for training
+        self._donors: tuple[int, list[int | None]] = 0, []  # of a joining rank: the batches taken, and the lengths
+        self.loading.begin = self._begin_loading
+
+    @override
+    def begin_fit(self) -> EpochDecisions:
+        decisions = super().begin_fit()
+        methods.wrap_epoch_end(self._trainer, self._run.closing, partial(self._end_epoch, decisions))
+        return decisions
+
+    def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
+        trainer, membership = self._trainer, self._membership
+        if membership.elastic and decisions.context.mode.has_equal_steps:  # a rank that has joined may lack some logs
+            align(trainer, membership, membership.collect(fingerprint(trainer), "the end of an epoch"))
+        call_hooks()
+        decisions.meet()
+
+    @override
+    def is_stale(self, training: bool = True) -> bool:
+        """Whether the data for ``training``, or for validation, was loaded for other members; then a collective."""
+        if not self._membership.elastic or self.context is None:
+            return False
+        self._membership.barrier("the distribution of the data")  # even without a loader: a joining rank has none yet
+        return self._loaded_for.get(training, self._processes) != self._processes
+
+    @property
+    def _processes(self) -> object:
+        membership = self._membership
+        return "another's" if membership.joining else (membership.members, membership.incarnations)
+
+    def _begin_loading(self, own: list[Any]) -> None:
+        self._data.begin_loading()
+
+    @override
+    def distribute(self, loader: Any) -> Any:
+        self._loaded_for[self._trainer.training] = self._processes
+        if not self._trainer.training:
+            return loader
+        taken, lengths = self._donors if self._membership.joining else (0, [])
+        loader = self._divide(loader, joins_queue=self._membership.joining and not lengths)
+        self._among = self._membership.members
+        return self._data.position_loader(loader, taken, lengths)
+
+    def _divide(self, loader: Any, joins_queue: bool) -> Any:
+        """Return this rank's part of a training loader; ``joins_queue``: whether it joins a load-balanced epoch."""
+        return super().distribute(loader)
+
+    def position(self) -> dict[str, Any]:
+        """Return this rank's position in the epoch, for a joining rank."""
+        return {
+            "dealt": list(self._among),
+            "taken": counters.counts_of(self._trainer).batches,
+            "lengths": [] if self.is_balanced else list(self._data.lengths),
+        }
+
+    def continue_at(self, position: Mapping[str, Any]) -> None:
+        """Start a joining rank at its donor's position in the epoch."""
+        self._donors = position["taken"], position["lengths"]
 
 
 def _around(batches: Iterable[Any]) -> Iterator[Any]:

@@ -24,7 +24,7 @@ class ShardSampler:
     Args:
         sampler: gives the order, with ``seed`` in place of its own.
         drop_last: whether a short last step is left out.
-        rest: of a resumed ``epoch``: the samples in ``left``, and the order from the place ``first`` on.
+        rest: what a resumed ``epoch`` has not trained: the samples in ``left``, and the order from index ``first`` on.
     """
 
     sampler: Any
@@ -34,7 +34,7 @@ class ShardSampler:
     rest: Mapping[str, Any] = field(default_factory=dict)
 
     def set_epoch(self, epoch: int) -> None:
-        """Pass the epoch on."""
+        """Set the epoch of the ``DistributedSampler``."""
         self.sampler.set_epoch(epoch)
 
     def __len__(self) -> int:

@@ -1,98 +1,124 @@
-"""The state that all epoch modes share during a ``fit``: progress, learning-rate schedules and checkpoint triggers."""
+"""The state that lasts for a whole ``fit``, and the epoch mode for ranks with equal numbers of batches."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import astuple
+from functools import partial
+from typing import Any, NamedTuple
 
-from lightning_gossip.batches.learning_rates import LearningRateCheck
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.trainer.epochs.checkpoint_requests import CheckpointRequests
-from lightning_gossip.trainer.epochs.intervals import Intervals
-from lightning_gossip.trainer.epochs.logged_values import LoggedValues
-from lightning_gossip.trainer.epochs.lr_schedules import Schedules
-from lightning_gossip.trainer.epochs.progress import Progress
-from lightning_gossip.trainer.epochs.throttle import Throttle
+from lightning_gossip.trainer.epochs.schedule_state import ScheduleState
 from lightning_gossip.trainer.internals import counters as counts
+from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
-from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
-from lightning_gossip.trainer.speedup import SpeedupMeter
+
+BY_ALL = "trainer.save_checkpoint, which every rank must call, also those without `is_global_zero`"
+"""Reason of the first barrier of a checkpoint. Errors show it if other ranks do not come."""
+
+
+class Vote(NamedTuple):
+    """What a rank knows once its data is loaded. It travels as a plain tuple, which a barrier can carry.
+
+    Attributes:
+        length, validates_every, begun: batches in the epoch, between validations, and so far.
+        scheduler_steps: the steps that its schedulers have made, if a checkpoint has not recorded their position.
+        may_lag: whether schedulers from a checkpoint may be behind the run.
+        initial_ranks: the number of ranks with which the run began; 0 before training.
+        settings: :func:`..data.derived_settings` if the ranks have different batch sizes; else empty.
+    """
+
+    length: float
+    validates_every: float | None
+    begun: int
+    scheduler_steps: int | None
+    may_lag: bool
+    initial_ranks: int
+    settings: dict[str, Any]
 
 
 class EpochContext:
-    """What lasts for a whole ``fit`` on one rank, in any epoch mode; creating it installs these objects.
-
-    Args:
-        trainer: the Trainer, in ``fit``.
-        run: of this rank.
-        logged_values: of this rank.
-        ends_first: whether an epoch with fixed data shards ends for all ranks when the first one has finished.
-        balancer: hands out the batches; None if load balancing is off for the whole ``fit``.
-        speedup: measures the speed of the run, if that is of interest.
-        learning_rates: compares those of the ranks, if their batch sizes may differ.
+    """What one rank keeps when its data is reloaded, and the epoch mode is chosen again.
 
     Attributes:
-        runs_ahead: whether a fast rank could run ahead of others.
+        ends_first: whether an epoch with fixed data shards ends for all ranks when the first one has finished.
+        votes, lengths: what each rank reported about its current data, and its number of batches (``inf`` if unknown).
+        mode, mode_closing: the current epoch mode, and the stack that removes its patches.
+        acts: functions that run a validation or save an ``every_n_train_steps`` checkpoint, by name.
+        save: saves a checkpoint; all ranks must call it.
+        saved_steps: the step of the last checkpoint that a rank has requested, by path.
+        is_validated: whether this rank has trained no batch since the last validation.
         syncs_before_consensus: whether a blocking sync builds the consensus model.
-        has_collectives: whether batches contain a collective. Only a balancer can even out the ranks for it, and only
-            once the epoch has begun, so ``balancer`` has a flag of its own.
     """
 
-    def __init__(
-        self,
-        trainer: pl.Trainer,
-        run: Run,
-        logged_values: LoggedValues,
-        ends_first: bool,
-        balancer: LoadBalancer | None,
-        speedup: SpeedupMeter | None,
-        learning_rates: LearningRateCheck | None,
-    ) -> None:
-        self.trainer, self.run, self.logged_values, self._balancer = trainer, run, logged_values, balancer
-        self.speedup, self.learning_rates = speedup, learning_rates
-        if speedup is not None:
-            run.closing.callback(speedup.close)
+    save: Callable[..., Any]
+
+    def __init__(self, trainer: pl.Trainer, run: Run, ends_first: bool) -> None:
+        self.trainer, self.run, self.ends_first = trainer, run, ends_first and trainer.world_size > 1
+        self.votes: list[Vote] = []
+        self.lengths: list[float] = [1]
+        self.schedules = ScheduleState(trainer)
+        self.mode, self.mode_closing = EpochMode(self), run.closing.enter_context(ExitStack())
+        saves = counts.step_checkpoints(trainer).items()
+        self.acts = {what: partial(counts.save_at_step, trainer, callback) for what, callback in saves}
+        self.acts[VALIDATION] = partial(counts.run_validation, trainer)
+        self.saved_steps: dict[str, int] = {}
+        self.is_validated = False
         self.syncs_before_consensus = run.scheme.has_blocking_syncs and run.context is not None
-        self.runs_ahead = logged_values.runs_ahead and trainer.world_size > 1
-        self.ends_first = ends_first and trainer.world_size > 1
-        self.has_collectives = False
-        self.progress = Progress(trainer, ends_first)
-        together, ranks = run.scheme.synchronous, lambda: self.schedules.ranks
-        self._steps = None if balancer is None else TrainingSteps(trainer, balancer, together, ranks)
-        self.schedules: Schedules = Schedules(trainer, self.progress, self.steps)
-        self.intervals = Intervals(trainer, run.closing, run.membership, self.schedules, self.steps)
-        self.requests = CheckpointRequests(trainer, run.membership)
-        self.throttle = Throttle(run.membership) if self.runs_ahead and not ends_first else None
-        counts.keep_in_loop_state(trainer, run.closing, self._loop_state, self._load_loop_state)
 
-    def _loop_state(self) -> dict[str, Any]:
-        return ({} if self._steps is None else self._steps.loop_state()) | self.schedules.loop_state()
+    @property
+    def is_even(self) -> bool:
+        """Whether all ranks have the same number of batches, or an unknown one."""
+        return len(set(self.lengths)) == 1
 
-    def _load_loop_state(self, state: dict[str, Any]) -> None:
-        if self._steps is not None:
-            self._steps.load_loop_state(state)
-        self.schedules.load_loop_state(state)
-        self._forget_collectives()  # no hook tells of the finder's load
 
-    def steps(self) -> TrainingSteps | None:
-        """Return the steps of the run while batches are load-balanced, and else None."""
-        return self._steps if self._balancer is not None and self._balancer.active else None
+class EpochMode:
+    """Equal steps: Lightning's counters, schedulers and intervals stay as they are. :mod:`.modes` has the others."""
 
-    def found_collective(self, name: str) -> None:
-        """Note that batches contain a collective: ranks must then train the same number."""
-        self.has_collectives = True
-        if self._balancer is not None and self._balancer.active and not self._balancer.evens_out:
-            self._balancer.even_out(name)
+    has_equal_steps = True
 
-    def _forget_collectives(self) -> None:
-        """Begin anew after the learning-rate finder, which has a collective in every step and then loads a state."""
-        self.has_collectives = False
-        if self._balancer is not None:
-            self._balancer.evens_out = False
+    def __init__(self, context: EpochContext) -> None:
+        self._context, self._trainer = context, context.trainer
 
-    def until_consensus(self) -> float:
-        """Return how many batches, of this rank or of all, remain until a consensus model; ``inf`` if unknown."""
-        if (steps := self.steps()) is not None:
-            return steps.until_consensus()
-        validation = counts.until_validation(self.trainer)
-        return min(validation, counts.until_end(self.trainer)) if self.progress.even else validation
+    def end_with_first_rank(self) -> None:
+        """With ``epoch_ends="first"``, make the next batch the last one if another rank has finished."""
+
+    def run_batch(self, batch: Callable[[], None]) -> None:
+        """Fetch a batch, train on it and call its hooks."""
+        batch()
+
+    def end_batch(self, end: Callable[[], None]) -> None:
+        """Call Lightning's ``on_advance_end``, which validates if that is due."""
+        end()
+
+    def end_epoch(self) -> None:
+        """Called after this rank's last batch, before the ``on_train_epoch_end`` hooks."""
+
+    def save(self, *args: Any, **kwargs: Any) -> Any:
+        """Handle a call of ``trainer.save_checkpoint``."""
+        return self._context.save(*args, **kwargs)
+
+    def scheduler_steps(self) -> int:
+        """Return how often a script with manual optimization must step its schedulers after this batch."""
+        return 1
+
+    def counters(self) -> tuple[int, int, int]:
+        """Return this rank's batches, ``global_step`` and logging step, as they were within the last batch."""
+        batches, step, logged = astuple(counts.counts_of(self._trainer))
+        return batches, step, logged - (not counts.is_accumulating(self._trainer))
+
+    def counting_as(self, there: counts.Counts, is_last_batch: bool) -> AbstractContextManager[None]:
+        """Return a context in which the Trainer has the :meth:`counters` that all ranks have agreed on."""
+        return counts.counting_as(self._trainer, there, is_last_batch)
+
+    def act(self, names: list[str]) -> None:
+        """Run these checkpoints and validations with all ranks, whose counters are equal."""
+        for what in names:
+            if what == VALIDATION:
+                self._context.schedules.before_validation(counts.counts_of(self._trainer).batches)
+            self._context.acts[what]()
+        self._check_plateaus()
+
+    def _check_plateaus(self) -> None:
+        self._context.schedules.take_validated()

@@ -30,9 +30,6 @@ class LoggedValues:
     """Reduces the logged values of one rank's ``fit``.
 
     Args:
-        trainer: the Trainer, in ``fit``.
-        closing: ends the ``fit``.
-        membership: of this rank.
         runs_ahead: whether the scheme lets a fast rank run ahead of the others; if not, every value is exact at once.
 
     Attributes:
@@ -45,7 +42,6 @@ class LoggedValues:
         self.monitored: set[str] | None = set()
         self.equal_steps = False
         self._unsettled: dict[str, tuple[Tensor, Tensor, str]] = {}  # own value, Lightning's tensor, and the reduction
-        self._results = trainer.fit_loop.epoch_loop._results
         self._name = ""  # of the value that is being logged; Lightning does not pass it to the strategy
         if runs_ahead:
             membership.actions.register(SETTLE, self._settle)
@@ -65,10 +61,6 @@ class LoggedValues:
             if self.monitored is None or self._name.partition(".")[2].removesuffix("_step") in self.monitored:
                 self.settle()
             return result
-        for metric in self._results.values():
-            if tensor is getattr(metric, "cumulated_batch_size", None):
-                # an epoch's mean is divided by the mean of these counts, which Lightning would round down
-                return over_ranks(tensor.double()).to(metric.value.dtype)
         return over_ranks(tensor)
 
     def settle(self) -> None:
@@ -77,7 +69,7 @@ class LoggedValues:
             self._membership.actions.run(SETTLE)
 
     def settle_together(self) -> None:
-        """With equal steps, settle the values at a point to which all come. One that has joined may alone have none."""
+        """With equal steps, settle the values on all ranks, including one that has just joined and logged nothing."""
         if self.equal_steps and (self._unsettled or (self.runs_ahead and self._membership.elastic)):
             self._settle()
 
@@ -87,22 +79,19 @@ class LoggedValues:
         for name, (own, result, reduce_op) in unsettled.items():
             result.copy_(reduced([values[name] for values in everybody if name in values], own, reduce_op))
 
-    def fingerprint(self) -> tuple[bool, int]:
-        """Return whether this rank has trained in the epoch, and a checksum of the values that it will reduce."""
-        return results.has_trained(self._trainer), zlib.crc32(repr(results.reduced_keys(self._trainer)).encode())
 
-    def align(self, fingerprints: list[Any] | None) -> None:
-        """Let all ranks reduce the same values in the same order; a collective, unless all ``fingerprints`` agree."""
-        if fingerprints is not None and len(set(fingerprints)) == 1:
-            return
-        trainer, has_trained = self._trainer, results.has_trained(self._trainer)
-        own = (results.entries(trainer), results.callback_metrics(trainer)) if has_trained else None
-        of_trained = list(filter(None, self._membership.collect(own, ALIGN)))
-        if of_trained and not has_trained:
-            results.add_callback_metrics(trainer, of_trained[0][1])
-        results.complete(trainer, {key: entry for entries, _ in of_trained for key, entry in entries.items()})
+def fingerprint(trainer: pl.Trainer) -> tuple[bool, int]:
+    """Return whether this rank has trained in the epoch, and a checksum of the values that it will reduce."""
+    return results.has_trained(trainer), zlib.crc32(repr(results.reduced_keys(trainer)).encode())
 
-    def align_with_joined_ranks(self) -> None:
-        """Align the values of an epoch with equal steps, where only a rank that has joined during it may lack some."""
-        if self.equal_steps and self._membership.elastic:
-            self.align(self._membership.collect(self.fingerprint(), "the end of an epoch"))
+
+def align(trainer: pl.Trainer, membership: Membership, fingerprints: list[Any] | None) -> None:
+    """Let all ranks reduce the same values in the same order; a collective, unless all ``fingerprints`` agree."""
+    if fingerprints is not None and len(set(fingerprints)) == 1:
+        return
+    has_trained = results.has_trained(trainer)
+    own = (results.entries(trainer), results.callback_metrics(trainer)) if has_trained else None
+    of_trained = list(filter(None, membership.collect(own, ALIGN)))
+    if of_trained and not has_trained:
+        results.add_callback_metrics(trainer, of_trained[0][1])
+    results.complete(trainer, {key: entry for entries, _ in of_trained for key, entry in entries.items()})

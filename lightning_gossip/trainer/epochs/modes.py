@@ -1,33 +1,34 @@
-"""Epoch modes: how Lightning's loop is adapted if ranks have different numbers of batches. Each has its own patches.
+"""Epoch modes for ranks with different numbers of batches. Each patches Lightning's loop while it lasts.
 
-======================  ==========================================  ====================================================
-mode                    when                                        what it changes in Lightning
-======================  ==========================================  ====================================================
-equal steps: no object  all ranks have the same number of batches   nothing in its counters, schedulers or intervals
-:class:`UnevenShards`   the numbers differ or are unknown, or the   ranks agree on validations, on checkpoints and on
-                        first rank ends the epoch                   the epoch's end; schedulers follow all ranks
-:class:`LoadBalanced`   see :mod:`..load_balancing.eligibility`     as above, and counters follow the global step
-======================  ==========================================  ====================================================
+With :class:`UnevenShards`, the numbers differ or are unknown, or the first rank ends the epoch. The ranks then agree on
+validations, checkpoints and the epoch's end, and their schedulers follow the progress of all ranks.
+:mod:`..load_balancing.mode` also makes Lightning's counters follow the global step.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from dataclasses import astuple, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+
+from typing_extensions import override
 
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.epochs.checkpoint_requests import BY_ALL
-from lightning_gossip.trainer.epochs.context import EpochContext
+from lightning_gossip.trainer.epochs.checkpoint_requests import CheckpointRequests
+from lightning_gossip.trainer.epochs.context import BY_ALL, EpochContext, EpochMode
+from lightning_gossip.trainer.epochs.logged_values import align, fingerprint
+from lightning_gossip.trainer.epochs.lr_schedules import GlobalSteps, Schedules
+from lightning_gossip.trainer.epochs.progress import Progress
 from lightning_gossip.trainer.epochs.step_collectives import StepCollectives
 from lightning_gossip.trainer.internals import counters as counts
-from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals import uneven
 from lightning_gossip.trainer.internals.counters import VALIDATION
-from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
+from lightning_gossip.trainer.internals.names import MisconfigurationException
 
 log = logging.getLogger(__name__)
 
@@ -38,24 +39,64 @@ LONG = 0.1
 """Fraction of an epoch that ranks may wait for others without a warning."""
 
 
-class EpochMode:
-    """Ranks get to an epoch's end at different steps. One that is there waits, and takes part in the others' actions.
+class Pace(NamedTuple):
+    """What a mode needs to know if ranks do not wait for each other in every step. The defaults are for those that do.
+
+    Attributes:
+        together: whether the counters of ranks agree while they have batches.
+        found_collective: called after a batch in which the script has called a collective of ``torch.distributed``.
+        settle: reduces the values that steps have logged with ``sync_dist=True``.
+        end_pauses: called after the last batch; returns the seconds that this rank has paused for slower ones.
+        steps: returns the global steps while batches are load-balanced, and else None.
+    """
+
+    together: bool = True
+    found_collective: Callable[[], None] = lambda: None
+    settle: Callable[[], None] = lambda: None
+    end_pauses: Callable[[], float] = lambda: 0.0
+    steps: Callable[[], GlobalSteps | None] = lambda: None
+
+
+class UnequalSteps(EpochMode):
+    """Ranks end an epoch at different steps. A finished rank waits, and joins the others' validations and checkpoints.
 
     Args:
-        context: of this rank's ``fit``.
-        closing: ends this way.
-        together: whether the counters of ranks agree while they have batches.
         remedy: advice for ranks that run out of batches while others need them in a collective.
     """
 
-    def __init__(self, context: EpochContext, closing: ExitStack, together: bool, remedy: str) -> None:
-        self._context, self._trainer, self._schedules = context, context.trainer, context.schedules
+    has_equal_steps = False
+
+    def __init__(self, context: EpochContext, pace: Pace, remedy: str) -> None:
+        super().__init__(context)
         self._membership, self._actions = context.run.membership, context.run.membership.actions
-        self.together, self._remedy = together, remedy
+        self._pace, self._remedy = pace, remedy
+        self._progress = Progress(context, pace.together)
+        self._schedules = Schedules(context, self._progress, pace.steps)
+        self._requests = CheckpointRequests(context)
         self._all_are_last = False  # whether all ranks are at their last batch of the epoch
-        found = partial(context.found_collective, "of torch.distributed")
-        self.collectives = StepCollectives(context.trainer, self._membership, found, remedy)
-        counts.decide_checkpoints(context.trainer, closing, self._decide, context.requests.saving_on_all_ranks)
+        self._actions.pending_barriers.watched = LAST_BATCHES
+        self._collectives = StepCollectives(context.trainer, self._membership, pace.found_collective, remedy)
+        uneven.decide_checkpoints(
+            context.trainer, context.mode_closing, self._decide, self._requests.saving_on_all_ranks
+        )
+
+    @override
+    def run_batch(self, batch: Callable[[], None]) -> None:
+        self._collectives.run_batch(batch)
+
+    @override
+    def save(self, *args: Any, **kwargs: Any) -> Any:
+        """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
+        save = partial(self._requests.request, self._pace.together) if self._requests.is_needed else self._context.save
+        return save(*args, **kwargs)
+
+    @override
+    def scheduler_steps(self) -> int:
+        return self._schedules.claim_due_steps()
+
+    @override
+    def _check_plateaus(self) -> None:
+        self._schedules.check_plateaus()
 
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
         """Return whether all ranks do ``what`` now; ``own`` returns whether it is due by this rank's counters."""
@@ -69,16 +110,16 @@ class EpochMode:
 
     def _meet_at_last_batch(self, vote: Callable[[], Any] = tuple) -> list[Any] | None:
         """Wait until all ranks are at their last batch; return their votes, if these are small."""
-        with self.collectives.none_left():
+        with self._collectives.none_left():
             votes = self._wait_for_all(LAST_BATCHES, vote)
         self._all_are_last = True
         return votes
 
     def _await_end(self) -> None:
         """Wait until all ranks have ended their last batch."""
-        values = self._context.logged_values
-        values.settle()
-        values.align(self._wait_for_all("the end of an epoch", values.fingerprint))
+        self._pace.settle()
+        fingerprints = self._wait_for_all("the end of an epoch", partial(fingerprint, self._trainer))
+        align(self._trainer, self._membership, fingerprints)
         self._all_are_last = False
 
     def _wait_for_all(self, reason: str, own: Callable[[], Any] = tuple) -> list[Any] | None:
@@ -97,38 +138,52 @@ class EpochMode:
             )
 
 
-class UnevenShards(EpochMode):
+class UnevenShards(UnequalSteps):
     """Fixed data shards whose lengths differ or are unknown.
 
     A rank without further batches waits at the end of the epoch, and takes part in each validation and checkpoint of
     the others. If ranks have their own pace, the first one that is due calls the others, and they use its counters. A
     rank that reaches the same count later starts no other barrier. Once all are at their last batch, they continue with
-    the largest counters, and one rank that is due is enough. :class:`~.intervals.Intervals` cannot do this: it needs
-    a step of the whole run, which only a queue of batches provides.
+    the largest counters, and one rank that is due is enough.
 
     Args:
-        context: of this rank's ``fit``.
-        closing: ends this way.
-        together: whether the counters of ranks agree while they have batches.
         may_balance: whether the loader would be load-balanced with ``load_balancing=True``.
-        longest: the most batches that a rank has in an epoch.
     """
 
-    def __init__(
-        self, context: EpochContext, closing: ExitStack, together: bool, may_balance: bool, longest: float
-    ) -> None:
+    def __init__(self, context: EpochContext, may_balance: bool, pace: Pace | None = None) -> None:
         remedy = "Give all ranks the same number of batches, for example with `Trainer(limit_train_batches=…)`."
-        super().__init__(context, closing, together, remedy)
+        super().__init__(context, pace or Pace(), remedy)
+        self._even_out_intervals(context.lengths, [vote.validates_every for vote in context.votes])
         self._how_to_gain = "`load_balancing=True` gives faster ranks more batches; " if may_balance else ""
         self._how_to_gain += "`epoch_ends='first'` ends epochs when the first rank has finished."
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
-        self._longest = longest
         self._has_ended = False  # by `max_steps`, on all ranks
         self._began, self._waited = time.monotonic(), 0.0  # start of the epoch; seconds of waiting for other ranks
-        for what in context.intervals.acts:
+        for what in context.acts:
             self._actions.register(what, partial(self._act, what))
         self._actions.register(LAST_STEP, self._end_by_steps)
+
+    def _even_out_intervals(self, lengths: list[float], checks: list[Any]) -> None:
+        trainer = self._trainer
+        if len(set(lengths)) == 1 and lengths[0] != math.inf:
+            return
+        if self._membership.backend == "nccl" and trainer.world_size > 1:
+            raise MisconfigurationException(
+                f"The ranks have unequal or unknown numbers of training batches, {lengths}, which is not"
+                " supported on NCCL. Give all ranks the same number, or set `process_group_backend='gloo'`."
+            )
+        if known := [check for length, check in zip(lengths, checks, strict=True) if length and check is not None]:
+            trainer.val_check_batch = max(known)
+        if not trainer.num_training_batches:
+            uneven.begin_without_batches(trainer)
+
+    @override
+    def end_with_first_rank(self) -> None:
+        ends, ranks = self._actions.pending_barriers.is_awaited(LAST_BATCHES), self._context.run.ranks
+        # the ranks of a replica hear of it at different moments, but need each other in every backward pass
+        if ends if ranks is None else ranks.decide(ends):
+            uneven.end_with_next_batch(self._trainer)
 
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
         if counts.is_last_batch(self._trainer):
@@ -140,7 +195,7 @@ class UnevenShards(EpochMode):
             with changed(self._trainer, val_check_batch=1) if self._drops_validation(here.batches) else nullcontext():
                 is_due = own() and not again
             return self._ask(what, here if is_due else None) is not None
-        if self.together:
+        if self._pace.together:
             return own() and self._ask(what, here) is not None
         is_first = done is None or (here.batches > done.batches if what == VALIDATION else here.steps > done.steps)
         if own() and is_first:
@@ -152,12 +207,13 @@ class UnevenShards(EpochMode):
         every = self._trainer.val_check_batch
         if not (self._context.ends_first and every and counts.validates_by_fraction(self._trainer)):
             return False
-        return batches // every < self._longest // every
+        return batches // every < max(self._context.lengths) // every
 
+    @override
     def end_batch(self, end: Callable[[], None]) -> None:
-        """Call Lightning's ``end``. With an own pace, start the actions that are due, and join those of others."""
-        counts.end_batch(self._trainer, self._decide, end)
-        if not (self.together or self._all_are_last):
+        """End the batch. If ranks count their own steps, start or join the validations and checkpoints that are due."""
+        uneven.end_batch(self._trainer, self._decide, end)
+        if not (self._pace.together or self._all_are_last):
             for what in tuple(self._wanted):
                 if what in self._wanted:
                     self._actions.run(what)
@@ -173,7 +229,6 @@ class UnevenShards(EpochMode):
         Return None if it is due on no rank.
 
         Args:
-            what: the action.
             own: this rank's counters if the action is due on it, else None.
         """
         here = own or counts.counts_of(self._trainer)
@@ -189,14 +244,14 @@ class UnevenShards(EpochMode):
             self._done[what] = agreed[0]
             self._wanted.pop(what, None)
             if what == VALIDATION:
-                self._schedules.before_validation(agreed[0].batches)
+                self._context.schedules.before_validation(agreed[0].batches)
         return agreed
 
     def _act(self, what: str) -> None:
         """Enter the barrier for ``what``, and act with the counters of the first rank on which it is due."""
         if (there := self._ask(what, self._wanted.get(what))) is not None:
             with counts.counting_as(self._trainer, *there):
-                self._context.intervals.acts[what]()
+                self._context.acts[what]()
             if what == VALIDATION:
                 self._schedules.check_plateaus()
 
@@ -207,16 +262,17 @@ class UnevenShards(EpochMode):
 
     def _await_last_batches(self) -> None:
         if not self._all_are_last:
-            finished = time.monotonic() - (self._context.throttle.end_shard() if self._context.throttle else 0.0)
+            finished = time.monotonic() - self._pace.end_pauses()
             self._meet_at_last_batch()
             self._waited = time.monotonic() - finished
             self._count_most(logged=False)
 
+    @override
     def end_epoch(self) -> None:
         """Wait for all ranks, and continue with the largest counters."""
         self._schedules.idle = not counts.counts_of(self._trainer).batches
         if self._schedules.idle:
-            loaders.end_without_batch(self._trainer)
+            uneven.end_without_batch(self._trainer)
         self._await_last_batches()
         lasted = time.monotonic() - self._began
         self._await_end()
@@ -226,6 +282,7 @@ class UnevenShards(EpochMode):
         if line and self._trainer.is_global_zero and not self._context.ends_first:
             log.warning("epoch %d: %s %s", self._trainer.current_epoch, line, self._how_to_gain)
         self._began = time.monotonic()
+        self._progress.begin_epoch()
 
     def _count_most(self, logged: bool, reason: str = "the counts of all ranks") -> dict[int, float]:
         """Set this rank's counters to the largest of all ranks; return how long each has waited at the epoch's end."""
@@ -237,59 +294,13 @@ class UnevenShards(EpochMode):
         return {rank: waited for _, rank, waited in everybody}
 
 
-class LoadBalanced(EpochMode):
-    """Dynamic load balancing: the counters follow the global step, and not this rank's batches.
-
-    The first rank at which an action is due enters the barrier. The others see this
-    (:mod:`~lightning_gossip.coordination.pending_barriers`), and join after their current step.
-
-    Args:
-        context: of this rank's ``fit``.
-        closing: ends this way.
-        steps: of the run.
-        together: whether all ranks make their steps together.
-    """
-
-    def __init__(self, context: EpochContext, closing: ExitStack, steps: TrainingSteps, together: bool) -> None:
-        super().__init__(context, closing, together, "Set `load_balancing=False` to give all ranks equal shards.")
-        self._steps = steps
-        steps.install(closing, context.schedules.catch_up)
-
-    def end_batch(self, end: Callable[[], None]) -> None:
-        """Call Lightning's ``end``; then run the actions that are due at the run's step, or at its end."""
-        counts.end_batch(trainer := self._trainer, self._decide, end)
-        if counts.is_last_batch(trainer) or self._steps.reaches_max_steps or counts.is_stopping(trainer):
-            self._await_last_batches(validates=counts.validates_at_end(trainer))
-        elif self.together or self._context.has_collectives or not counts.is_accumulating(trainer):
-            self._context.intervals.run_due(self._steps)
-        if not (self.together or self._all_are_last):
-            self._answer_calls()
-        self._schedules.check_plateaus()
-
-    def _await_last_batches(self, validates: bool = False) -> None:
-        """Wait for the last batches of all ranks; ``validates``: whether this one wants a validation after them."""
-        if not self._all_are_last:
-            intervals, gather = self._context.intervals, self._membership.gather
-            votes = self._meet_at_last_batch(vote := partial(intervals.last_vote, self._steps, validates))
-            with self._context.requests.saving_on_all_ranks():
-                intervals.end(self._steps, votes or gather(vote(), "the last steps"))
-
-    def end_epoch(self) -> None:
-        """Wait for all ranks, and set the counters as DDP has them."""
-        self._schedules.idle = not counts.counts_of(self._trainer).batches
-        loaders.end_without_batch(self._trainer)
-        self._await_last_batches()
-        self._await_end()
-        self._steps.end_epoch()
-
-
 def who_waited(waited: Mapping[int, float], lasted: float) -> str | None:
     """Return a message about ranks that waited long at the end of an epoch; None if no rank did.
 
     The shortest wait of all ranks is the duration of the barrier itself, and is subtracted.
 
     Args:
-        waited: seconds, by rank.
+        waited: the seconds that each rank has waited.
         lasted: duration of the epoch, in seconds.
     """
     last = min(waited, key=lambda rank: waited[rank])

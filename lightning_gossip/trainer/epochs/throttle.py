@@ -28,18 +28,14 @@ def lead_of(done: float, seconds: float, age: float, others: list[tuple[float, f
 
     Args:
         done, seconds: the part of its shard that the rank has trained, and how long the whole takes.
-        age: of ``others``, in seconds.
+        age: the seconds since the other ranks published their values.
         others: ``done`` and ``seconds`` of the other ranks.
     """
     return max([0.0, *((done - at) * theirs - age for at, theirs in others if seconds < FASTER * theirs)])
 
 
 class Throttle:
-    """One rank's pace, in a ``fit``.
-
-    Args:
-        membership: of this rank.
-    """
+    """Measures this rank's batches, and pauses it if it is ahead of a slower rank."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership, self._latest = membership, membership.coordinator.latest_values

@@ -10,6 +10,7 @@ from lightning_gossip.exchange import joining
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
+from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
 from lightning_gossip.trainer.internals import methods, ranks, results
 from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.run_strategy import RunStrategy
@@ -28,7 +29,7 @@ def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
     trainer = strategy.module.trainer
     state |= {"metrics": results.callback_metrics(trainer), "last_saves": ranks.last_saves(trainer)}
     state["saved"] = dict(checkpoints.saved)
-    return state | ({} if strategy.batches is None else strategy.batches.position())
+    return state | (strategy.batches.position() if isinstance(strategy.batches, ElasticBatches) else {})
 
 
 def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: ElasticMembership) -> dict[str, Any]:
@@ -41,7 +42,7 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
             "A checkpoint of this run contains objects that a joining rank cannot load. Save only tensors,"
             f" numbers, strings and containers of them, as for `torch.load(weights_only=True)`: {error}"
         ) from error
-    if strategy.batches is not None:
+    if isinstance(strategy.batches, ElasticBatches):
         strategy.batches.continue_at(state)
         membership.take_place_among(state["dealt"])
     checkpoints.saved, checkpoints.entry = dict(state["saved"]), {"state": state["training"]}

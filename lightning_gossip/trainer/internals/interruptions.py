@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.internals import counters, loaders
@@ -39,15 +40,20 @@ def skip_saves_on_exception(trainer: pl.Trainer, closing: ExitStack) -> None:
 
 
 @contextmanager
-def filtering_last_checkpoints(trainer: pl.Trainer, keep: Callable[[set[str]], set[str]]) -> Iterator[None]:
+def filtering_last_checkpoints(
+    trainer: pl.Trainer, call: partial[Any], keep: Callable[[set[str]], set[str]]
+) -> Iterator[None]:
     """Filter the candidates for ``ckpt_path="last"``, of which Lightning takes the one that was written last.
 
-    Lightning chooses before it calls any hook of the strategy.
+    Lightning chooses before it calls any hook of the strategy, so only the arguments of the Trainer's ``call`` show
+    whether it will.
     """
+    asks_for_last = any(isinstance(each, str) and each == "last" for each in (*call.args, *call.keywords.values()))
     with ExitStack() as choosing:
-        for saver in counters.callbacks_of(trainer, ModelCheckpoint):
-            around(choosing, saver, "_find_last_checkpoints", lambda find, trainer: keep(find(trainer)))
-        after(choosing, trainer._checkpoint_connector, "_select_ckpt_path", choosing.close)
+        if asks_for_last or counters.callbacks_of(trainer, pl.callbacks.OnExceptionCheckpoint):  # which implies "last"
+            for saver in counters.callbacks_of(trainer, ModelCheckpoint):
+                around(choosing, saver, "_find_last_checkpoints", lambda find, trainer: keep(find(trainer)))
+            after(choosing, trainer._checkpoint_connector, "_select_ckpt_path", choosing.close)
         yield
 
 
@@ -94,18 +100,14 @@ def resumed_step(trainer: pl.Trainer) -> int:
     return int(trainer._checkpoint_connector._loaded_checkpoint.get("global_step", 0))
 
 
-def skip_trained_batches(trainer: pl.Trainer, is_positioned: Callable[[], bool]) -> None:
+def skip_trained_batches(trainer: pl.Trainer) -> None:
     """Continue a resumed epoch after the batches that it has trained; Lightning would train the first ones again.
 
     The skipped batches are loaded, so an epoch without a length, which may be endless, is not skipped into.
-
-    Args:
-        trainer: the Trainer, before the first batch of an epoch.
-        is_positioned: returns whether the loader already yields only the remaining batches.
     """
     loop = trainer.fit_loop
     if not loop.restarting or loop._combined_loader is None or trainer.num_training_batches == math.inf:
         return
-    if not (is_positioned() or any(map(loaders.is_stateful, loop._combined_loader.flattened))):
+    if not any(map(loaders.is_stateful, loop._combined_loader.flattened)):
         for _ in range(counters.counts_of(trainer).batches):
             next(loaders.fetcher_of(trainer).iterator, None)  # not `islice`: `iter` would restart the loader

@@ -43,11 +43,15 @@ def wrap_epoch_start(trainer: pl.Trainer, closing: ExitStack, wrapper: Wrapper) 
     around(closing, trainer.fit_loop, "on_advance_start", wrapper)
 
 
-def wrap_epochs(trainer: pl.Trainer, closing: ExitStack, *, run: Wrapper, end_batch: Wrapper, end: Wrapper) -> None:
-    """Wrap the loop over an epoch's batches, the decision to validate after each, and the hooks at the epoch's end."""
+def wrap_epochs(trainer: pl.Trainer, closing: ExitStack, *, run: Wrapper, end_batch: Wrapper) -> None:
+    """Wrap the loop over an epoch's batches, and the decision to validate after each."""
     around(closing, trainer.fit_loop.epoch_loop, "run", run)
     around(closing, trainer.fit_loop.epoch_loop, "on_advance_end", end_batch)
-    around(closing, trainer.fit_loop, "on_advance_end", end)
+
+
+def wrap_epoch_end(trainer: pl.Trainer, closing: ExitStack, wrapper: Wrapper) -> None:
+    """Wrap the method that calls the ``on_train_epoch_end`` hooks and reduces the epoch's logged values."""
+    around(closing, trainer.fit_loop, "on_advance_end", wrapper)
 
 
 def wrap_iteration_start(trainer: pl.Trainer, closing: ExitStack, wrapper: Wrapper) -> None:

@@ -30,6 +30,7 @@ find_free_network_port = fabric.plugins.environments.lightning.find_free_network
 FabricDDPStrategy = fabric.strategies.DDPStrategy
 move_data_to_device = fabric.utilities.move_data_to_device
 get_filesystem = fabric.utilities.cloud_io.get_filesystem
+sized_len = fabric.utilities.data.sized_len
 _set_sampler_epoch = fabric.utilities.data._set_sampler_epoch
 _init_dist_connection = fabric.utilities.distributed._init_dist_connection
 _set_num_threads_if_needed = fabric.utilities.distributed._set_num_threads_if_needed

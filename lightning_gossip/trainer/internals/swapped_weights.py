@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel
 from lightning_gossip.replica.tensors import elements
 from lightning_gossip.trainer.internals.counters import callbacks_of
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import after, before, original
+from lightning_gossip.trainer.internals.patches import after, before
 
 
 class SwappedWeights:
@@ -30,7 +30,6 @@ class SwappedWeights:
         for callback in callbacks_of(trainer, pl.callbacks.WeightAveraging):
             after(closing, callback, "_swap_models", partial(self._note_swap, callback))
         before(closing, self._loop, "_on_evaluation_start", self._begin_validation)
-        after(closing, self._loop, "_on_evaluation_model_train", self._end_validation)
 
     def swap_back(self) -> None:
         """Give each ``WeightAveraging`` callback its average back."""
@@ -40,7 +39,7 @@ class SwappedWeights:
     def leave_eval_mode(self) -> None:
         """Restore the modes of the layers, because LoRA layers may have merged their weights in ``eval()``."""
         if self._sums is not None:
-            original(self._loop, "_on_evaluation_model_train")()
+            self._loop._on_evaluation_model_train()
 
     def are_restored(self) -> bool:
         """Whether the module has the weights that it had before the interrupted validation, if there is one."""
@@ -55,7 +54,8 @@ class SwappedWeights:
     def _begin_validation(self) -> None:
         self._sums = None if self._module.trainer.sanity_checking else self._sum_weights()
 
-    def _end_validation(self) -> None:
+    def end_validation(self) -> None:
+        """Forget the checksums, because the validation has completed."""
         self._sums = None
 
     def _sum_weights(self) -> list[Tensor]:

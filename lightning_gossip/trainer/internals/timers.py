@@ -23,11 +23,7 @@ STOP = "stop"
 
 
 class Timers:
-    """Takes the clock from Lightning's loop and callbacks, in a ``fit``.
-
-    Args:
-        trainer: the Trainer, in ``fit``.
-    """
+    """Takes the clock from Lightning's loop and callbacks, in a ``fit``."""
 
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer

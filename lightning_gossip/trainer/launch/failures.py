@@ -16,7 +16,7 @@ from lightning_gossip.trainer.internals.hooks import is_fitting
 from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
 
 
-def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> Any:
+def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool) -> Any:
     """Call a function of the Trainer, and make sure that an exception reaches the run's failure path.
 
     Args:
@@ -29,7 +29,7 @@ def call_in_rank(function: Callable[[], Any], trainer: Any, has_hooks: bool) -> 
         return function()
     strategy = trainer.strategy
     try:
-        with interruptions.filtering_last_checkpoints(trainer, without_worse_emergencies):
+        with interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies):
             return _rerun_after_loss(function, trainer)
     except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded
         raise

@@ -29,7 +29,7 @@ from lightning_gossip.batches.sampler import (
     source_of,
 )
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals import loaders, uneven
 from lightning_gossip.trainer.internals.names import pl, rank_zero_warn
 
 log = logging.getLogger(__name__)
@@ -54,8 +54,6 @@ class LoadBalancer:
     only to learn how far the run is.
 
     Args:
-        trainer: the Trainer, in ``fit``.
-        run: of this rank.
         resumed: returns the result of :meth:`state` if the current epoch continues from a checkpoint; else empty.
         shards: returns the number of ranks with which the run began. An epoch has DDP's batches for that number, so it
             keeps its steps when ranks fail or join.
@@ -127,9 +125,9 @@ class LoadBalancer:
 
     def install(self, closing: ExitStack) -> None:
         """Let Lightning's loop, and its fetcher of the loaded data, find this rank's last batch."""
-        loaders.end_epochs_at_last_batch(self._trainer, closing)
+        uneven.end_epochs_at_last_batch(self._trainer, closing)
         if self._balanced is not None:
-            loaders.measure_fetcher(loaders.fetcher_of(self._trainer), closing, self._length)
+            uneven.measure_fetcher(loaders.fetcher_of(self._trainer), closing, self._length)
 
     def end_stream(self) -> None:
         """Keep fixed data shards from the next epoch on, because a stream has ended. Called on all ranks."""
@@ -156,14 +154,14 @@ class LoadBalancer:
             self._iterable = False
         self._has_begun = True
         self._offset = fetcher.fetched
-        loaders.set_length(fetcher, self._length())
+        uneven.set_length(fetcher, self._length())
 
     def _begin_stream(self, fetcher: Any) -> None:
         number, limit = loaders.epoch_of(self._trainer), self._trainer.limit_train_batches
         self._open_queue(number, limit * len(self._membership.members) if isinstance(limit, int) else ENDLESS)
         self._epoch, self._has_begun = _Epoch(number, []), True
         if fetcher.length is not None:  # of `limit_train_batches`, which a fast rank passes
-            loaders.set_length(fetcher, loaders.UNKNOWN)
+            uneven.set_length(fetcher, uneven.UNKNOWN)
 
     def begin_batch(self) -> None:
         """Take the ticket of a stream's batch."""
@@ -173,7 +171,7 @@ class LoadBalancer:
     def _length(self) -> int:
         """Return the fetcher's count at the last batch."""
         end = None if self._epoch is None else self._epoch.end
-        return loaders.UNKNOWN if end is None else self._offset + end
+        return uneven.UNKNOWN if end is None else self._offset + end
 
     def _iterate(self, balanced: BalancedBatchSampler) -> Iterator[Any]:
         if not self._iterable or balanced is not self._balanced:
@@ -194,7 +192,7 @@ class LoadBalancer:
         # a checkpoint without the key numbers the batches of the undivided dataset
         shards = resumed.get("shards", 1) if resumed else self._shards()
         batches = order.batches(shards)
-        total = loaders.batches_of(self._trainer, len(batches), len(self._membership.members))
+        total = uneven.batches_of(self._trainer, len(batches), len(self._membership.members))
         queue = self._open_queue(epoch, total, self._prefetched, mark_of(batches), shards)
         if queue.shards != shards:  # this rank joins a resumed epoch
             batches = order.batches(queue.shards)

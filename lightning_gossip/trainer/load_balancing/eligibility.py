@@ -39,8 +39,6 @@ def choose(
     """Return the findings of all ranks; a collective. Give ``placed`` the seed of the first rank.
 
     Args:
-        trainer: the Trainer, in ``fit``.
-        membership: of this rank.
         loader: the first training loader, as Lightning has made it.
         count: number of training loaders.
         placed: the sampler that Lightning has put into the loader, set to the whole dataset.

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.internals import counters as counts
-from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals import loaders, uneven
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 
@@ -50,7 +50,6 @@ class TrainingSteps:
     """Keeps Lightning's counters of one rank at the run's step, while batches are load-balanced.
 
     Args:
-        trainer: the Trainer, in ``fit``.
         balancer: distributes the batches.
         together: whether all ranks make their steps together.
         ranks: returns the number of batches in a step. It stays if ranks are lost, so that schedules keep their length.
@@ -71,7 +70,7 @@ class TrainingSteps:
     def install(self, closing: ExitStack, then: Callable[[], None]) -> None:
         """Take over the counters; ``then`` is called before a batch's hooks, once they are set."""
         self._balancer.install(closing)
-        counts.follow_batches(
+        uneven.follow_batches(
             self._trainer, closing, partial(self._begin_batch, then), lambda: self.reaches_max_steps, self._log_step
         )
 
@@ -82,6 +81,7 @@ class TrainingSteps:
     def load_loop_state(self, state: dict[str, Any]) -> None:
         """Continue from the checkpoint of Lightning's epoch loop."""
         self._position, self._is_loaded = _Position(**state.get(_KEY, {})), True
+        self._balancer.evens_out = False  # the learning-rate finder's collectives have ended
 
     def _locate(self) -> _Position:
         """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""
@@ -107,7 +107,7 @@ class TrainingSteps:
     @property
     def shard_length(self) -> int:
         """The last position of the epoch."""
-        return self._in_steps(self._balancer.queue.total) if self._balancer.is_open else loaders.UNKNOWN
+        return self._in_steps(self._balancer.queue.total) if self._balancer.is_open else uneven.UNKNOWN
 
     def _windows(self, position: int) -> int:
         every = self._trainer.accumulate_grad_batches
@@ -189,7 +189,7 @@ class TrainingSteps:
         position, every = self._locate(), vars(self._trainer)["log_every_n_steps"]
         step = position.logged + self._windows(position.done)
         for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
-            counts.log_step(self._trainer, due - 1)
+            uneven.log_step(self._trainer, due - 1)
         self._logged = max(self._logged, step)
 
     # -- checkpoints and validations ----------------------------------------------------------------------------------
@@ -202,13 +202,13 @@ class TrainingSteps:
             return math.inf, 0
         interval = trainer.val_check_interval
         every = max(1, int(self.shard_length * interval)) if isinstance(interval, float) else interval
-        before = counts.batches_before(trainer) + self._position.batches
+        before = uneven.batches_before(trainer) + self._position.batches
         return every, before if trainer.check_val_every_n_epoch is None else 0
 
     def _due_at(self, position: int) -> list[str]:
         before, steps = (self._position.steps + self._steps_at(each) for each in (position - 1, position))
         every, earlier = self._validates_every
-        saves = counts.checkpoints_at(self._trainer, steps) if steps > before else []
+        saves = uneven.checkpoints_at(self._trainer, steps) if steps > before else []
         validates = (earlier + position) % every == 0 and counts.validates_in_epoch(self._trainer)
         return [*saves, counts.VALIDATION] if validates else saves
 

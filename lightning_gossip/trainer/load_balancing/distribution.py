@@ -1,0 +1,237 @@
+"""The data of a ``fit`` on heterogeneous nodes: load balancing, or fixed data shards with per-rank batch sizes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+from typing_extensions import override
+
+from lightning_gossip.batches.sampler import length_of, place_in
+from lightning_gossip.trainer.data.batch_sizes import BatchSizes
+from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
+from lightning_gossip.trainer.data.samplers import ResumedBatches
+from lightning_gossip.trainer.epochs.context import EpochContext
+from lightning_gossip.trainer.epochs.decisions import EpochDecisions
+from lightning_gossip.trainer.epochs.logged_values import LoggedValues
+from lightning_gossip.trainer.internals import hooks, loaders, methods, uneven
+from lightning_gossip.trainer.internals.names import MisconfigurationException, rank_zero_info
+from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
+from lightning_gossip.trainer.load_balancing.decisions import HeterogeneousDecisions
+from lightning_gossip.trainer.load_balancing.eligibility import NO_LENGTH, Placed, choose
+from lightning_gossip.trainer.load_balancing.script_analysis import analyze
+from lightning_gossip.trainer.speedup import SpeedupMeter
+
+log = logging.getLogger(__name__)
+
+_KEY = "dealing"
+"""Key of an epoch's remaining batches in this package's entry in a checkpoint."""
+
+
+class HeterogeneousBatches(ElasticBatches):
+    """Distributes the batches if a fast rank can run ahead of slow ones, or with ``load_balancing=True``.
+
+    Attributes:
+        sizes: divides the samples among ranks with different batch sizes.
+        reason: why every rank takes every step, as a clause; empty with load balancing or a synchronous scheme.
+    """
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        trainer, run = self._trainer, self._run
+        self._requested, self._synchronous = self._options.load_balancing, run.scheme.synchronous
+        self._logged_values = LoggedValues(trainer, run.closing, run.membership, self.runs_ahead)
+        self.sizes = BatchSizes(trainer, run.membership, not self._requested, self._resumed)
+        self._placed: Placed = None  # the sampler that Lightning has made for the next loader
+        self._own_lengths: list[int | None] = []  # of the script's loaders
+        self._resumed_epoch: int | None = None  # set while batches are load-balanced only to end it
+        self._has_warned = False
+        self._announced: bool | None = None  # whether the last message said that load balancing is on
+        self.reason = "`load_balancing=False`" if self._requested is False else ""
+        self._balancer = self._make_balancer()
+
+    def _make_balancer(self) -> LoadBalancer | None:
+        requested, membership = self._requested, self._membership
+        if not (requested or (requested is None and not self._synchronous)) or membership.place.world_size == 1:
+            return None
+        if membership.backend == "nccl":
+            self.reason = "NCCL needs equal numbers of batches"
+            if requested:
+                raise _cannot_distribute(self.reason, "Set `process_group_backend='gloo'`")
+            return None
+        uneven.note_placed_samplers(self._trainer, self._run.closing, self._note_sampler)
+        return LoadBalancer(self._trainer, self._run, self._resumed, self._initial_ranks)
+
+    def _initial_ranks(self) -> int:
+        """Return the number of ranks with which the run began, before any failure or resume."""
+        known = 0 if self.context is None else self.context.schedules.position.ranks
+        return known or len(self._membership.members)
+
+    def _resumed(self, key: str = _KEY) -> dict[str, Any]:
+        """Return what the checkpoint has left of the current epoch: its queue of batches, or its remaining samples."""
+        state: dict[str, Any] = (self._entry() or {}).get(key, {})
+        return state if state.get("epoch") == loaders.epoch_of(self._trainer) else {}
+
+    @override
+    def _install(self, context: EpochContext) -> EpochDecisions:
+        trainer, membership = self._trainer, self._membership
+        advice = self._advice if trainer.world_size > 1 and not self._requested else None
+        if trainer.num_nodes > 1 or advice:
+            self.speedup = SpeedupMeter(trainer, self._run, advice)
+        if hooks.is_resuming(trainer):
+            # load the data for the epoch of the checkpoint, as a replica's state does
+            reloads = "state" not in (self._entry() or {})
+        else:  # `estimated_stepping_batches` has loaded the data before there were optimizers and schedulers
+            reloads = self.is_balanced and any(membership.gather(analyze(trainer).doubt())) and not self._requested
+        if reloads:
+            self.loading.reload()
+        methods.wrap_iteration_start(trainer, self._run.closing, self._start_iteration)
+        return HeterogeneousDecisions(context, self.speedup, self._logged_values, self.sizes, self._balancer)
+
+    # -- loaders ------------------------------------------------------------------------------------------------------
+
+    @override
+    def is_stale(self, training: bool = True) -> bool:
+        has_ended_resumed = training and self._resumed_epoch not in (None, loaders.epoch_of(self._trainer))
+        return super().is_stale(training) or has_ended_resumed
+
+    @override
+    def _begin_loading(self, own: list[Any]) -> None:
+        self._own_lengths, self._resumed_epoch = list(map(length_of, own)), None
+        super()._begin_loading(own)
+        self.sizes.begin_loading()
+        if self._balancer is not None:
+            self._balancer.begin_loading()
+
+    @override
+    def _after_loading(self) -> None:
+        super()._after_loading()
+        if self.decisions is not None:
+            self._announce_choice()
+
+    def _announce_choice(self) -> None:
+        """Log the automatic choice of load balancing once, and again only if it changes."""
+        is_on = self.is_balanced and not self.reason
+        if self._requested is not None or self._balancer is None or is_on == self._announced:
+            return
+        self._announced = is_on
+        if is_on:
+            rank_zero_info(
+                "Dynamic load balancing is on: faster ranks train more batches, because a heuristic found no code that"
+                " counts steps. Set `load_balancing=False` to make every rank take every step."
+            )
+        elif self.reason:
+            remedy = " Set `load_balancing=True` to force it on." if self.may_balance and not self.sizes.differ else ""
+            rank_zero_info(f"Dynamic load balancing is off, so every rank takes every step: {self.reason}.{remedy}")
+
+    def _note_sampler(self, placed: Placed, loader: Any) -> None:
+        self._placed = placed
+        if (self._requested or self._resumed()) and length_of(loader) is not None:
+            self._set_shard(placed, whole=True)  # before Lightning creates the script's own batch sampler with it
+
+    def _set_shard(self, placed: Placed, whole: bool) -> None:
+        members = (self._membership.place.rank,) if whole else self._membership.members
+        if placed is not None:
+            place_in(placed, len(members), members.index(self._membership.place.rank))
+
+    @override
+    def _divide(self, loader: Any, joins_queue: bool) -> Any:
+        """Return a loader that yields this rank's batches; a collective."""
+        placed, self._placed = self._placed, None
+        self._set_shard(placed, whole=False)
+        loader = self.sizes.divide(loader, joins_queue)
+        if self.sizes.differ:
+            self.reason = "the batch sizes differ"
+        elif self._balancer is None:
+            self.may_balance &= len(self._own_lengths) == 1 and None not in self._own_lengths
+            self.may_balance &= loaders.may_replace_samplers(self._trainer)
+        elif not self._data.lengths and self._is_eligible(self._balancer, loader, placed):
+            loader, placed = self._balancer.attach(loader, placed, in_turn=self._resumed_epoch is not None), None
+        elif len(self._own_lengths) == 1:
+            loader = self.sizes.continue_epoch(loader)
+        self._set_shard(placed, whole=False)
+        return loader
+
+    def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
+        """Decide with all ranks whether they take the batches of the first loader from the queue."""
+        trainer, required, lengths = self._trainer, bool(self._requested), self._own_lengths
+        saved = bool(self._resumed())
+        self._set_shard(placed, whole=True)
+        obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)
+        is_stream = set(lengths) == {None} and not self._synchronous and uneven.may_be_endless(trainer)
+        self.may_balance = is_stream or not obstacle
+        if required and is_stream:
+            balancer.count_streams()
+        self.reason = "" if required and self.may_balance else obstacle or doubt
+        if required and self.reason == NO_LENGTH:
+            self._warn(
+                f"`load_balancing` has no effect on this loader: {NO_LENGTH}. Give it `__len__`, or set `max_steps`."
+            )
+        elif required and self.reason:
+            raise _cannot_distribute(self.reason, "Use one DataLoader over the whole dataset, alike on all ranks")
+        elif required and doubt and not self._synchronous:
+            self._warn(
+                f"With `load_balancing=True` a slow rank passes steps and a fast one repeats some, and {doubt}. Remove"
+                " `load_balancing=True` if that must happen once in every step, as under DDP."
+            )
+        elif doubt and resumes and not (required or obstacle):
+            self._resumed_epoch = loaders.epoch_of(trainer)
+        return not obstacle and (not self.reason or self._resumed_epoch is not None)
+
+    def _warn(self, message: str) -> None:
+        if self._trainer.is_global_zero and not self._has_warned:
+            log.warning(message)
+        self._has_warned = True
+
+    # -- steps --------------------------------------------------------------------------------------------------------
+
+    def _advice(self, seconds: Mapping[int, float]) -> str:
+        """Return a warning if a slow rank holds up equal shards, given the ``seconds`` of each rank's steps."""
+        is_even = self.context is not None and self.context.is_even
+        return self.sizes.advice(seconds, self.reason if is_even else "", self.may_balance)
+
+    @override
+    def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        if self._balancer is not None and self._balancer.active:
+            self._balancer.begin_epoch(start, fetcher)
+        elif self._skips_batches and not self._is_positioned():
+            super()._start_iteration(start, fetcher)
+        else:
+            start(fetcher)
+
+    def _is_positioned(self) -> bool:
+        """Whether the training loader already yields only what a resumed epoch has left."""
+        samplers = [getattr(loader, "batch_sampler", None) for loader in tree_leaves(self._trainer.train_dataloader)]
+        return self.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)
+
+    @override
+    def reduce(self, tensor: Tensor, reduce_op: Any, over_ranks: Callable[[Tensor], Tensor]) -> Tensor:
+        exactly = partial(super().reduce, reduce_op=reduce_op, over_ranks=over_ranks)
+        return self._logged_values.reduce(tensor, reduce_op, exactly)
+
+    @property
+    @override
+    def is_balanced(self) -> bool:
+        return self._balancer is not None and self._balancer.active
+
+    @property
+    @override
+    def divides_unequally(self) -> bool:
+        return self.is_balanced or self.sizes.differ
+
+    @override
+    def state(self, alone: bool = False) -> dict[str, Any]:
+        balancer = self._balancer
+        if balancer is not None and (queue := balancer.local_state() if alone else balancer.state()) is not None:
+            return {_KEY: queue} | self.sizes.state(queue, balancer.batches)
+        return {} if alone and self.is_balanced else self.sizes.state()
+
+
+def _cannot_distribute(why_not: str, remedy: str) -> MisconfigurationException:
+    return MisconfigurationException(
+        f"`load_balancing=True` needs batches that any rank can load, but {why_not}. {remedy}, or turn it off."
+    )
