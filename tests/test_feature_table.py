@@ -13,8 +13,8 @@ PAGE = TESTS.parent / "docs" / "differences.md"
 
 FEATURES = "strategies/test_features.py"
 STRATEGIES = "strategies/test_strategies.py"
-COUNTING = "trainer/test_counting_ranks.py"
-LAUNCH = "trainer/test_launch.py"
+COUNTING = "trainer/epochs/test_counting_ranks.py"
+LAUNCH = "trainer/launch/test_launch.py"
 SHOWN: dict[str, list[tuple[str, str]]] = {
     "`accumulate_grad_batches`, gradient clipping": [
         (STRATEGIES, "test_a_fit_equals_its_replay"),
@@ -27,7 +27,10 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
     "schedulers by step and by epoch": [(FEATURES, "test_learning_rate_schedulers")],
     "`EarlyStopping`, `ModelCheckpoint(monitor=…)`": [
         (FEATURES, "test_early_stopping_of_ranks_that_disagree_is_one_decision"),
-        ("trainer/test_checkpoint.py", "test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file"),
+        (
+            "trainer/checkpoints/test_checkpoint.py",
+            "test_ranks_that_disagree_on_a_metric_make_one_decision_and_one_file",
+        ),
     ],
     "`trainer.model.no_sync()`": [("trainer/test_ddp_habits.py", "test_no_sync_does_not_change_the_result")],
     "`self.log` with and without `sync_dist`": [
@@ -75,16 +78,18 @@ SHOWN: dict[str, list[tuple[str, str]]] = {
         (LAUNCH, "test_gossip_spawn_fits_and_tests"),
         (LAUNCH, "test_torchrun_with_two_nodes_of_two_processes"),
         (STRATEGIES, "test_registered_names_that_fork_fit_and_test"),
-        ("trainer/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
+        ("trainer/launch/test_own_parameters.py", "test_ranks_train_parameters_of_their_own"),
     ],
     "`max_time`, `train_time_interval`": [
         (FEATURES, "test_max_time"),
-        ("trainer/test_ordinary_programs.py", "test_all_ranks_save_and_validate_by_the_clock"),
+        ("trainer/load_balancing/test_ordinary_programs.py", "test_all_ranks_save_and_validate_by_the_clock"),
     ],
     "SLURM through": [("examples/test_slurm.py", "test_nodes_may_have_different_numbers_of_tasks")],
-    "SLURM's signal": [("trainer/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")],
+    "SLURM's signal": [
+        ("trainer/checkpoints/test_signals.py", "test_ranks_save_at_the_end_of_one_step_and_requeue_once")
+    ],
     "several Trainers in a script": [
-        ("trainer/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
+        ("trainer/failover/test_second_trainer.py", "test_a_lost_rank_of_a_later_trainer_is_noticed_at_once"),
         ("parameter_server/test_sources_on_path.py", "test_downpour_from_a_job_that_ships_its_sources"),
     ],
 }

@@ -144,8 +144,8 @@ def test_the_error_for_a_trainer_of_the_other_distribution_names_the_solution() 
             for part in (
                 "strategies/test_strategies.py",
                 "trainer/test_evaluation_window.py",
-                "strategies/test_downpour.py",
-                "trainer/test_checkpoint.py::test_a_resumed_run_equals_an_unbroken_one_bit_for_bit",
+                "parameter_server/test_downpour.py",
+                "trainer/checkpoints/test_checkpoint.py::test_a_resumed_run_equals_an_unbroken_one_bit_for_bit",
             )
         ),
     ],

@@ -168,18 +168,18 @@ class Accumulates(Program):
 
 
 PROGRAMS = {
-    "a": CosineByHand,
-    "b": EpochsAndSteps,
-    "b, steps to spare": StepsToSpare,
-    "c": OwnStreams,
-    "d": EndsWithinAnEpoch,
-    "d, fixed shares": EndsWithinFixedShares,
-    "e": ByQuarters,
-    "f": GathersOutputs,
-    "h": SetsItsEpoch,
-    "i": LogsAConstant,
-    "j": LateWithWorkers,
-    "j, all_gather": GathersInEveryStep,
+    "cosine by hand": CosineByHand,
+    "epochs and steps": EpochsAndSteps,
+    "steps to spare": StepsToSpare,
+    "own streams": OwnStreams,
+    "ends within an epoch": EndsWithinAnEpoch,
+    "ends within fixed shares": EndsWithinFixedShares,
+    "by quarters": ByQuarters,
+    "gathers outputs": GathersOutputs,
+    "sets its epoch": SetsItsEpoch,
+    "logs a constant": LogsAConstant,
+    "late with workers": LateWithWorkers,
+    "gathers in every step": GathersInEveryStep,
     "across epochs": AcrossEpochs,
     "endless stream": EndlessStream,
     "virtual epochs": VirtualEpochs,
@@ -211,8 +211,8 @@ def under_ddp():
 
 
 SHORT = {
-    "b, steps to spare": "local sgd, auto-first slow-True",
-    "d, fixed shares": "downpour-first slow-None",
+    "steps to spare": "local sgd, auto-first slow-True",
+    "ends within fixed shares": "downpour-first slow-None",
 }
 
 
@@ -230,7 +230,7 @@ def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, sche
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["a", "b", "across epochs"])
+@pytest.mark.parametrize("name", ["cosine by hand", "epochs and steps", "across epochs"])
 @pytest.mark.parametrize("scheme", ["elastic, period", "local sgd"])
 def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, under_ddp, name, scheme):
     if name not in under_ddp:
@@ -242,7 +242,7 @@ def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", OWN_PACE)
 @pytest.mark.parametrize(
-    ("name", "step"), [("across epochs", 28), ("across epochs", 40), ("endless stream", 20), ("e", 25)]
+    ("name", "step"), [("across epochs", 28), ("across epochs", 40), ("endless stream", 20), ("by quarters", 25)]
 )
 def test_a_resumed_program_continues_the_steps(tmp_path, name, step, scheme):
     whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme, dealt=True))
@@ -281,7 +281,7 @@ class FindsItsRate(Program):
 
 @pytest.mark.cases("local sgd, auto")
 @pytest.mark.parametrize("scheme", OWN_PACE)
-def test_g_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
+def test_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
     first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme, dealt=True))
     assert first["found"] == second["found"] != 0.02
     assert (first["steps"], sorted(first["rows"] + second["rows"])) == (21, list(range(82)))
@@ -327,7 +327,7 @@ class OtherClasses(Program):
 
 
 @pytest.mark.long
-def test_c_the_classes_of_a_slow_rank_do_not_outweigh_the_others(tmp_path):
+def test_the_classes_of_a_slow_rank_do_not_outweigh_the_others(tmp_path):
     """If the fast rank runs ahead, the loss is at least a third above that of a fixed period."""
     fixed, auto = (
         run(tmp_path / str(period), OtherClasses((0.02, 0.06)), strategy_of("local sgd", period=period))[0]

@@ -215,7 +215,7 @@ def test_the_checkpoint_loads_without_this_package_and_gives_the_validated_metri
         assert len({rank["metrics"]["val_loss"] for rank in ranks}) == 1
         validated.append(ranks[0]["metrics"]["val_loss"])
     command = [sys.executable, "-c", LOAD, str(tmp_path / "plain.ckpt"), str(tmp_path / "averaged.ckpt")]
-    done = subprocess.run(command, cwd=Path(__file__).parents[1], env=LEAN, capture_output=True, text=True, check=True)
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], env=LEAN, capture_output=True, text=True, check=True)
     printed = done.stdout
     assert list(map(float, printed.split())) == pytest.approx(validated, rel=1e-9)
     assert validated[0] != validated[1]

@@ -57,7 +57,7 @@ def test_a_lost_rank_of_a_later_trainer_is_noticed_at_once(tmp_path: Path, train
     program = tmp_path / "program.py"
     program.write_text(PROGRAM.replace("\\\\", "\\"))
     done = subprocess.run(
-        [sys.executable, str(program), str(Path(__file__).parents[1]), str(trainers), strategy],
+        [sys.executable, str(program), str(Path(__file__).parents[2]), str(trainers), strategy],
         env=LEAN,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

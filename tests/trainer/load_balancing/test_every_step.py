@@ -211,18 +211,18 @@ class StopsItsStream(StopsItself):
 
 
 PROGRAMS = {
-    "a": OwnBatchSampler,
-    "a, generator": SamplerWithGenerator,
-    "b": EndlessSampler,
-    "c": Plateau,
-    "c, callback": ReadsALoggedValue,
-    "d": GathersSometimes,
-    "d, weighted": GathersWeighted,
-    "e": MovingAverage,
-    "f": CosineOverBatches,
-    "g": Exports,
-    "h": SecondOptimizerLater,
-    "i": SeveralPasses,
+    "own batch sampler": OwnBatchSampler,
+    "sampler with generator": SamplerWithGenerator,
+    "endless sampler": EndlessSampler,
+    "plateau": Plateau,
+    "reads a logged value": ReadsALoggedValue,
+    "gathers sometimes": GathersSometimes,
+    "gathers weighted": GathersWeighted,
+    "moving average": MovingAverage,
+    "cosine over batches": CosineOverBatches,
+    "exports": Exports,
+    "second optimizer later": SecondOptimizerLater,
+    "several passes": SeveralPasses,
     "stop": StopsItself,
     "stop, stream": StopsItsStream,
 }
@@ -247,12 +247,12 @@ def under_ddp(tmp_path_factory):
     return of
 
 
-@pytest.mark.cases("c-local sgd, auto", "i-asynchronous")
+@pytest.mark.cases("plateau-local sgd, auto", "several passes-asynchronous")
 @pytest.mark.filterwarnings("ignore:Using ModelCheckpoint with manual optimization")
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_each_rank_does_what_it_does_under_ddp(tmp_path, under_ddp, name, scheme):
-    if name == "e" and not hasattr(known, "EMAWeightAveraging"):
+    if name == "moving average" and not hasattr(known, "EMAWeightAveraging"):
         pytest.skip("this version of Lightning has no EMAWeightAveraging")
     strategy = strategy_of(scheme, **SCHEMES[scheme])
     assert outcome(tmp_path / "own", PROGRAMS[name](FIRST_SLOW), strategy) == under_ddp(PROGRAMS[name])
@@ -260,7 +260,7 @@ def test_each_rank_does_what_it_does_under_ddp(tmp_path, under_ddp, name, scheme
 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp, scheme):
+def test_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp, scheme):
     with steps_lasting(3, 1):
         own = outcome(tmp_path / "own", PlateauByEpoch(), strategy_of(scheme))
     ddp = under_ddp(PlateauByEpoch)
@@ -272,7 +272,7 @@ def test_c_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_dd
 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
-@pytest.mark.parametrize("name", ["a", "a, generator", "b"])
+@pytest.mark.parametrize("name", ["own batch sampler", "sampler with generator", "endless sampler"])
 def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
     with steps_lasting(3, 1):
         own = outcome(tmp_path / "own", PROGRAMS[name](), strategy_of(scheme, dealt=True))
@@ -280,7 +280,7 @@ def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, sche
 
     def batches(seen):
         rows = seen["rows of rank 0"] + seen["rows of rank 1"]
-        return len(rows) if name == "b" else sorted(zip(rows[::2], rows[1::2], strict=True))
+        return len(rows) if name == "endless sampler" else sorted(zip(rows[::2], rows[1::2], strict=True))
 
     assert len(own["rows of rank 0"]) < len(own["rows of rank 1"])
     assert (batches(own), own["validated of rank 0"]) == (batches(ddp), ddp["validated of rank 0"])
@@ -316,7 +316,7 @@ class FindsItsRate(Linear):
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:You defined a `validation_step`")
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_j_the_rate_finder_tries_ddps_rates_on_ddps_rows(tmp_path, under_ddp, scheme):
+def test_the_rate_finder_tries_ddps_rates_on_ddps_rows(tmp_path, under_ddp, scheme):
     own, ddp = outcome(tmp_path / "own", FindsItsRate(FIRST_SLOW), strategy_of(scheme)), under_ddp(FindsItsRate)
     for rank in range(2):
         assert own[f"noted of rank {rank}"][:55] == ddp[f"noted of rank {rank}"][:55]
@@ -354,7 +354,7 @@ class OneRankStops(Constant):
 @pytest.mark.cases("RunsOutOfTime-downpour", "OneRankStops-asynchronous")
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("program", [RunsOutOfTime, OneRankStops])
-def test_d_the_request_of_one_rank_falls_on_the_same_step_of_all(tmp_path, program, scheme):
+def test_the_request_of_one_rank_falls_on_the_same_step_of_all(tmp_path, program, scheme):
     first, second = run(tmp_path / "own", program(FIRST_SLOW), strategy_of(scheme))
     assert 12 <= first["steps"] == second["steps"] == len(first["rows"]) / 2 == len(second["rows"]) / 2 < 1000
     assert first["validated"] == second["validated"] == [first["steps"]]

@@ -246,7 +246,7 @@ for number, strategy in enumerate((
 def test_trainers_with_and_without_min_replicas_run_one_after_another(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(SEVERAL_TRAINERS)
-    command = [sys.executable, str(program), str(Path(__file__).parents[1])]
+    command = [sys.executable, str(program), str(Path(__file__).parents[2])]
     done = subprocess.run(command, env=LEAN, capture_output=True, text=True, timeout=3 * LIMIT, cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]
     assert {f"trained {number} on {rank}" for number in range(5) for rank in range(2)} <= set(done.stdout.splitlines())
