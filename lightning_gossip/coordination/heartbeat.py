@@ -39,7 +39,6 @@ class Heartbeat:
 
     Args:
         store: on a connection that no other call blocks.
-        rank: of this process.
         closing: ends the thread.
         answered: called after each heartbeat; it must not wait.
     """

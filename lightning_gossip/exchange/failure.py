@@ -28,9 +28,6 @@ _KNOWN = ("torch.optim.", "lightning_gossip.", "lightning.", "pytorch_lightning.
 class Failure:
     """The first stages of :meth:`~lightning_gossip.exchange.run.Run.abort`, which work even if the device has failed.
 
-    Args:
-        membership: of this rank.
-
     Attributes:
         signals: handles SIGTERM.
         others_continue: whether the run continues without this rank.

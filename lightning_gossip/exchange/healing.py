@@ -69,9 +69,6 @@ class Healer:
     """Checks and heals the replica of one rank during a run.
 
     Args:
-        replica: of this rank.
-        membership: of this rank.
-        exchange: of this rank.
         has_trained: returns whether the run has begun its first step.
         optimizers: returns the optimizers that have updated the replica.
         on_replaced: called with the names of the tensors that a repair has replaced.

@@ -57,7 +57,6 @@ class ShardConnection:
     Args:
         store: of the shard.
         worker: the number of this worker.
-        coordinator: of this rank.
 
     Attributes:
         setup: of the shard; set it before the first request, which is a HELLO.

@@ -66,7 +66,6 @@ def initialize(module: nn.Module, empty: set[str], device: torch.device) -> None
     Args:
         module: after ``configure_model``.
         empty: the result of :func:`marked` before it.
-        device: of this rank.
     """
     tensors = dict(_tensors(module))
     missing = {name for name, tensor in tensors.items() if tensor.is_meta}
