@@ -28,6 +28,7 @@ from write_examples import EXAMPLES, RANKS, STORED, fit
 from lightning_gossip import LocalSGD
 from lightning_gossip.__main__ import main
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
+from lightning_gossip.exchange.asynchronous.scheme import AsynchronousGossip
 from lightning_gossip.tools.event_files import read_run
 
 RUNS = sorted(path.relative_to(STORED) for path in STORED.glob("*/*"))
@@ -146,13 +147,15 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
 
 
-@pytest.mark.cases("a7c8162")
+@pytest.mark.cases("28c5d22")
 @pytest.mark.forks
-@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162"])
+@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22"])
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
     for strategy in stored["hyper_parameters"]["strategies"]:
+        is_asynchronous = strategy.hyperparameters.get("asynchronous", False)
+        assert isinstance(strategy.scheme, AsynchronousGossip) == is_asynchronous, "one class served both up to 0.7"
         first, second = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, max_epochs=1)
         torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
 

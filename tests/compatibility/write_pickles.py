@@ -23,6 +23,7 @@ if __name__ == "__main__":
         package.LocalSGDStrategy(period="auto", **fork),
         package.DiLoCoStrategy(period=2, **fork),
         package.DownpourStrategy(**fork),
+        package.ElasticGossipStrategy(asynchronous=True, **fork),
     ]
     # a Trainer gives its strategy a launcher and plugins
     connected = [package.LocalSGDStrategy(period=2, start_method=method) for method in ("popen", "fork")]
