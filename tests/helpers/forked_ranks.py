@@ -28,12 +28,13 @@ def run_processes(
 
     If errors are expected, they are returned as text.
     """
-    port = free_port()
+    port, connected = free_port(), multiprocessing.get_context("fork").Barrier(world_size)
 
     def become(rank: int) -> None:
         torch.set_num_threads(1)
         try:
             dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=world_size)
+            connected.wait(timeout)  # else one rank may destroy the group while another still connects
             result = ("returned", body(rank))
             if dist.is_initialized():
                 dist.destroy_process_group()
