@@ -18,7 +18,7 @@ from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 
-from intended_differences import INTENDED, reworded, varies_between_runs
+from intended_differences import INTENDED, comparable, varies_between_runs
 from script_options import ARGUMENTS, FOUND, draw
 
 HERE = Path(__file__).resolve().parent
@@ -77,9 +77,9 @@ def observe(tree, scripts):
         list(pool.map(work, (jobs[start::workers] for start in range(workers))))
 
 
-def differences(old, new):
+def differences(script, old, new):
     """Return one line for each observation that only one release has, with ``-`` for the old one, else ``+``."""
-    old, new = ([reworded(line) for line in lines] for lines in (old, new))
+    old, new = ([comparable(script, line) for line in lines] for lines in (old, new))
     return [*(f"-{line}" for line in old if line not in new), *(f"+{line}" for line in new if line not in old)]
 
 
@@ -91,7 +91,7 @@ def compare(old, new, named):
     same = failed = 0
     for name, script in named.items():
         observed = [json.loads(result_file(tree, script).read_text()) for tree in (old, new)]
-        lines = [line for line in differences(*observed) if not varies_between_runs(script, line)]
+        lines = [line for line in differences(script, *observed) if not varies_between_runs(script, line)]
         same += not lines
         if unlisted := [line for line in lines if not any(change.explains(script, line) for change in between)]:
             failed += 1

@@ -40,6 +40,15 @@ def reworded(line):
     return line
 
 
+def comparable(script, line):
+    """Return the part of an observation that two releases must share."""
+    # Either rank of a replica may write the emergency checkpoint. Their weights are equal, but not their BatchNorm
+    # statistics, on which the loss depends.
+    if script["replica_size"] and script["interruption"] not in (None, "exception") and line.startswith("weights"):
+        return line.partition(", loss")[0]
+    return reworded(line)
+
+
 def varies_between_runs(script, line):
     """Whether this difference also occurs between two runs of one release."""
     # DDP does not average a layer that is unfrozen later, and either rank of a node may write its emergency checkpoint
