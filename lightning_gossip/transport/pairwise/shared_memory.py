@@ -22,11 +22,13 @@ no process waits for another.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import logging
 import mmap
 import os
 import secrets
+import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -45,12 +47,13 @@ with suppress(ImportError):  # Windows has none, and no such memory either
 
 log = logging.getLogger(__name__)
 
-AVAILABLE = hasattr(os, "memfd_create")
+AVAILABLE = sys.platform == "linux"
 
 SLOTS = 2
 """Snapshots in a shared buffer: while a slow partner still reads one, the next can be written."""
 
 _NAME = "lightning_gossip"
+_MFD_CLOEXEC = 1
 _TOKEN, _CLOCK, _HEADERS = 0, 1, 2  # indices of integers; there is a header per slot, then one integer per reader
 _HEADER_WORDS = len(Header(0, 0, 0).words())
 _READERS = _HEADERS + SLOTS * _HEADER_WORDS
@@ -144,9 +147,7 @@ class LocalBuffer:
 
     def __init__(self, nbytes: int, readers: int, gpu: torch.device | None = None) -> None:
         slot_bytes = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
-        if not hasattr(os, "memfd_create"):
-            raise OSError(errno.ENOSYS, "this platform has no memfd_create")
-        descriptor = os.memfd_create(_NAME)
+        descriptor = memfd_create(_NAME)
         self.close = weakref.finalize(self, os.close, descriptor)
         """Close the descriptor: no other process can map the buffer any more; existing mappings remain."""
         os.ftruncate(descriptor, _total_bytes(slot_bytes, readers))
@@ -258,6 +259,15 @@ class RemoteBuffer:
         """Tell the owner that ``reader`` has finished with the snapshot of a :func:`version` and all earlier ones."""
         self._mapped.synchronize()
         self._mapped.words[_READERS + reader] = when
+
+
+def memfd_create(name: str) -> int:
+    """Like :func:`os.memfd_create`, which is missing if Python was built for an old C library, as conda-forge's is."""
+    if (create := getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)) is None:
+        raise OSError(errno.ENOSYS, "the C library has no memfd_create")
+    if (descriptor := create(name.encode(), _MFD_CLOEXEC)) < 0:
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    return descriptor
 
 
 def _slots_start(readers: int) -> int:
