@@ -7,6 +7,7 @@ import signal
 import socket
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count
@@ -124,12 +125,18 @@ def test_a_client_without_the_secret_resumes_nothing_even_with_a_sessions_id(run
     (rank,) = run.ranks(1)
     call = 0, rank["port"], 1, "session"
     send(line := member.connect("call"), *call, 0, True)
-    for context in (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), context_of(SECRET[::-1], False)):
+
+    def try_to_resume(context):
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with suppress(ConnectionError, ssl.SSLError):
             stranger = run.connect(context)
             stranger.sendall(f"{json.dumps(['call', 1, 'token'])}\n{json.dumps([*call, 1, False])}\n".encode())
             assert stranger.recv(1) == b""
+
+    for context in (ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), context_of(SECRET[::-1], False)):
+        # newer versions of OpenSSL keep a socket's error in the thread, and report it again for its next connection
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(try_to_resume, context).result(LIMIT)
     assert exchange(line, b"weights", 7) == b"weights"
     assert "interrupted" not in leader.output()
 
