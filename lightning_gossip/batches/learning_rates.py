@@ -58,7 +58,6 @@ class LearningRateCheck:
 
     Args:
         connect: returns a new connection to the run's store.
-        rank: of this process.
         remedy: how a script gets one schedule on all ranks, as a sentence.
     """
 

@@ -45,7 +45,6 @@ class Duplicates:
     """Finds the tensors of a rank's replica file that it need not store.
 
     Args:
-        rank: of this process.
         replica: the contents of its file.
         checkpoint: the contents of the checkpoint on the rank that writes it; empty on the others.
         known: references that the caller has found, by keys in ``replica``.

@@ -35,7 +35,6 @@ class Arrival(NamedTuple):
 
     Attributes:
         rank: that appended it.
-        reason: of the barrier.
         process: the name of the rank's process; empty for a claim of the barrier, after which the rank still arrives.
         log_length: number of entries of the log of members that the rank has read.
         clock, skipped, ending: see :class:`~.barrier.Barrier`.

@@ -24,7 +24,6 @@ class LatestValues:
     In a large run they are up to a few seconds old, and come from a :func:`summary` that the first member publishes.
 
     Args:
-        rank: of this process.
         members: returns the ranks that take part.
 
     Attributes:

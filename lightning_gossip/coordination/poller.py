@@ -18,7 +18,6 @@ class Poller:
 
     Args:
         store: on a connection that no other call blocks.
-        rank: of this process.
         closing: ends the thread.
         look: called with ``store``. It must not wait for a device or another rank: it reads the stop message.
         on_error: called with the exception of a look.

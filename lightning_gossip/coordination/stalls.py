@@ -21,9 +21,6 @@ _QUESTIONS = "stalls"
 class Stalls:
     """One rank's questions and answers. The watchdog (:mod:`.watchdog`) sets the state, and the poller publishes it.
 
-    Args:
-        rank: of this process.
-
     Attributes:
         stall: where and since when this rank makes no progress; empty if it trains or waits for other ranks.
         waited: the seconds that this rank has waited for other ranks. Each new value other than 0 asks them again.

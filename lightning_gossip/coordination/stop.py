@@ -82,7 +82,6 @@ class Stoppable:
     """Base class for waits of a rank that end early when the run stops.
 
     Args:
-        rank: of this process.
         clock: returns the current step of this rank, for messages.
         raise_stop: raises the exception for a :class:`Stop` in this script.
     """

@@ -41,9 +41,6 @@ _SAMPLED = 4096  # indices of a split that are hashed
 class Comparison:
     """Compares the facts of one rank with those of the others, and warns once of each difference.
 
-    Args:
-        membership: of this rank.
-
     Attributes:
         facts: of this rank. Front ends add theirs as they become known.
     """

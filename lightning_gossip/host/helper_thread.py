@@ -38,7 +38,6 @@ class HelperThread(threading.Thread):
 
     Args:
         work: the function to run.
-        name: of the thread.
         ask_to_end: makes ``work`` end soon, at any point; it may be called repeatedly, and must not wait.
         owner: waits for the thread when it closes. Without one, only the interpreter's exit does.
     """

@@ -16,7 +16,6 @@ class RankLayout:
     """The ranks that exchange, as one of them sees it.
 
     Attributes:
-        membership: of this rank.
         sharded: whether each rank holds a part of its replica, and exchanges it by itself.
     """
 

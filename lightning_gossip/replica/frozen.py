@@ -14,11 +14,7 @@ _HELD = "held by the joining process"
 
 
 class Held:
-    """Leaves out of a donor's state the tensors whose name and contents are in a joining process's module.
-
-    Args:
-        module: of this process.
-    """
+    """Leaves out of a donor's state the tensors whose name and contents are in a joining process's module."""
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module

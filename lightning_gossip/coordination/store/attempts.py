@@ -121,7 +121,6 @@ def agree(store: Store, rank: int, world_size: int, timeout: timedelta, run: str
 
     Args:
         store: of all attempts, on a connection that no other call blocks.
-        rank: of this process.
         world_size: number of ranks.
         timeout: how long to wait for the other ranks.
         run: prefix of a run that continues without lost ranks. While it does, a restarted rank gets the name of the

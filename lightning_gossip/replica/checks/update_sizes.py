@@ -37,7 +37,6 @@ class UpdateSizes:
 
     Args:
         parameters: returns the replica's parameters by name.
-        rank: of this process.
         gain: how many times larger than an update a move may be by design.
     """
 

@@ -41,7 +41,6 @@ class Tunnels:
 
     Args:
         state: the first one that the relay has sent.
-        sessions: of this process.
         connect: returns a further connection of the given kind that the relay has accepted.
         publish: sends this node's current ports to all nodes.
 

@@ -31,8 +31,6 @@ class NcclTransport(Transport):
     Args:
         links: of this process, for the headers; closed with this object.
         idle_steps: see :class:`.LinkTransport`.
-        coordinator: of this rank.
-        device: of this rank.
     """
 
     def __init__(
