@@ -143,7 +143,7 @@ INTENDED = [
     Change("no longer deadlocks", lambda s: s["epoch_ends"] and s["replica_size"], FAILED_BEFORE),
     Change("Quantization noise in a warm-up", lambda s: s["warms_up"], "-warning: Another replica's update"),
     Change("that `WeightAveraging` loads at the end", lambda s: s["orthogonalize"] and s["ema"], "-warning: Parameter"),
-    # after 0.7.0
+    # 0.8.0
     Change(
         "makes up for an interrupted validation only if no batch is left",
         is_stopped_at_validation,
