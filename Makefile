@@ -11,7 +11,7 @@ IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e 28c5d221 65238389
+RELEASES ?= d54d8055 a7c8162e 28c5d221 26f542ac
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
