@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from lightning_gossip.arguments import call_with
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.select import gossip_scheme
 from lightning_gossip.exchange.stats import NonFinite
@@ -99,20 +100,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         **ddp: Any,
     ) -> None:
         options = CommonOptions.pick(locals())
-        scheme = gossip_scheme(asynchronous)(
-            "elastic",
-            alpha=alpha,
-            probability=probability,
-            period=period,
-            peers=peers,
-            delay=delay,
-            seed=seed,
-            asynchronous=asynchronous,
-            wire_dtype=wire_dtype,
-            shared_memory=shared_memory,
-            outer=OuterStep(outer_lr, outer_momentum, outer_warmup),
-            mixing=mixing,
-            overlap=overlap,
-        )
+        outer = OuterStep(outer_lr, outer_momentum, outer_warmup)
+        scheme = call_with(gossip_scheme(asynchronous), locals(), variant="elastic", outer=outer)
         scheme.check_backend(process_group_backend)
         super().__init__(scheme, options)
