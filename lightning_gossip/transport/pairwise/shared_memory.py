@@ -28,7 +28,6 @@ import logging
 import mmap
 import os
 import secrets
-import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -46,8 +45,6 @@ with suppress(ImportError):  # Windows has none, and no such memory either
     import fcntl
 
 log = logging.getLogger(__name__)
-
-AVAILABLE = sys.platform == "linux"
 
 SLOTS = 2
 """Snapshots in a shared buffer: while a slow partner still reads one, the next can be written."""
