@@ -137,12 +137,8 @@ class ConsensusContext:
                 yield
         else:
             self.build(self.consensus, "a checkpoint")
-            self.consensus.enter()
-            try:
+            with self.consensus.loaded():
                 yield
-            finally:
-                self.consensus.leave()
-                self.consensus.forget()
 
 
 @contextmanager
