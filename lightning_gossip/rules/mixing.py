@@ -89,9 +89,9 @@ class UniformMixing(MixingRule):
         """Return :meth:`weight` for each partner."""
         return [self.weight(len(partners))] * len(partners)
 
-    @abstractmethod
     def weight(self, received: int) -> float:
-        """Return the weight of the summed difference to ``received`` partners (at least 1)."""
+        """Return the weight of the summed difference to ``received`` partners; the default gives the mean of all."""
+        return 1.0 / (received + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,10 +115,6 @@ class PullMixing(UniformMixing):
         """Return transfers from the chosen rank, and to the ranks that chose this one."""
         return Transfers(send_to=choosers_of(choices, rank), receive_from=chosen_by(choices, rank))
 
-    def weight(self, received: int) -> float:
-        """Return one half for one chosen rank, and 1 / (c + 1) for c of them."""
-        return 1.0 / (received + 1)
-
 
 class PushMixing(UniformMixing):
     """Gossiping SGD, push (Jin et al. 2016): θ_i ← θ_i + u_i − 1/(c+1) Σ_{k ∈ C} (s_i − s_k), C chose i, |C| = c."""
@@ -126,10 +122,6 @@ class PushMixing(UniformMixing):
     def transfers(self, choices: Choices, rank: int) -> Transfers:
         """Return transfers to the chosen rank, and from the ranks that chose this one."""
         return Transfers(send_to=chosen_by(choices, rank), receive_from=choosers_of(choices, rank))
-
-    def weight(self, received: int) -> float:
-        """Return 1 / (c + 1), for the mean of c + 1."""
-        return 1.0 / (received + 1)
 
 
 @torch.no_grad()

@@ -15,8 +15,7 @@ import torch
 
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.replica.updates import moving
-from lightning_gossip.trainer.internals import methods, ranks
-from lightning_gossip.trainer.internals.counters import callbacks_of
+from lightning_gossip.trainer.internals import hooks, methods, ranks
 from lightning_gossip.trainer.internals.names import is_overridden, pl
 
 _HOOK = "on_train_epoch_start"
@@ -40,11 +39,7 @@ def install(trainer: pl.Trainer, membership: ElasticMembership, closing: ExitSta
 @contextmanager
 def _keeping_copied_state(trainer: pl.Trainer) -> Iterator[None]:
     module = trainer.lightning_module
-    callbacks = [
-        callback
-        for callback in callbacks_of(trainer, pl.Callback)
-        if callback is not trainer.progress_bar_callback and _has_hook(callback)
-    ]
+    callbacks = [each for each in hooks.callbacks_with(trainer, _HOOK) if each is not trainer.progress_bar_callback]
     if not callbacks and not is_overridden(_HOOK, module):
         yield
         return
@@ -63,10 +58,6 @@ def _keeping_copied_state(trainer: pl.Trainer) -> Iterator[None]:
         for name, tensor in _saved_tensors(module).items():
             if name in copies and tensor.shape == copies[name].shape and not torch.equal(tensor.cpu(), copies[name]):
                 tensor.copy_(copies[name])
-
-
-def _has_hook(callback: pl.Callback) -> bool:
-    return _HOOK in vars(callback) or getattr(type(callback), _HOOK) is not getattr(pl.Callback, _HOOK)
 
 
 def _saved_tensors(module: pl.LightningModule) -> dict[str, torch.Tensor]:

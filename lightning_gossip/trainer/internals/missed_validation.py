@@ -15,7 +15,7 @@ from typing import Any, TypedDict
 import torch
 
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.internals import counters, loaders
+from lightning_gossip.trainer.internals import counters, loaders, results
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl
 from lightning_gossip.trainer.internals.patches import patch
 
@@ -42,9 +42,7 @@ def find_missed(trainer: pl.Trainer, is_validated: bool) -> Missed | None:
         validation = trainer.fit_loop.epoch_loop._should_check_val_fx(loaders.fetcher_of(trainer))
     if not (validation or epoch_end):
         return None
-    known = trainer._logger_connector._callback_metrics  # the public property would reduce them over the ranks
-    metrics = {name: value.item() for name, value in known.items() if torch.is_tensor(value) and value.numel() == 1}
-    return Missed(validation=bool(validation), epoch_end=bool(epoch_end), metrics=metrics)
+    return Missed(validation=bool(validation), epoch_end=bool(epoch_end), metrics=results.callback_metrics(trainer))
 
 
 def is_out_of_patience(trainer: pl.Trainer) -> bool:
