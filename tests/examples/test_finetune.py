@@ -33,7 +33,8 @@ def loss_of(model: Any, tokenizer: Any, text: str, context: int) -> float:
 @pytest.mark.parametrize(("lora", "period"), [(8, "auto"), (8, "15"), (0, "15")])
 def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, period: str) -> None:
     model, data = tiny_model(tmp_path / "pretrained"), texts(tmp_path / "texts")
-    options = f"--model {model} --data-dir {data} --context 16 --batch-size 32 --lr 0.03 --lora {lora}"
+    # At 0.03 the final loss of LoRA scatters with the order of the batches, which depends on timing under "auto".
+    options = f"--model {model} --data-dir {data} --context 16 --batch-size 32 --lr 0.01 --lora {lora}"
     options += f" --period {period} --run-id run --log-dir {tmp_path}/logs --summary {tmp_path}/summary.json"
     printed = "\n".join(run_program(tmp_path, PROGRAM, options.split(), 2, HOME=str(tmp_path)))
     summary = json.loads((tmp_path / "summary.json").read_text())
