@@ -14,12 +14,13 @@ from typing import Any
 import pytest
 import torch
 from helpers.checkpoint_files import replica_of
-from helpers.forked_fit import fit
+from helpers.forked_fit import Linear, fit, recorded
 from helpers.lightning_modules import Noisy
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.trainer.checkpoints import files
 from lightning_gossip.trainer.internals import ranks
 
@@ -52,6 +53,29 @@ def test_a_failing_save_ends_the_run_and_leaves_the_last_checkpoint_intact(tmp_p
     for rank in range(2):
         assert replica_of(path, rank)["epoch"] == 0
     assert not [p for p in (tmp_path / "saved").rglob("*") if p.name.endswith(".tmp")]
+
+
+class CatchesFailedSave(Linear):
+    """Runs out of memory while the consensus model is copied for a checkpoint, and trains on."""
+
+    def on_train_epoch_end(self) -> None:
+        replica = self.layer.weight.detach().clone()
+
+        def fail_for_consensus(*_: Any) -> None:
+            if not torch.equal(self.layer.weight, replica):
+                raise MemoryError
+
+        with self.register_state_dict_pre_hook(fail_for_consensus), pytest.raises(MemoryError):
+            self.trainer.save_checkpoint(Path(self.trainer.default_root_dir) / "failed.ckpt")
+        recorded(self).setdefault("restored", []).append(torch.equal(self.layer.weight, replica))
+
+
+@pytest.mark.cases("replica")
+@pytest.mark.parametrize("evaluate", ["consensus", "replica"])
+def test_a_failed_copy_of_the_consensus_restores_the_replica(tmp_path: Path, evaluate: Any) -> None:
+    strategy = ElasticGossipStrategy(start_method="fork", period=10**6, evaluate=evaluate)
+    seen = fit(tmp_path, CatchesFailedSave(), strategy, max_epochs=2)
+    assert [rank["restored"] for rank in seen] == [[True, True]] * 2
 
 
 def save_at_every_step(folder: Path) -> None:
