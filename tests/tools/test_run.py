@@ -136,6 +136,24 @@ def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
 
 
 @pytest.mark.faults
+def test_a_rank_on_this_host_may_outlive_its_launcher(run):
+    leader = run.lead(PLAIN)
+    member = Member(run)
+    run.ranks(1)
+    address = f"{member.publish([])}.1"
+    with socket.create_server((address, port := free_port())):
+        with socket.socket(socket.AF_UNIX) as its_launcher:
+            its_launcher.bind(forwarding.launcher_at(address))
+            member.publish([port])
+        member.publish([port])
+    member.publish([port])  # a replacement on another host may get the same port
+    offer = member.connect("offer")
+    with socket.create_connection((address, port), 15):
+        assert json.loads(offer.readline())[0] == port
+    assert "was lost" not in leader.output()
+
+
+@pytest.mark.faults
 @pytest.mark.cases("SIGINT-0", "SIGTERM-1", "SIGKILL-0", "failure-1")
 @pytest.mark.parametrize("machine", [0, 1])
 @pytest.mark.parametrize("ending", ["SIGINT", "SIGTERM", "SIGKILL", "failure"])

@@ -95,7 +95,22 @@ class Tunnels:
         for place in self._mirrors.keys() - wanted:
             self._mirrors.pop(place).close()
         for node, port in wanted - self._mirrors.keys():
-            self._mirrors[node, port] = await serve(partial(self._call, node, port), f"{self._network}.{node}", port)
+            if (server := await self._listen(node, port)) is not None:
+                self._mirrors[node, port] = server
+
+    async def _listen(self, node: int, port: int) -> asyncio.Server | None:
+        """Listen at a port of another node; return None while a rank of that node still listens there.
+
+        The ranks of a killed launcher on this host outlive it for a moment, in which their node looks remote.
+        """
+        address, call = f"{self._network}.{node}", partial(self._call, node, port)
+        try:
+            return await serve(call, address, port)
+        except OSError:
+            if port in ports_at(address):
+                return None
+        # the rank may have exited between the attempt and the lookup; any other cause raises again
+        return await serve(call, address, port)
 
     async def _call(self, node: int, port: int, rank: Stream) -> None:
         """Carry the connection of a rank to a port of another node."""
