@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from functools import reduce
 from itertools import pairwise, product
 
 import torch
@@ -45,6 +46,9 @@ _RECOVERY = 0.05
 _SAMPLE = 4096
 _COEFFICIENTS = (3.4445, -4.775, 2.0315)
 _ITERATIONS = 5
+
+_OBLONG = 1.5
+"""The ratio of a block's sides above which iterating on the Gram matrix takes fewer multiplications."""
 
 
 def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
@@ -131,7 +135,10 @@ def orthogonalize(update: Tensor) -> Tensor:
     """
     tiny = torch.finfo(update.dtype).tiny
     scaled = update / update.abs().amax().clamp(min=tiny)  # the squares of a small update would underflow
-    direction = _newton_schulz(scaled / scaled.norm().clamp(min=tiny)).masked_fill_(update == 0, 0)
+    scaled /= scaled.norm().clamp(min=tiny)
+    short, long = sorted(update.shape)
+    iterate = _newton_schulz_on_gram if long > _OBLONG * short and _has_exact_products(update) else _newton_schulz
+    direction = iterate(scaled).masked_fill_(update == 0, 0)
     return direction.mul_((direction * update).sum() / direction.square().sum().clamp(min=tiny))
 
 
@@ -144,3 +151,32 @@ def _newton_schulz(matrix: Tensor) -> Tensor:
         gram = matrix @ matrix.T
         matrix = torch.addmm(matrix, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
     return matrix
+
+
+def _newton_schulz_on_gram(matrix: Tensor) -> Tensor:
+    """Return :func:`_newton_schulz` up to rounding, with two products along the long side instead of ten.
+
+    Each iteration multiplies X by a polynomial Z of the Gram matrix R = X Xᵀ, so the next R is Z R Z.
+    """
+    linear, cubic, quintic = _COEFFICIENTS
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    gram, factors = matrix.T @ matrix if is_tall else matrix @ matrix.T, list[Tensor]()
+    for _ in range(_ITERATIONS):
+        if factors:
+            gram = factors[-1] @ gram @ factors[-1]
+        factors.append(torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic))
+        factors[-1].diagonal().add_(linear)
+    total = reduce(torch.matmul, factors)
+    return matrix @ total if is_tall else total.T @ matrix
+
+
+def _has_exact_products(like: Tensor) -> bool:
+    """Whether matrix products keep all bits. With TF32 or bfloat16, R gets negative eigenvalues, which diverge.
+
+    Several flags and environment variables select these formats, so this tries a product. On a GPU that would block,
+    and the plain iteration launches fewer kernels there.
+    """
+    if not like.is_cpu:
+        return False
+    probe = like.new_full((32, 32), 1 + 2**-12)
+    return bool((probe @ probe)[0, 0] > 32)

@@ -1,9 +1,13 @@
 """The orthogonalization of an update, its blocks and its schedule."""
 
+from contextlib import contextmanager, nullcontext
+
 import numpy as np
 import pytest
 import torch
 from helpers import orthogonal_reference as reference
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
 
 from lightning_gossip.rules.orthogonal import blocks, correction, default_gain, is_due, is_matrix, orthogonalize
 
@@ -42,6 +46,49 @@ def test_elements_without_an_update_stay_unchanged():
 def test_float32_neither_underflows_nor_overflows(scale):
     result = orthogonalize((scale * random(6, 9)).float()) / scale
     np.testing.assert_allclose(result, reference.orthogonalized(random(6, 9).numpy()), atol=1e-3)
+
+
+@pytest.mark.parametrize("shape", [(64, 1024), (1024, 64)])
+def test_an_oblong_block_needs_a_third_of_the_multiplications(shape):
+    with FlopCounterMode(display=False) as counter:
+        orthogonalize(random(*shape).float())
+    assert 0 < counter.get_total_flops() < 10 * (2 * 64 * 64 * 1024) / 3
+
+
+@pytest.mark.parametrize("decay", [0, 0.7, 0.97])
+@pytest.mark.parametrize("shape", [(128, 1024), (1024, 128)])
+def test_float32_is_accurate_for_any_spectrum(shape, decay):
+    left, _, right = torch.linalg.svd(random(*shape), full_matrices=False)
+    update = left * decay ** torch.arange(128) @ right
+    expected = torch.tensor(reference.orthogonalized(update.numpy()))
+    assert torch.dist(orthogonalize(update.float()), expected) < 2e-3 * expected.norm()
+
+
+@contextmanager
+def medium_precision():
+    before = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("medium")
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(before)
+
+
+class Bfloat16Products(TorchDispatchMode):
+    """What "medium" does on processors that have such products."""
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        if function.overloadpacket.__name__ in ("mm", "bmm", "addmm", "baddbmm"):
+            args = *args[:-2], *(factor.bfloat16().float() for factor in args[-2:])
+        return function(*args, **kwargs or {})
+
+
+@pytest.mark.parametrize("products", [nullcontext, medium_precision, Bfloat16Products])
+def test_an_update_of_rank_one_survives_imprecise_products(products):
+    update = (random(64, 1) * random(1, 512)).float()
+    with products():
+        result = orthogonalize(update)
+    assert torch.cosine_similarity(result.flatten(), update.flatten(), dim=0) > 0.5
 
 
 @pytest.mark.parametrize("shape", [(3, 4), (257, 4097), (5000, 300), (384, 500, 3, 3)])
