@@ -2,8 +2,9 @@
 
 A worker sends a request, and the shard answers with a header of the same kind. A link has one request at a time. In a
 request, ``step`` is the worker's step counter, ``number`` is the number of the training (the shard counts its
-initialisations), and ``nbytes`` and ``layout`` describe the payload. In an answer, ``number`` is the shard's version
-(its number of updates so far), and ``extra`` is the number of these updates that other workers made.
+initialisations), and ``nbytes`` and ``layout`` describe the payload. In a push, ``extra`` is the number of steps that
+it contains. In an answer, ``number`` is the shard's version (its number of updates so far), and ``extra`` is the number
+of these updates that other workers made.
 
 **Worker numbers.** A process that starts with the run has its rank as its number. If the run continues without lost
 workers, a new process can take over the rank of a lost one. It gets another number, so that messages about the lost
@@ -47,7 +48,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -178,6 +179,13 @@ class Setup:
         """Fingerprint of a payload with parameters, for headers."""
         described = f"{self.layout} {self.shard}/{self.shards} {self.dtypes} {self.numels}"
         return int.from_bytes(hashlib.blake2b(described.encode(), digest_size=7).digest(), "big")
+
+    @property
+    def held(self) -> Setup:
+        """This configuration with the dtypes of the shard's state. 16 bits would round a weighted update away."""
+        if self.reduction == "sum":
+            return self
+        return replace(self, dtypes=tuple("float32" if DTYPES[name].itemsize < 4 else name for name in self.dtypes))
 
     def has(self, worker: int) -> bool:
         """Return whether ``worker`` is a valid worker number."""

@@ -106,11 +106,11 @@ class Session:
         worker, number = self.worker, header.number
         match header.kind:
             case Message.PUSH:
-                return shard.push(worker, number, value), None
+                return shard.push(worker, number, value, header.extra), None
             case Message.PULL:
                 return shard.pull(worker, number, value), value
             case Message.PUSH_PULL:
-                return shard.push_pull(worker, number, value), value
+                return shard.push_pull(worker, number, value, header.extra), value
             case Message.INITIALISE:
                 return shard.initialise(number, value, header.extra == 1, worker), None
             case Message.LOAD:
@@ -153,7 +153,9 @@ class Session:
 
     def _next_header(self) -> Header:
         header = self._link.receive_header(self._timeout)
-        extras = (0, 1) if header.kind in (Message.INITIALISE, Message.LOAD) else (0,)
+        limits: dict[int, int] = dict.fromkeys((Message.PUSH, Message.PUSH_PULL), header.step)
+        limits |= dict.fromkeys((Message.INITIALISE, Message.LOAD), 1)
+        extras = range(limits.get(header.kind, 0) + 1)
         require(header.step >= 0 and header.number >= 0 and header.extra in extras, f"invalid request {header}")
         return header
 

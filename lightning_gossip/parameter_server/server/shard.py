@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_gossip.parameter_server.protocol import Answer, ProtocolError, Setup, require
+from lightning_gossip.parameter_server.protocol import DTYPES, Answer, ProtocolError, Setup, require
 from lightning_gossip.rules.push_shares import PushShares
 
 _DROPPED = "was dropped: the run continues without it"
@@ -108,7 +108,8 @@ class Shard:
         with self.lock:
             self._check_leader(worker)
             require(training == self.training + 1, f"training {training} cannot follow training {self.training}")
-            self._parameters = [p.requires_grad_() for p in state.parameters]
+            pairs = zip(state.parameters, self.setup.held.dtypes, strict=True)
+            self._parameters = [p.to(DTYPES[dtype]).requires_grad_() for p, dtype in pairs]
             optimizer = self.setup.optimizer
             self._optimizer = None if optimizer is None else optimizer.build(self._parameters)
             if self._optimizer is not None and state.optimizer is not None:
@@ -128,13 +129,14 @@ class Shard:
             self.ready = True
             return self._position(0)
 
-    def push(self, worker: int, training: int, delta: Sequence[Tensor]) -> Answer:
+    def push(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
         """Apply an update.
 
         Args:
             worker: number of the worker that made it.
             training: number of the training to which it belongs.
             delta: a 1-D tensor per segment. It may be overwritten.
+            steps: number of steps whose updates it contains.
 
         Returns:
             The version that results, and the number of updates by other workers so far.
@@ -143,7 +145,7 @@ class Shard:
             ProtocolError: if the shard is not initialised, another worker warms up, or ``worker`` was dropped.
         """
         with self.lock:
-            self._update(worker, training, delta)
+            self._update(worker, training, delta, steps)
             return self._position(worker)
 
     def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Answer:
@@ -157,10 +159,10 @@ class Shard:
             self._read(out)
             return self._position(worker)
 
-    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor]) -> Answer:
+    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
         """Apply an update, and copy the resulting parameters to ``delta``; see :meth:`push`."""
         with self.lock:
-            self._update(worker, training, delta)
+            self._update(worker, training, delta, steps)
             self._read(delta)
             return self._position(worker)
 
@@ -203,15 +205,16 @@ class Shard:
     def _position(self, worker: int) -> Answer:
         return Answer(self.version, self.version - self.pushes[worker])
 
-    def _update(self, worker: int, training: int, delta: Sequence[Tensor]) -> None:
+    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
         self._check(training)
         name = self.setup.name_of
         require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
         if not self.ready and worker != (lead := self.lead):
             raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
         parameters = [parameter.detach() for parameter in self._parameters]
+        delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
         if self.ready:  # until then, the leader trains alone
-            self._weigh(worker, delta)
+            self._weigh(worker, delta, steps)
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
@@ -226,11 +229,11 @@ class Shard:
         self.version += 1
         self.pushes[worker] += 1
 
-    def _weigh(self, worker: int, delta: Sequence[Tensor]) -> None:
+    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int) -> None:
         """Scale the parts of an update that are averaged over the workers."""
         if self.setup.reduction == "mean":
-            ranks = self.setup.workers  # by rank, so that a restarted worker continues with its predecessor's share
-            share = self._shares.add(worker % ranks, active={number % ranks for number in self.workers})
+            ranks = self.setup.workers  # by rank, so that a restarted worker continues with its predecessor's steps
+            share = self._shares.add(worker % ranks, {number % ranks for number in self.workers}, steps)
             torch._foreach_mul_(list(delta), share)
         else:
             for change in self._averaged(delta):
