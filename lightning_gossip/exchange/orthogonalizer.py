@@ -16,7 +16,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 
 import torch
@@ -28,11 +27,12 @@ from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.replica.origins import MoveWithOrigins, Origins
 from lightning_gossip.replica.sharding import local, whole
-from lightning_gossip.replica.snapshots.chunks import Chunks, batches, chunk_size, copy_all, host_copy
-from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
-from lightning_gossip.replica.tensors import digests, wide
-from lightning_gossip.replica.updates import moving
+from lightning_gossip.replica.snapshots.chunks import Chunks, alone_in_storage, host_copy
+from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.tensors import digests
+from lightning_gossip.replica.updates import Move, Moved, moving
 from lightning_gossip.rules import orthogonal
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ class Orthogonalizer(ExchangeWrapper):
         self._timing = run.scheme.orthogonalize_timing() or {}
         self._outer_momentum = run.scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
-        self._origins: dict[str, Tensor] = {}
+        self._origins = Origins(run.replica.device)
         self._damping: dict[str, Tensor] = {}  # by block, in host memory
         self._is_correcting = False
         # What the last step left. Both are empty during a step, and a hash takes precedence over a version.
@@ -75,7 +75,7 @@ class Orthogonalizer(ExchangeWrapper):
         """Begin a step of the exchange."""
         self._restart_overwritten()
         self.call(self._exchange.begin_step)
-        if not self._origins:
+        if not self._parameters:
             self._track_trained()
 
     def end_step(self) -> None:
@@ -97,18 +97,21 @@ class Orthogonalizer(ExchangeWrapper):
         self.call(self._exchange.finish)
 
     @contextmanager
-    def around_move(self) -> Iterator[None]:
-        """Keep the changes of the weights in this context out of U. Within it, the origins' memory holds U."""
+    def around_move(self, moved: Moved) -> Iterator[Move | None]:
+        """Keep the changes of the weights in this context out of U."""
         if self._is_correcting:  # all origins are set afterwards
-            yield
+            yield None
             return
         is_between_steps, has_values = bool(self._versions or self._hashes), bool(self._hashes)
         self._restart_overwritten()
-        self._subtract_from_weights()
+        move = MoveWithOrigins(self._origins, self._weights(), moved or {})
+        if moved is None:  # anything may change, so the origins hold −U meanwhile
+            self._origins.add(self._weights(), -1)
         try:
-            yield
+            yield move if move.has_origins else None
         finally:
-            self._subtract_from_weights()
+            if moved is None:
+                self._origins.add(self._weights(), 1)
             if is_between_steps:
                 self._note_versions()
         if has_values:
@@ -122,13 +125,15 @@ class Orthogonalizer(ExchangeWrapper):
 
     def forget_updates(self) -> None:
         """Release the origins. The next step starts with U = 0."""
-        self._parameters, self._origins, self._versions, self._hashes = {}, {}, {}, {}
+        self._parameters, self._versions, self._hashes = {}, {}, {}
+        self._origins.arrange({})
 
     def state_dict(self) -> dict[str, Any]:
         """Add the origins, hashes of the weights to which they belong, and the state of the damping."""
         state = self._exchange.state_dict()
         self.before_swap()
-        own = {"origins": for_saving(self._origins), "hashes": dict(self._hashes), "damping": for_saving(self._damping)}
+        origins = {name: alone_in_storage(origin) for name, origin in self._origins.on_host().items()}
+        own = {"origins": for_saving(origins), "hashes": dict(self._hashes), "damping": for_saving(self._damping)}
         return state | {"orthogonalizer": own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -139,7 +144,8 @@ class Orthogonalizer(ExchangeWrapper):
         self._damping = {key: host_copy(value) for key, value in own.get("damping", {}).items()}
         if own:
             self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in own["origins"]}
-            self._origins = {name: host_copy(own["origins"][name]) for name in self._parameters}
+            self._origins.arrange(saved := {name: own["origins"][name] for name in self._parameters})
+            self._origins.set_to(saved)
             self._hashes = dict(own["hashes"])
 
     def call(self, method: Callable[[], None]) -> None:
@@ -160,15 +166,16 @@ class Orthogonalizer(ExchangeWrapper):
         weights = {n: p for n, p in self._replica.parameters().items() if p.requires_grad or n in trained.names}
         unowned = trained.without_optimizer(weights)
         current = {n: whole(p) for n, p in weights.items() if n not in unowned and orthogonal.is_matrix(p)}
-        self._origins = {name: self._origins[name] for name, p in current.items() if self._parameters.get(name) is p}
+        new = [name for name, p in current.items() if self._parameters.get(name) is not p]
         self._parameters = current
-        with overlapped():
-            for name in current.keys() - self._origins.keys():
-                self._restart(name)
+        self._restart(new)
 
-    def _restart(self, name: str) -> None:
-        weight = local(self._parameters[name])
-        self._origins[name] = host_copy(weight, wide(weight.dtype))
+    def _weights(self) -> dict[str, Tensor]:
+        return {name: local(p) for name, p in self._parameters.items()}
+
+    def _restart(self, names: Iterable[str]) -> None:
+        self._origins.arrange(weights := self._weights())
+        self._origins.set_to({name: weights[name] for name in names})
 
     def _note_versions(self) -> None:
         self._versions = {name: _version(p) for name, p in self._parameters.items()}
@@ -179,27 +186,13 @@ class Orthogonalizer(ExchangeWrapper):
         else:
             overwritten = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
         self._versions, self._hashes = {}, {}
-        for name in overwritten:
-            self._restart(name)
         if overwritten:
+            self._restart(overwritten)
             self._warn_once(
                 "Parameter '%s' was changed between two steps, so `orthogonalize` skips its updates before that change."
                 " This is harmless unless it happens after most steps.",
                 overwritten[0],
             )
-
-    @torch.no_grad()
-    @overlapped()
-    def _subtract_from_weights(self) -> None:
-        """Replace each stored x by θ − x, which turns an origin into U and back. A zero in U stays exactly zero.
-
-        The host subtracts, so that only θ is transferred, and not x in both directions.
-        """
-        weights, device = {name: local(p) for name, p in self._parameters.items()}, self._replica.device
-        for batch in batches(weights, chunk_size(device)):
-            for (name, where), weight in zip(batch, Chunks(device).read_all(weights, batch), strict=True):
-                stored = self._origins[name].view(-1)[where]
-                to_host(weight, partial(torch.sub, other=stored, out=stored))
 
     @torch.no_grad()
     def _orthogonalize(self, step: int) -> None:
@@ -210,14 +203,13 @@ class Orthogonalizer(ExchangeWrapper):
         with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
             for name, p in self._parameters.items():
                 total += self._correct(name, step, self._factor_for(momenta.get(id(p), heaviest))).to(device)
-        with overlapped():
-            copy_all(self._origins, {name: local(p) for name, p in self._parameters.items()})
+        self._origins.set_to(self._weights())
         if not total.isfinite():
             self._warn_of_divergence()
 
     def _correct(self, name: str, step: int, factor: float) -> Tensor:
         """Apply the rule to one matrix, and return the sum of its update."""
-        weights, origin = local(self._parameters[name]), self._origins[name]
+        weights, origin = local(self._parameters[name]), self._origins.on_host()[name]
         total = torch.zeros((), device=weights.device)
         for index, block in enumerate(orthogonal.blocks(origin.shape)):
             if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakMethod
 
+import torch
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from lightning_gossip.replica.snapshots.chunks import Batch
 
 Method = Callable[[Optimizer], None]
 
@@ -68,27 +72,51 @@ def _tell(optimizer: Optimizer) -> None:
             method(optimizer)
 
 
+class Move:
+    """Changes chunks of a replica's parameters. A subclass changes other tensors with them, in the same pass."""
+
+    def add(self, batch: Batch, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
+        """Add ``alpha`` times ``moves`` to ``chunks``, which hold the elements ``batch`` of the parameters."""
+        torch._foreach_add_(list(chunks), list(moves), alpha=alpha)
+
+    def changing(self, batch: Batch, chunks: Sequence[Tensor]) -> AbstractContextManager[None]:
+        """Return the context for any other change of ``chunks``."""
+        return nullcontext()
+
+
+Moved = Mapping[str, Tensor] | None
+"""The argument of :func:`moving`."""
+
+Follower = Callable[[Moved], AbstractContextManager[Move | None]]
+
+
 class _Followers(threading.local):
     """The contexts that :func:`moving` enters in one thread, which trains one replica or several."""
 
     def __init__(self) -> None:
-        self.methods: list[WeakMethod[Callable[[], AbstractContextManager[None]]]] = []
+        self.methods: list[WeakMethod[Follower]] = []
 
 
 _followers = _Followers()
 
 
-def around_moves(method: Callable[[], AbstractContextManager[None]]) -> Callable[[], None]:
+def around_moves(method: Follower) -> Callable[[], None]:
     """Enter the context of a bound method with each :func:`moving` of this thread; return a function that ends this."""
     _followers.methods.append(reference := WeakMethod(method))
     return partial(_followers.methods.remove, reference)
 
 
 @contextmanager
-def moving() -> Iterator[None]:
-    """Return the context, or decorator, in which an exchange changes a replica for good. It must not be nested."""
+def moving(moved: Moved = None) -> Iterator[Move]:
+    """Return the context, or decorator, in which an exchange changes a replica for good. It must not be nested.
+
+    Args:
+        moved: parameters, or ranges of their rows, if the caller changes only these, and only through the yielded
+            :class:`Move`. That saves ``orthogonalize`` two passes over the model.
+    """
     with ExitStack() as stack:
+        move = Move()
         for reference in _followers.methods:
             if (method := reference()) is not None:
-                stack.enter_context(method())
-        yield
+                move = stack.enter_context(method(moved)) or move
+        yield move

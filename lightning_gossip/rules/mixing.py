@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from operator import itemgetter, methodcaller
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,8 +25,11 @@ from lightning_gossip.rules.graphs import Choices, choosers_of, chosen_by
 CHUNK = 2**17
 """Number of elements processed at a time; a few copies of them fit into a core's cache."""
 
-Differences = Iterator[tuple[list[Tensor], list[Tensor]] | None]
-"""Yields chunks of the parameters, each with its Σ_k (s − s_k), or None for a difference that is not finite."""
+Places = Sequence[tuple[Any, slice]]
+"""For each of some chunks, the name or index of its tensor and its range of elements."""
+
+Differences = Iterator[tuple[Places, list[Tensor], list[Tensor]] | None]
+"""Yields places and chunks of the parameters, each with its Σ_k (s − s_k); None for a difference that is not finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +128,16 @@ class PushMixing(UniformMixing):
         return Transfers(send_to=chosen_by(choices, rank), receive_from=choosers_of(choices, rank))
 
 
+def _add(places: Places, chunks: list[Tensor], moves: list[Tensor], alpha: float) -> None:
+    torch._foreach_add_(chunks, moves, alpha=alpha)
+
+
 @torch.no_grad()
-def subtract_differences(differences: Callable[[], Differences], weight: float) -> bool:
+def subtract_differences(
+    differences: Callable[[], Differences],
+    weight: float,
+    add: Callable[[Places, list[Tensor], list[Tensor], float], None] = _add,
+) -> bool:
     """Apply the mixing formula, θ ← θ − weight · Σ_k (s − s_k), on any device and for any codec.
 
     Returns:
@@ -134,16 +146,19 @@ def subtract_differences(differences: Callable[[], Differences], weight: float) 
     """
     for chunk in differences():
         if chunk is None:
-            for parameters, difference in filter(None, takewhile(bool, differences())):
-                torch._foreach_add_(parameters, difference, alpha=weight)
+            for subtracted in filter(None, takewhile(bool, differences())):
+                add(*subtracted, weight)
             return False
-        parameters, difference = chunk
-        torch._foreach_add_(parameters, difference, alpha=-weight)
+        add(*chunk, -weight)
     return True
 
 
 def differences_of(
-    targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], scratch: Tensor | None = None
+    targets: Sequence[Tensor],
+    own: Tensor,
+    received: Sequence[Tensor],
+    scratch: Tensor | None = None,
+    names: Sequence[str] = (),
 ) -> Differences:
     """Yield Σ_k (own − received_k) in chunks, each of which is checked and subtracted while it is in the cache.
 
@@ -157,9 +172,10 @@ def differences_of(
             the sum is exact. At least one.
         scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
             all elements. Snapshots in host memory are copied to the device of the targets chunk by chunk.
+        names: of the targets. Without them, places have indices.
     """
     chunk_size = own.numel() if scratch is None else scratch.numel()
-    for stretch, chunks in reversed(_cut(targets, chunk_size)):
+    for stretch, places, chunks in reversed(_cut(targets, names or range(len(targets)), chunk_size)):
         size, device = stretch.stop - stretch.start, chunks[0].device
         if scratch is not None and size <= chunk_size:
             out = scratch[:size]
@@ -169,7 +185,7 @@ def differences_of(
         flat = sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
         parts = (flat,) if len(chunks) == 1 else flat.split([chunk.numel() for chunk in chunks])
         views = [part.view(chunk.shape) for part, chunk in zip(parts, chunks, strict=True)]
-        yield (chunks, views) if is_finite(flat) else None
+        yield (places, chunks, views) if is_finite(flat) else None
 
 
 def mix(
@@ -199,22 +215,25 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
     return out
 
 
-def _cut(tensors: Sequence[Tensor], chunk_size: int) -> list[tuple[slice, list[Tensor]]]:
+def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:
     """Split consecutive tensors into sections of about ``chunk_size`` elements; small tensors stay together.
 
-    Returns each section's position in the whole, and views of the tensors in it. Tensors that are not contiguous are
-    not split.
+    Returns each section's position in the whole, and the places and views of the tensors in it. Tensors that are not
+    contiguous are not split.
     """
-    sections, end, chunks, size = [], 0, list[Tensor](), 0
-    for tensor in tensors:
+    sections: list[tuple[slice, Places, list[Tensor]]] = []
+    end, places, chunks, size = 0, list[tuple[Any, slice]](), list[Tensor](), 0
+    for key, tensor in zip(keys, tensors, strict=True):
+        start = 0
         cuttable = tensor.numel() > chunk_size and tensor.is_contiguous()
         for chunk in tensor.view(-1).split(chunk_size) if cuttable else (tensor,):
             if chunks and size + chunk.numel() > chunk_size:
-                sections.append((slice(end - size, end), chunks))
-                chunks, size = [], 0
+                sections.append((slice(end - size, end), places, chunks))
+                places, chunks, size = [], [], 0
+            places.append((key, slice(start, start := start + chunk.numel())))
             chunks.append(chunk)
             size += chunk.numel()
             end += chunk.numel()
     if size:
-        sections.append((slice(end - size, end), chunks))
+        sections.append((slice(end - size, end), places, chunks))
     return sections

@@ -66,7 +66,8 @@ class InFlight:
     def differences(self, received: Sequence[Tensor], scratch: Scratch) -> mixing.Differences:
         """Yield chunks of the parameters with their Σ_k (own − received_k), which a GPU may have summed already."""
         if self.staged is not None and (summed := self.staged.differences(len(received))) is not None:
-            yield [self.parameters[name] for name in summed.views], list(summed.views.values())
+            places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
+            yield places, [self.parameters[name] for name in summed.views], list(summed.views.values())
             return
         for segment in self.layout.segments:
             own, *theirs = map(segment.of, (self.own, *received))

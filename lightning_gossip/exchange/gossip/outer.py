@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 
 import torch
 from torch import Tensor
@@ -13,6 +14,7 @@ from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chu
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.trained import Trained
+from lightning_gossip.replica.updates import Move
 from lightning_gossip.rules.mixing import is_finite, sum_of_differences
 from lightning_gossip.rules.outer import OuterStep
 
@@ -75,13 +77,14 @@ class OuterGossip:
         return exact
 
     @torch.no_grad()
-    def apply(self, exchange: InFlight, received: Sequence[Tensor], weight: float) -> bool:
+    def apply(self, exchange: InFlight, received: Sequence[Tensor], weight: float, move: Move) -> bool:
         """Apply the outer step and the mixing, c = −weight · Σ_k (own − received_k), in one pass over the parameters.
 
         Args:
             exchange: holds what :meth:`propose` has written. Its proposal is used up, so a second call only mixes.
             received: partners' snapshots, in ascending rank; may be empty.
             weight: weight of the sum.
+            move: of the exchange's parameters.
 
         Returns:
             Whether all differences were finite. If not, nothing is mixed in, but the outer step is applied.
@@ -92,10 +95,11 @@ class OuterGossip:
         others = self._trained.without_optimizer(parameters)
         replaced = self.state.new_among(parameters)  # since the snapshot
 
-        def move(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
+        def change(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
             """Apply the outer step to a chunk, and then the mixing if that is finite; None leaves either out."""
-            with Chunks(parameters[name].device) as chunks:
+            with Chunks(parameters[name].device) as chunks, ExitStack() as stack:
                 theta = chunks.changed(parameters[name], where)
+                stack.enter_context(move.changing([(name, where)], [theta]))
                 [start], [velocity] = self.state.changed(chunks, [(name, where)])
                 if proposals is not None:
                     theta.add_(start)
@@ -117,11 +121,11 @@ class OuterGossip:
         mixed = 0  # chunks before the first one that is not finite
         with overlapped():
             for number, place in enumerate(places):
-                mixed += move(*place, proposed, -weight if received and mixed == number else None)
+                mixed += change(*place, proposed, -weight if received and mixed == number else None)
         if not received or mixed == len(places):
             return True
         for place in places[:mixed]:
-            move(*place, None, weight)
+            change(*place, None, weight)
         return False
 
     @torch.no_grad()

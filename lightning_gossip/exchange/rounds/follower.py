@@ -18,6 +18,7 @@ from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.replica.checks.trained_weights import TrainedWeights
+from lightning_gossip.replica.updates import Move, Moved
 
 log = logging.getLogger(__name__)
 
@@ -43,10 +44,10 @@ class RoundFollower(ExchangeWrapper):
             self._trained.note()
 
     @contextmanager
-    def around_move(self) -> Iterator[None]:
+    def around_move(self, moved: Moved) -> Iterator[Move | None]:
         """Count the result of a round between two steps as trained weights."""
-        with self.inner.around_move():
-            yield
+        with self.inner.around_move(moved) as move:
+            yield move
         if self._notes_weights and self._run.may_move:
             self._trained.note()
 

@@ -89,7 +89,7 @@ class EncodedSegment(Segment):
                     else:
                         moves += mine - other  # rounded before it is added, so that the partner adds the negative
                 with Chunks(device) as chunks:
-                    yield chunks.changed_all(tensors, chunk.batch), chunk.views(moves)
+                    yield chunk.batch, chunks.changed_all(tensors, chunk.batch), chunk.views(moves)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:

@@ -131,7 +131,7 @@ class PlainSegment(Segment):
     @override
     def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
         targets = [tensors[name] for name in self.names]
-        return mixing.differences_of(targets, own, received, scratch(self.dtype, targets[0].device))
+        return mixing.differences_of(targets, own, received, scratch(self.dtype, targets[0].device), self.names)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:

@@ -18,7 +18,7 @@ class Depths(list):
     depth = 0
 
     @contextmanager
-    def moving(self):
+    def moving(self, moved):
         self.depth += 1
         self.append(self.depth)
         yield
