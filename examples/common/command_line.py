@@ -123,7 +123,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         "--wire-dtype",
         choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
-        help="compression of the updates, except with all-reduce and downpour. auto adapts it to the bandwidth, and"
+        help="compression of the updates, except with all-reduce. auto adapts it to the bandwidth, and"
         " needs --period auto",
     )
     add("--asynchronous", action="store_true", help="gossip asynchronously, so that no rank waits for a straggler")
@@ -408,10 +408,10 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     if args.strategy == "none":
         return options
     options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}
+    options |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     if args.strategy == "downpour":
         return options | {"shards": args.shards}
     options |= {"delay": args.delay, "overlap": args.overlap}
-    options |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
     if args.strategy in ("elastic-gossip", "diloco"):
         given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
         options |= {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}

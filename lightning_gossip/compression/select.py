@@ -35,13 +35,13 @@ SIGN_LEVELS = (3, 7, 15, 31)
 """Group sizes of sparse sign compression. With groups twice as large, two nodes trained worse than one."""
 
 
-def check_wire_dtype(name: str, value: Any) -> WireDtype:
-    """Return the argument ``value`` as a dtype, a codec or None.
+def check_wire_dtype(name: str, value: Any, takes_codecs: bool = True) -> WireDtype:
+    """Return the argument ``value`` as a dtype, None or, if it ``takes_codecs``, a codec.
 
     Raises:
         ValueError: if it is neither a supported dtype, the name of one, nor a valid codec.
     """
-    if isinstance(value, Codec):
+    if takes_codecs and isinstance(value, Codec):
         check_codec(value)
         return value
     if isinstance(value, str) and (meant := NICKNAMES.get(value)):
@@ -52,7 +52,9 @@ def check_wire_dtype(name: str, value: Any) -> WireDtype:
             " DiLoCo, where it means 'int4'. Use one of these, or a dtype such as 'int4'."
         )
     dtypes = {each: getattr(torch, each) for each in CODECS}
-    check_choice(name, value, (None, *dtypes.values(), *dtypes), otherwise="an instance of `Codec`")
+    check_choice(
+        name, value, (None, *dtypes.values(), *dtypes), otherwise="an instance of `Codec`" if takes_codecs else ""
+    )
     checked: torch.dtype | None = dtypes.get(value, value)
     return checked
 

@@ -55,6 +55,7 @@ from typing import Any, Literal, NamedTuple, get_args
 import torch
 from torch import Tensor
 
+from lightning_gossip.compression.select import CODECS
 from lightning_gossip.parameter_server.optimizers import ServerOptimizer
 from lightning_gossip.transport.header import LinkError
 
@@ -123,6 +124,18 @@ class Message(IntEnum):
     DROP = 30
     """Drop the worker ``number``: the run has lost it and continues. Allowed only with :attr:`Setup.survives`."""
 
+    CODED_PUSH = 31
+    CODED_PULL = 32
+    CODED_PUSH_PULL = 33
+
+
+EXACT: Mapping[int, Message] = {
+    Message.CODED_PUSH: Message.PUSH,
+    Message.CODED_PULL: Message.PULL,
+    Message.CODED_PUSH_PULL: Message.PUSH_PULL,
+}
+"""The compressed requests (:mod:`.differences`), each with the exact one that has the same effect."""
+
 
 class ProtocolError(LinkError):
     """A received message is invalid. It has changed nothing, and its link is closed."""
@@ -156,6 +169,7 @@ class Setup:
         averaged: for each segment, the number of last elements whose changes the shard averages over the workers,
             without its optimizer; empty if the model has none.
         reduction: whether the shard sums the updates, or weights them (:mod:`~lightning_gossip.rules.push_shares`).
+        wire_dtype: name of the codec of compressed requests; None if there are none.
     """
 
     workers: int
@@ -168,6 +182,7 @@ class Setup:
     survives: bool = False
     averaged: tuple[int, ...] = ()
     reduction: Reduction = "sum"
+    wire_dtype: str | None = None
 
     @property
     def nbytes(self) -> int:
@@ -221,12 +236,14 @@ class Setup:
             ProtocolError: if it is invalid.
         """
         types = {"workers": int, "shard": int, "shards": int, "dtypes": list, "numels": list, "layout": int}
-        data = fields(value, {**types, "optimizer": object, "survives": bool, "averaged": list, "reduction": str})
+        rule = {"optimizer": object, "survives": bool, "averaged": list, "reduction": str, "wire_dtype": object}
+        data = fields(value, {**types, **rule})
         dtypes, numels, optimizer = data["dtypes"], data["numels"], data["optimizer"]
         require(1 <= data["workers"] <= 1 << 20, "invalid number of workers")
         require(0 <= data["shard"] < data["shards"] <= 1 << 16, "invalid number of shards")
         require(0 <= data["layout"] < 1 << 63, "invalid layout")
         require(data["reduction"] in REDUCTIONS, "invalid reduction")
+        require(data["wire_dtype"] in (None, *CODECS), "invalid wire_dtype")
         known = all(type(dtype) is str and dtype in DTYPES for dtype in dtypes)
         require(known and len(set(dtypes)) == len(dtypes) == len(numels), "invalid dtypes")
         require(all(type(numel) is int and 0 <= numel < 1 << 48 for numel in numels), "invalid sizes")
@@ -242,7 +259,7 @@ class Setup:
             except ValueError as error:
                 raise ProtocolError(str(error)) from None
         partition = data["shard"], data["shards"], tuple(dtypes), tuple(numels), data["layout"]
-        return cls(data["workers"], *partition, made, data["survives"], averaged, data["reduction"])
+        return cls(data["workers"], *partition, made, data["survives"], averaged, data["reduction"], data["wire_dtype"])
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from lightning_gossip.coordination.store.reconnecting import ReconnectingStore, 
 from lightning_gossip.coordination.store.watch import tcp_store_of
 from lightning_gossip.host.addresses import own_address
 from lightning_gossip.host.helper_thread import HelperThread
+from lightning_gossip.parameter_server.differences import Mirror
 from lightning_gossip.parameter_server.messages import Refused, ask
 from lightning_gossip.parameter_server.protocol import (
     ARRIVALS,
@@ -38,6 +39,8 @@ log = logging.getLogger(__name__)
 _WITHOUT_EFFECT: dict[int, Message] = {
     Message.PUSH_PULL: Message.PULL,
     Message.PUSH: Message.PING,
+    Message.CODED_PUSH_PULL: Message.CODED_PULL,
+    Message.CODED_PUSH: Message.PING,
     Message.INITIALISE: Message.PING,
     Message.LOAD: Message.PING,
 }
@@ -82,6 +85,7 @@ class ShardConnection:
         self.link = self._open_link()
         self._first_link = self.link.own
         self._ready: Link | None = self.link  # None while the link is being replaced
+        self._mirror: Mirror | None = None  # of the current link
 
     @property
     def deadline(self) -> float:
@@ -110,7 +114,7 @@ class ShardConnection:
         self.monitor.close()
         if isinstance(self._store, ReconnectingStore):
             self._store.close()
-        self._device = None
+        self._device = self._mirror = None
 
     def _open_link(self) -> Link:
         number = self._store.add(ARRIVALS, 1)
@@ -120,7 +124,10 @@ class ShardConnection:
 
     def _send(self, request: _Pending) -> None:
         if (link := self._ready) is not None:
-            attempt = link.submit(lambda: ask(link, self.setup, request.header, request.payload()))
+            if self._mirror is None and self.setup.wire_dtype is not None:
+                self._mirror = Mirror(self.setup)
+            asks = partial(ask, link, self.setup) if self._mirror is None else partial(self._mirror.ask, link)
+            attempt = link.submit(lambda: asks(request.header, request.payload()))
             attempt.add_done_callback(partial(self._settle, link, request))
 
     def _settle(self, link: Link, request: _Pending, attempt: Future[Answer]) -> None:
@@ -133,7 +140,7 @@ class ShardConnection:
             elif request is not self._pending[0]:
                 return  # it shares the fate of the first one, whose error has the cause
             elif self._may_retry(error) and request.header.kind != Message.BYE:
-                self._ready = None
+                self._ready = self._mirror = None
                 HelperThread(partial(self._resume, error), "downpour-resume", self.close, self._coordinator.threads)
             else:
                 self._fail(error)

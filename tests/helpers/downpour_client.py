@@ -103,9 +103,13 @@ class RecordedRequests(PendingRequests):
         super().__init__(*arguments)
         self.answers, self._asked = [], {}
 
-    def _send_push(self, parameters, pull):
+    def _send_push(self, parameters, pull, coded=False):
         self._asked |= dict.fromkeys(["push", "pull"] if pull else ["push"], self.links.clock())
-        super()._send_push(parameters, pull)
+        super()._send_push(parameters, pull, coded)
+
+    def _request_pull(self):
+        self._asked["pull"] = self.links.clock()
+        return super()._request_pull()
 
     def _request_parameters(self, into):
         if into is self.update.spare:  # else a pull is pending, and this request is none

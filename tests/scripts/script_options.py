@@ -41,6 +41,7 @@ _DOWNPOUR = {
     "max_staleness": [2],
     "warmup_steps": [3],
     "reduction": ["sum", "mean"],
+    "wire_dtype": ["bfloat16", "int8", "int4"],
 }
 _STRATEGY = _SHARED | {
     "evaluate": ["replica"],

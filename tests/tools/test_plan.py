@@ -232,6 +232,12 @@ def test_memory_counts_the_copies_that_a_rank_keeps(
     assert narrow.memory == host_of_bfloat16 * 2000
 
 
+def test_downpour_sends_compressed_pushes_and_needs_more_memory() -> None:
+    plain, coded = (Downpour(8).outlook(Workload(2**20, 2, 1e4, 100, wire_dtype=each)) for each in (None, "int4"))
+    assert coded.sent / coded.rate == pytest.approx(plain.sent / plain.rate * 4.25 / 32)
+    assert coded.memory - plain.memory == 2**22 * (1 + 2 * 4.25 / 32)
+
+
 def test_a_narrower_wire_dtype_halves_the_bytes_sent() -> None:
     narrow = Workload(LAN.parameters, LAN.ranks, LAN.mbit, LAN.step_ms, wire_dtype="bfloat16")
     assert Gossip(8).outlook(narrow).sent == pytest.approx(Gossip(8).outlook(LAN).sent / 2, rel=0.02)

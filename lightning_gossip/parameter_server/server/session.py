@@ -8,8 +8,11 @@ from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from typing import Any
 
+from torch import Tensor
+
+from lightning_gossip.parameter_server.differences import Mirror
 from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, receive_json, send
-from lightning_gossip.parameter_server.protocol import Answer, Message, ProtocolError, Setup, fields, require
+from lightning_gossip.parameter_server.protocol import EXACT, Answer, Message, ProtocolError, Setup, fields, require
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
 from lightning_gossip.transport.header import Header, LinkError
@@ -66,17 +69,19 @@ class Session:
             limit = int(self._timeout.total_seconds() * 1000)
             self._reply(Header(Message.HELLO, step, 0, number=limit, extra=self._history.carried_out))
             buffer = setup.allocate()  # a request and its answer use it one after the other
+            mirror = None if setup.wire_dtype is None else Mirror(setup)
             while not self._said_goodbye:
                 header = self._next_header()
                 require(header.kind in PAYLOADS and header.kind != Message.HELLO, f"unknown request {header}")
                 takes, gives = PAYLOADS[header.kind]
-                into = setup.allocate() if header.kind == Message.INITIALISE else buffer
-                value = receive(self._link, header, takes, into, setup, self._timeout)
+                value = self._receive(header, takes, setup, buffer, mirror)
                 self._said_goodbye = header.kind == Message.BYE
                 position, value = self._act_once(shard, header, value)
+                if mirror is not None and gives == "parameters":
+                    value = mirror.answer(header, value)
                 answer = Header(header.kind, header.step, 0, 0, position.version, position.others)
                 self._reply(answer, gives, value, setup.fingerprint)
-                del into, value  # not kept while this thread waits: it may be a copy of the whole state
+                del value  # not kept while this thread waits: it may be a copy of the whole state
         except ProtocolError as error:
             self._history.rejection = str(error)
             raise
@@ -88,6 +93,17 @@ class Session:
                 self._history.link = None
         if self.worker >= 0:
             self._registry.leave(self.worker, self._said_goodbye)
+
+    def _receive(
+        self, header: Header, takes: Payload, setup: Setup, buffer: list[Tensor], mirror: Mirror | None
+    ) -> Any:
+        into = setup.allocate() if header.kind == Message.INITIALISE else buffer
+        if header.kind in EXACT:
+            if mirror is None:
+                raise ProtocolError(f"a compressed request without a `wire_dtype`: {header}")
+            into = mirror.difference.payload
+        value = receive(self._link, header, takes, into, setup, self._timeout)
+        return value if mirror is None else mirror.received(header, value, buffer)
 
     def _act_once(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
         with (history := self._history).lock:
@@ -104,7 +120,7 @@ class Session:
     def _act(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
         """Carry out a request with its payload; return the shard's position and the payload of the answer."""
         worker, number = self.worker, header.number
-        match header.kind:
+        match EXACT.get(header.kind, header.kind):
             case Message.PUSH:
                 return shard.push(worker, number, value, header.extra), None
             case Message.PULL:
@@ -155,7 +171,7 @@ class Session:
         header = self._link.receive_header(self._timeout)
         limits: dict[int, int] = dict.fromkeys((Message.PUSH, Message.PUSH_PULL), header.step)
         limits |= dict.fromkeys((Message.INITIALISE, Message.LOAD), 1)
-        extras = range(limits.get(header.kind, 0) + 1)
+        extras = range(limits.get(EXACT.get(header.kind, header.kind), 0) + 1)
         require(header.step >= 0 and header.number >= 0 and header.extra in extras, f"invalid request {header}")
         return header
 
