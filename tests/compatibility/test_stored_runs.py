@@ -18,6 +18,7 @@ import write_counted_steps
 import write_loops
 import write_shared_replicas
 import write_signs
+import write_update_rules
 from helpers import forked_fit, load_balancing
 from helpers.forked_ranks import run_processes
 from helpers.waiting import LIMIT
@@ -149,7 +150,9 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 
 @pytest.mark.cases("28c5d22")
 @pytest.mark.forks
-@pytest.mark.parametrize("version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0"])
+@pytest.mark.parametrize(
+    "version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e"]
+)
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
     stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
@@ -265,3 +268,18 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
     assert (
         ranks[0]["state"]["layer.weight"].mean() > load(before / "saved.ckpt")[0]["state_dict"]["layer.weight"].mean()
     )
+
+
+@pytest.mark.forks
+@pytest.mark.cases("gossip", "mean_orthogonalize")
+@pytest.mark.parametrize("case", write_update_rules.CASES)
+def test_stored_runs_with_orthogonalize_or_the_mean_resume(case, tmp_path):
+    shutil.unpack_archive(STORED / "update_rules_70a2a8e.zip", tmp_path)
+    ranks = write_update_rules.fit(tmp_path, case, ckpt_path=tmp_path / case / "saved.ckpt")
+    before = write_update_rules.loss(load(tmp_path / case / "saved.ckpt")[0]["state_dict"])
+    for rank, stored in zip(ranks, torch.load(tmp_path / case / "ranks.pt", weights_only=True), strict=True):
+        resumed = {place: rank["resumed"][place] for place in stored["saved"]}
+        torch.testing.assert_close(resumed, stored["saved"], rtol=0, atol=0, check_dtype=False)
+        assert write_update_rules.loss(rank["state"]) < 0.9 * before
+        if not case.startswith("mean"):  # there, timing decides the order of the pushes
+            torch.testing.assert_close(rank["state"], stored["state"], rtol=0, atol=1e-4)
