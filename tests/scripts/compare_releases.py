@@ -12,7 +12,7 @@ import math
 import os
 import subprocess
 import sys
-import tarfile
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import cache
@@ -35,9 +35,10 @@ def tree_of(commit):
     """Return a folder with the package, the changelog and the interface of a commit, or of the checkout for None."""
     if commit is None:
         return ROOT
-    archive = git("archive", commit, "lightning_gossip", "CHANGELOG.md", "tests/compatibility/interface.json")
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(tree := FOLDER / git("rev-parse", "--short", commit).decode().strip(), filter="data")
+    paths = "lightning_gossip", "CHANGELOG.md", "tests/compatibility/interface.json"
+    # not tar, whose `filter` is missing before Python 3.11.4, and expected since 3.12
+    with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *paths))) as files:
+        files.extractall(tree := FOLDER / git("rev-parse", "--short", commit).decode().strip())
     return tree
 
 
