@@ -11,7 +11,7 @@ IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e 28c5d221 26f542ac
+RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
@@ -29,7 +29,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis test test-quick test-long test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
+.PHONY: help demo demo-faults thesis benchmark test test-quick test-long test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -43,6 +43,9 @@ demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 
 thesis: $(THESIS) ## reproduce the thesis' main comparison in 10 to 30 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
 	$(BIN)/python -m benchmarks.thesis --table $(TABLE) --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)")
+
+benchmark: $(THESIS) ## time to 65 % on CIFAR-10: one node against gossip and Downpour on two [DATA_DIR=… RESULTS_DIR=… ARGS=…]
+	$(BIN)/python -m benchmarks.from_scratch.two_nodes --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)") $(ARGS)
 
 test: $(INSTALLED) ## run the standard test suite
 	$(BIN)/python -m pytest $(IN_ORDER)

@@ -1,6 +1,7 @@
 """What a new user sees of the Makefile."""
 
 import re
+import shlex
 import shutil
 import subprocess
 
@@ -28,8 +29,21 @@ def test_the_demo_shows_the_progress_of_its_installation():
 
 
 @pytest.mark.parametrize(
-    ("target", "extra"), [("demo", "demo"), ("demo-faults", "demo"), ("thesis", "thesis"), ("test", "dev")]
+    ("target", "extra"),
+    [("demo", "demo"), ("demo-faults", "demo"), ("thesis", "thesis"), ("benchmark", "thesis"), ("test", "dev")],
 )
 def test_a_target_installs_only_what_it_needs(target, extra):
     commands = make("--dry-run", "--always-make", target, "PYTHON=python3")
     assert re.findall(r"pip install --editable '\.\[(.*)\]'", commands) == [extra]
+
+
+@pytest.mark.parametrize(
+    ("variables", "options"),
+    [
+        ([], ["logs/results"]),
+        (["RESULTS_DIR=a b", "DATA_DIR=c d", "ARGS=--seeds 3"], ["a b", "--data-dir", "c d", "--seeds", "3"]),
+    ],
+)
+def test_the_benchmark_gets_its_options(variables, options):
+    [given] = re.findall(r"-m benchmarks.from_scratch.two_nodes(.*)", make("--dry-run", "benchmark", *variables))
+    assert shlex.split(given) == ["--results-dir", *options]
