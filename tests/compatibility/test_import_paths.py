@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from helpers import forked_fit
 
 import lightning_gossip
 from lightning_gossip.moved import MOVED
@@ -110,3 +112,28 @@ def test_the_former_class_of_both_gossip_schemes_creates_either(asynchronous):
     scheme = former("pull", wire_dtype=None, shared_memory=True, **arguments)
     current = lightning_gossip.GossipStrategy("pull", **arguments).scheme
     assert (type(scheme), scheme.as_json()) == (type(current), current.as_json())
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_a_subclass_of_the_former_class_keeps_its_overrides(asynchronous, tmp_path):
+    class Noting(import_module("lightning_gossip.exchange.schemes").PairwiseGossip):
+        def make_exchange(self, replica, membership):
+            exchange = super().make_exchange(replica, membership)
+            forked_fit.recorded(replica.module)["exchange"] = type(exchange).__name__
+            return exchange
+
+    arguments = {"probability": 1, "period": 2, "peers": "ring", "delay": 0, "seed": 0, "asynchronous": asynchronous}
+    strategy = lightning_gossip.GossipStrategy("pull", start_method="fork", **arguments)
+    own = copy.deepcopy(Noting("pull", wire_dtype=None, shared_memory=True, **arguments))
+    assert type(own) is Noting
+    assert (own.synchronous, own.orthogonalize_timing()) == (not asynchronous, strategy.scheme.orthogonalize_timing())
+    strategy.scheme = own
+    ranks = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, max_epochs=1)
+    assert {rank["exchange"] for rank in ranks} == {"AsynchronousExchange" if asynchronous else "PairwiseExchange"}
+
+
+def test_the_former_class_passes_on_all_that_asynchronous_gossip_overrides():
+    former = import_module("lightning_gossip.exchange.schemes").PairwiseGossip
+    current = type(lightning_gossip.GossipStrategy(asynchronous=True).scheme)
+    assert {name for name, value in vars(current).items() if callable(value)} <= vars(former).keys()
