@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gzip
 import re
 import sys
 from pathlib import Path
@@ -188,13 +189,13 @@ def test_torchvision_and_pillow_are_needed_for_their_own_layout_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image_folders(tmp_path / "folders")
-    idx_files(tmp_path / "files")
+    (tmp_path / "files" / SOURCES["cifar10"].mark).mkdir(parents=True)
     for name in ("torchvision", "torchvision.datasets"):
         monkeypatch.setitem(sys.modules, name, None)
     image_data.prepare(SOURCES["cifar10"], tmp_path / "folders")
     assert len(image_data.read(SOURCES["cifar10"], tmp_path / "folders")[0].labels)
-    with pytest.raises(DataNotFoundError, match=r"MNIST.* torchvision.* is not installed\. Install it: pip install"):
-        image_data.read(SOURCES["mnist"], tmp_path / "files")
+    with pytest.raises(DataNotFoundError, match=r"CIFAR10.* torchvision.* is not installed\. Install it: pip install"):
+        image_data.read(SOURCES["cifar10"], tmp_path / "files")
     (tmp_path / "folders").rename(tmp_path / "others")
     for name in ("PIL", "PIL.Image"):
         monkeypatch.setitem(sys.modules, name, None)
@@ -233,3 +234,64 @@ def test_a_validation_set_must_leave_training_data(tmp_path: Path, held_out: int
     idx_files(tmp_path)
     with pytest.raises(ValueError, match=f"--validation must be from 1 to 119: .* got {held_out}"):
         ImageData(options(tmp_path, validation=held_out), "mnist").load()
+
+
+@pytest.fixture(params=["--data-dir", "cache"])
+def mnist(request, tmp_path, cache, monkeypatch):
+    """Return the folder with MNIST's files, and the value of --data-dir."""
+    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: pytest.fail("there is nothing to download"))
+    data_dir = None if request.param == "cache" else tmp_path
+    idx_files(data_dir or cache)
+    return (data_dir or cache) / "MNIST" / "raw", data_dir
+
+
+def packed(file):
+    (archive := file.with_suffix(".gz")).write_bytes(gzip.compress(file.read_bytes()))
+    file.unlink()
+    return archive
+
+
+def test_the_archives_of_mnist_are_read_in_place(mnist):
+    raw, data_dir = mnist
+    archives = set(map(packed, list(raw.iterdir())))
+    image_data.prepare(SOURCES["mnist"], data_dir)
+    expected = random_images(120, 1, 28, 0), random_images(40, 1, 28, 1)
+    torch.testing.assert_close(image_data.read(SOURCES["mnist"], data_dir), expected)
+    assert set(raw.iterdir()) == archives, "the folder may be read-only"
+
+
+DAMAGES = {
+    "empty": lambda content: b"",
+    "cut in the header": lambda content: content[:6],
+    "cut": lambda content: content[:-9],
+    "overwritten": lambda content: content[:3] + b"\0" + b"\xff" * (len(content) - 4),
+    "a web page": lambda content: b"<html>403 Forbidden</html>",
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", ["train-images-idx3-ubyte", "t10k-labels-idx1-ubyte", "train-images-idx3-ubyte.gz"])
+def test_an_error_names_a_damaged_file_of_mnist(mnist, name, damage):
+    raw, data_dir = mnist
+    file = packed((raw / name).with_suffix("")) if name.endswith(".gz") else raw / name
+    file.write_bytes(DAMAGES[damage](file.read_bytes()))
+    advice = "leave out --data-dir" if data_dir else "Delete it"
+    for function in (image_data.prepare, image_data.read):
+        with pytest.raises(DataNotFoundError, match=f"^{re.escape(str(file))} is damaged.*{advice}"):
+            function(SOURCES["mnist"], data_dir)
+
+
+def test_an_error_names_labels_of_other_images(mnist):
+    raw, data_dir = mnist
+    (raw / "train-labels-idx1-ubyte").write_bytes((raw / "t10k-labels-idx1-ubyte").read_bytes())
+    with pytest.raises(DataNotFoundError, match="train-labels-idx1-ubyte has 40 labels for the 120 images"):
+        image_data.read(SOURCES["mnist"], data_dir)
+
+
+@pytest.mark.parametrize(("name", "first"), [("mnist", "train-images-idx3-ubyte"), ("cifar10", "data_batch_1")])
+def test_an_error_names_the_first_file_that_is_missing_or_empty(tmp_path, name, first):
+    (folder := tmp_path / SOURCES[name].mark).mkdir(parents=True)
+    for problem in ("missing", "damaged"):
+        with pytest.raises(DataNotFoundError, match=f"{first} is {problem}.*leave out --data-dir"):
+            image_data.read(SOURCES[name], tmp_path)
+        (folder / first).touch()
