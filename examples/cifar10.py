@@ -55,11 +55,19 @@ def alexnet() -> nn.Sequential:
     return models.kaiming(network)  # from torch's initial weights, plain SGD stays near chance for an epoch
 
 
+MODELS = {"alexnet": alexnet, "preact_resnet18": models.preact_resnet18}
+
+
+def make_schedule(name: str) -> Any:
+    """Return a function that creates an optimizer's scheduler, or None for a constant learning rate."""
+    return SCHEDULES[name]
+
+
 class Classifier(pl.LightningModule):
     """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
 
     def __init__(
-        self, network: nn.Module, lr: float, momentum: float, seed: int, augment: bool = False, schedule: Any = None
+        self, network: nn.Module, lr: float, momentum: float, seed: int, augment: Any = False, schedule: Any = None
     ) -> None:
         super().__init__()
         self.network = network
@@ -69,8 +77,8 @@ class Classifier(pl.LightningModule):
         if batch_idx == 0:  # each rank draws its own crops and flips, and a resumed run draws the same
             torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
         inputs, labels = batch
-        if self.augment:
-            inputs = models.crop_and_flip(inputs)
+        if self.augment:  # True, or a function of a batch's inputs
+            inputs = self.augment(inputs) if callable(self.augment) else models.crop_and_flip(inputs)
         loss = cross_entropy(self.network(inputs), labels)
         self.log("train_loss", loss, prog_bar=True)
         return loss
@@ -153,14 +161,14 @@ def default_to_model(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = command_line.make_parser(__doc__, batch_size=128, lr=None, momentum=None, epochs=None)
     parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
-    add = command_line.add_image_options(parser, validation=5200, models=("alexnet", "preact_resnet18")).add_argument
+    add = command_line.add_image_options(parser, validation=5200, models=tuple(MODELS)).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")
     args = command_line.parse(parser, default_to_model, make_strategy)
 
     pl.seed_everything(args.seed, verbose=False)
-    network = alexnet() if args.model == "alexnet" else models.preact_resnet18()
-    model = Classifier(network, args.lr, args.momentum, args.seed, args.augment, SCHEDULES[args.schedule])
+    network = MODELS[args.model]()
+    model = Classifier(network, args.lr, args.momentum, args.seed, args.augment, make_schedule(args.schedule))
     data = CIFAR10(args)
     training.prepare_before_launch(data)
 

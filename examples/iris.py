@@ -29,6 +29,8 @@ from lightning_gossip import (
     RankTensorBoardLogger,
 )
 
+TRAIN, VALIDATION = 100, 25  # of 150; the rest is the test set
+
 default_to_strategy = command_line.sgd_by_strategy(usual=(0.01, 0.99), downpour=(0.03, 0.9))  # lr and momentum
 
 
@@ -40,16 +42,19 @@ def mlp() -> nn.Sequential:
 class Classifier(pl.LightningModule):
     """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
 
-    def __init__(self, network: nn.Module, lr: float, momentum: float, seed: int) -> None:
+    def __init__(
+        self, network: nn.Module, lr: float, momentum: float, seed: int, augment: Any = None, schedule: Any = None
+    ) -> None:
         super().__init__()
         self.network = network
         self.lr, self.momentum, self.seed = lr, momentum, seed
+        self.augment, self.schedule = augment, schedule  # functions of a batch's inputs, and of the optimizer
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         if batch_idx == 0:  # each rank draws its own random numbers, and a resumed run draws the same
             torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
         inputs, labels = batch
-        loss = cross_entropy(self.network(inputs), labels)
+        loss = cross_entropy(self.network(inputs if self.augment is None else self.augment(inputs)), labels)
         self.log("train_loss", loss, prog_bar=True)
         return loss
 
@@ -66,8 +71,11 @@ class Classifier(pl.LightningModule):
         metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
         self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+        if self.schedule is None:
+            return optimizer
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": self.schedule(optimizer), "monitor": "val_loss"}}
 
 
 class Iris(pl.LightningDataModule):
@@ -81,7 +89,7 @@ class Iris(pl.LightningDataModule):
         features, labels = load_iris(return_X_y=True)
         inputs = torch.tensor(features, dtype=torch.float32)
         order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(self.args.seed))
-        train, validation, test = order.tensor_split((100, 125))
+        train, validation, test = order.tensor_split((TRAIN, TRAIN + VALIDATION))
         flowers = tensor_data.Labelled((inputs - inputs[train].mean(0)) / inputs[train].std(0), torch.tensor(labels))
         return tensor_data.Sets(flowers.part(train), flowers.part(validation), flowers.part(test))
 

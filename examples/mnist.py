@@ -46,16 +46,19 @@ def mlp() -> nn.Sequential:
 class Classifier(pl.LightningModule):
     """Trains ``network`` with cross-entropy and SGD. Nothing in it depends on the strategy."""
 
-    def __init__(self, network: nn.Module, lr: float, momentum: float, seed: int) -> None:
+    def __init__(
+        self, network: nn.Module, lr: float, momentum: float, seed: int, augment: Any = None, schedule: Any = None
+    ) -> None:
         super().__init__()
         self.network = network
         self.lr, self.momentum, self.seed = lr, momentum, seed
+        self.augment, self.schedule = augment, schedule  # functions of a batch's inputs, and of the optimizer
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         if batch_idx == 0:  # each rank draws its own dropout masks, and a resumed run draws the same
             torch.manual_seed(data_shards.mixed_seed(self.seed, self.current_epoch, self.global_rank, "training"))
         inputs, labels = batch
-        loss = cross_entropy(self.network(inputs), labels)
+        loss = cross_entropy(self.network(inputs if self.augment is None else self.augment(inputs)), labels)
         self.log("train_loss", loss, prog_bar=True)
         return loss
 
@@ -72,8 +75,11 @@ class Classifier(pl.LightningModule):
         metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
         self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), self.lr, self.momentum, nesterov=self.momentum > 0, fused=True)
+        if self.schedule is None:
+            return optimizer
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": self.schedule(optimizer), "monitor": "val_loss"}}
 
 
 class MNIST(pl.LightningDataModule):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from helpers.forked_ranks import run_program
 from public_interface import EXAMPLES, FILE, arguments_of, parser_of, program
 
@@ -61,3 +62,41 @@ def test_an_example_trains(tmp_path: Path, strategy: str, epochs: int) -> None:
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["consensus_test_accuracy"] > 0.7
     assert summary["bytes_sent_per_rank"] > 0
+
+
+@pytest.fixture
+def example(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    return import_module
+
+
+def inputs_in_training(classifier, images, **options):
+    seen, network = [], torch.nn.Flatten()
+    network.register_forward_pre_hook(lambda _, inputs: seen.extend(inputs))
+    module = classifier(network, 0.1, 0.9, 0, **options)
+    module.log = lambda *_, **__: None
+    module.training_step((images, torch.zeros(len(images), dtype=torch.long)), 0)
+    return seen[0]
+
+
+@pytest.mark.parametrize("name", ["iris", "mnist", "cifar10"])
+def test_a_classifier_takes_an_augmentation_and_a_schedule(example, name):
+    classifier, images = example(name).Classifier, torch.rand(4, 3, 8, 8)
+    assert torch.equal(inputs_in_training(classifier, images), images)
+    assert torch.equal(inputs_in_training(classifier, images, augment=torch.neg), -images)
+    module = classifier(torch.nn.Linear(2, 2), 0.1, 0.9, 0, schedule=example("cifar10").make_schedule("milestones"))
+    assert list(module.configure_optimizers()["lr_scheduler"]["scheduler"].milestones) == [15, 30, 40]
+
+
+def test_augment_true_crops_and_flips(example):
+    cifar10, images = example("cifar10"), torch.rand(4, 3, 8, 8)
+    cropped = inputs_in_training(cifar10.Classifier, images, augment=cifar10.models.crop_and_flip)
+    assert torch.equal(inputs_in_training(cifar10.Classifier, images, augment=True), cropped)
+    assert torch.equal(inputs_in_training(cifar10.Classifier, images, augment=False), images)
+
+
+def test_the_examples_keep_the_names_that_they_have_defined(example):
+    cifar10, iris = example("cifar10"), example("iris")
+    assert {"alexnet": cifar10.alexnet, "preact_resnet18": cifar10.models.preact_resnet18} == cifar10.MODELS
+    assert cifar10.make_schedule("constant") is None
+    assert (iris.TRAIN, iris.VALIDATION) == (100, 25)
