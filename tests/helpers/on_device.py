@@ -21,6 +21,10 @@ from helpers.waiting import LIMIT
 
 REAL = os.environ.get("TEST_DEVICE") == "cuda"
 GPUS = torch.cuda.device_count() if REAL else 0  # this does not initialize CUDA, so forks can use it
+NCCL_RANKS = GPUS
+# NCCL calls this experimental, and expects its default resources to suffice for two ranks on a GPU
+if GPUS == 1 and torch.cuda.nccl.version() >= (2, 30):
+    NCCL_RANKS = 1 if os.environ.setdefault("NCCL_MULTI_RANK_GPU_ENABLE", "1") == "0" else 2
 
 LIKE_THE_CPU = {"rtol": 1e-5, "atol": 1e-6} if REAL else {"rtol": 0, "atol": 0}
 """For `assert_close`: a GPU rounds in other places than the CPU."""
@@ -33,7 +37,7 @@ needs_mock_gpu = pytest.mark.skipif(REAL, reason="only the mock GPU counts this"
 
 def needs_nccl(ranks=2):
     """Return the mark of a test in which this many ranks use NCCL."""
-    return pytest.mark.skipif(REAL and ranks > GPUS, reason=f"NCCL needs {ranks} GPUs")
+    return pytest.mark.skipif(REAL and ranks > NCCL_RANKS, reason=f"NCCL needs {ranks} GPUs")
 
 
 class _InTurn(CUDAAccelerator):
@@ -81,7 +85,7 @@ def on_device(function, piece=2**11, timeout=LIMIT, traced=True):
     def with_small_pieces():
         if piece is not None:
             mock_gpu.use_chunks_of(piece)
-        if GPUS == 1:  # NCCL refuses two ranks on one GPU
+        if GPUS == 1:  # only tests with `needs_nccl` may depend on NCCL sharing a GPU
             dist.Backend.default_device_backend_map["cuda"] = "gloo"
         return function()
 
