@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import torch
 from helpers.checkpoint_files import replica_of
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.lightning_modules import Gan
+from helpers.process_list import is_running
 from helpers.waiting import TIMEOUT, until
 from lightning.pytorch.callbacks import (
     BackboneFinetuning,
@@ -102,8 +103,9 @@ def test_a_single_worker_that_exchanges_at_every_step_equals_plain_sgd(tmp_path:
         ({"n_push": 2, "n_pull": 3, "shards": 2, "max_staleness": 1}, 1),
         ({"n_push": 1, "n_pull": 1, "warmup_steps": 5}, 1),
         ({"n_push": 2, "n_pull": 2, "warmup_steps": 2}, 2),
+        ({"n_push": 1, "n_pull": 2, "warmup_steps": 2, "max_staleness": 1, "wire_dtype": "int4"}, 1),
     ],
-    ids=["two shards", "warm-up", "accumulation"],
+    ids=["two shards", "warm-up", "accumulation", "int4"],
 )
 def test_after_fit_all_workers_have_the_sum_of_all_updates(tmp_path: Path, arguments: Any, accumulate: int) -> None:
     strategy = downpour(**arguments)
@@ -112,6 +114,26 @@ def test_after_fit_all_workers_have_the_sum_of_all_updates(tmp_path: Path, argum
         assert_equal(rank["state"], after(3 / accumulate))
         assert all(torch.equal(value, ranks[0]["state"][name]) for name, value in rank["state"].items())
         assert rank["step"] == 3 * 4 // accumulate
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fails", [False, True])
+def test_shards_start_before_the_ranks_connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
+    start = ShardProcess.__init__
+
+    def recording(shard: ShardProcess, *args: Any, **kwargs: Any) -> None:
+        start(shard, *args, **kwargs)
+        (tmp_path / f"{shard.pid}.shard").write_text("late" if torch.distributed.is_initialized() else "early")
+
+    class Failing(Constant):
+        def setup(self, stage: str) -> None:
+            raise ValueError("no data")
+
+    monkeypatch.setattr(ShardProcess, "__init__", recording)
+    with pytest.raises(Exception, match="no data") if fails else nullcontext():
+        fit(tmp_path, initial(Failing if fails else Constant), downpour(shards=2), devices=2, max_epochs=1)
+    assert [file.read_text() for file in tmp_path.glob("*.shard")] == ["early"] * 2
+    until(lambda: not any(is_running(int(file.stem)) for file in tmp_path.glob("*.shard")))
 
 
 class Ends(Recorder):

@@ -102,6 +102,15 @@ def test_a_rank_that_was_declared_lost_rejoins(tmp_path: Path, rank: int, caplog
 
 
 @pytest.mark.long
+def test_a_killed_rank_rejoins_a_compressed_run(tmp_path: Path) -> None:
+    """It dies in the second epoch's first step, so the exact push before it has left no rounding error to lose."""
+    fault = OnceOnly(2, hook="on_train_batch_start", batch=0)
+    seen = train(tmp_path, fault, strategy=downpour(restarts=1, wire_dtype="int4"))
+    assert all(set(other["members"][-1]) == {0, 1, 2, 3} for other in seen)
+    check_server(tmp_path, flat(seen[0]["state"]), {"2.0"})
+
+
+@pytest.mark.long
 def test_a_restarted_rank_rejoins_shards_that_were_started_by_hand(tmp_path: Path) -> None:
     """Workers also use the other options: limited staleness, adaptive updates, and saved replicas."""
     with closing(ShardProcess()) as first, closing(ShardProcess()) as second:
