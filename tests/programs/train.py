@@ -67,6 +67,8 @@ class Fault(Callback):
         if not self.training:
             self.training = True
             (self.out / f"training_{trainer.global_rank}").write_text(str(os.getpid()))
+        if batch_idx == 2:
+            (self.out / f"trained_{trainer.global_rank}").write_text(str(os.getpid()))
         if self.kind == "slow":
             time.sleep(0.05)
         if self.kind == "paced" and not (self.out / "enough").exists():

@@ -151,8 +151,9 @@ class EmergencySaver:
             error.code = TERMINATED
         launcher: Any = self._strategy.launcher
         launches = isinstance(launcher, _SubprocessScriptLauncher) and bool(launcher.procs)
+        is_passed_on = hasattr(launcher, "termination") and launcher.termination.is_requested()
         failure = self._strategy.running.failure
-        failure.report(error, spreads_signals=True, launches=launches)
+        failure.report(error, spreads_signals=True, launches=launches or is_passed_on)
         if launches and failure.others_continue:
             launcher.left = True
 

@@ -1,0 +1,78 @@
+"""How the process that has spawned or forked ranks asks them to save and end.
+
+It creates a file, and each rank then raises SIGTERM in its own process. Sending that signal would kill a rank on
+Windows, miss one that is being started, and run a script's handler twice if the whole process group has received it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+
+from lightning_gossip.host.helper_thread import HelperThread, end_threads
+from lightning_gossip.host.signal_counter import is_main_thread
+from lightning_gossip.trainer.launch.processes import POLL
+
+
+class Termination:
+    """The request to end the ranks of one launch, in a ``folder`` that the launcher removes."""
+
+    def __init__(self, folder: str) -> None:
+        self._file = Path(folder, "terminate")
+
+    def request(self) -> None:
+        """Ask all ranks to end."""
+        self._file.parent.mkdir(0o700, exist_ok=True)
+        self._file.touch()
+
+    def is_requested(self) -> bool:
+        """Whether the launching process has called :meth:`request`."""
+        return os.path.exists(self._file)
+
+    @contextmanager
+    def watched(self, has_sigterm: Callable[[], bool]) -> Iterator[None]:
+        """In a rank, raise SIGTERM on request, unless ``has_sigterm`` says that it has arrived already."""
+
+        def watch() -> None:
+            while not self.is_requested():
+                if closing.wait(POLL):
+                    return
+            if not has_sigterm():
+                signal.raise_signal(signal.SIGTERM)
+
+        if isinstance(inherited := signal.getsignal(signal.SIGTERM), SigtermHandler):
+            inherited.uninstall()
+        closing = threading.Event()
+        thread = HelperThread(watch, "termination", closing.set)
+        try:
+            yield
+        finally:
+            end_threads([thread])
+
+
+class SigtermHandler:
+    """Installs itself in the launching process. It requests the termination, and calls the script's own handler."""
+
+    def __init__(self, termination: Termination) -> None:
+        self.was_called = False
+        self._termination, self._earlier = termination, signal.getsignal(signal.SIGTERM)
+        # None stands for a handler of native code, which Python could not restore
+        if is_main_thread() and self._earlier not in (None, signal.SIG_IGN):
+            signal.signal(signal.SIGTERM, self)
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        """Handle the signal."""
+        self.was_called = True
+        self._termination.request()
+        if callable(self._earlier):
+            self._earlier(number, frame)
+
+    def uninstall(self) -> None:
+        """Restore the earlier handler."""
+        if signal.getsignal(signal.SIGTERM) is self:
+            signal.signal(signal.SIGTERM, self._earlier)

@@ -1,0 +1,147 @@
+"""`kill` and Ctrl-C stop a script in the same way, however it has started its ranks."""
+
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from multiprocessing.process import BaseProcess
+
+import psutil
+import pytest
+import torch
+from helpers.forked_fit import Linear, fit
+from helpers.forked_ranks import fork
+from helpers.launched_programs import Program, wait_for
+from helpers.ports import free_port
+from helpers.process_list import members
+from helpers.waiting import LIMIT, until
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from torch.multiprocessing import ProcessExitedException
+
+from lightning_gossip import ElasticGossipStrategy
+from lightning_gossip.checkpointing.emergency import is_emergency
+
+pytestmark = pytest.mark.faults
+
+ENDLESS = ("--timeout", 2 * LIMIT, "--devices", 2, "--epochs", -1, "--fault", "paced:0:0")
+RANKS = {"fixed": (), "min_replicas": ("--min-replicas", 1, "--restarts", 1)}
+STOPS = {
+    "kill": (os.kill, signal.SIGTERM, 143),
+    "kill_group": (os.killpg, signal.SIGTERM, 143),
+    "ctrl_c": (os.killpg, signal.SIGINT, 1),
+}
+
+
+def emergency_steps(folder):
+    return [torch.load(path, weights_only=True)["global_step"] for path in filter(is_emergency, folder.rglob("*"))]
+
+
+@pytest.mark.long
+@pytest.mark.launches
+@pytest.mark.parametrize(
+    "case", [(m, s, r) for m in ("popen", "spawn", "fork", "forkserver") for s in STOPS for r in RANKS], ids="-".join
+)
+def test_a_signal_to_the_script_saves_and_ends_all_ranks(tmp_path, case):
+    start_method, stop, ranks = case
+    send, number, code = STOPS[stop]
+
+    def after(process, out):
+        for rank in range(2):
+            wait_for(process, out / f"trained_{rank}")
+        send(process.pid, number)
+        process.wait(LIMIT)
+        assert emergency_steps(out), "a container ends with the script, so that must wait for the checkpoint"
+
+    ended = Program((*ENDLESS, "--start-method", start_method, *RANKS[ranks]), after=after).run(tmp_path)
+    assert ended.code == code, ended.printed
+    assert min(emergency_steps(tmp_path)) > 0
+    assert "started again" not in ended.printed
+    assert "killing it" not in ended.printed
+
+
+@pytest.mark.long
+@pytest.mark.launches
+@pytest.mark.parametrize("ranks", RANKS)
+def test_kill_ends_ranks_that_are_still_starting(tmp_path, ranks):
+    def is_rank(process):
+        with suppress(psutil.NoSuchProcess):
+            return "--multiprocessing-fork" in process.cmdline()
+
+    def after(process, out):
+        until(lambda: any(map(is_rank, members(process.pid))))
+        os.kill(process.pid, signal.SIGTERM)
+
+    ended = Program((*ENDLESS, "--start-method", "spawn", *RANKS[ranks]), after=after).run(tmp_path)
+    assert ended.code == 143, ended.printed
+
+
+def fit_until(folder, stop, num_nodes=1, **options):
+    """Train on two forked ranks without an end; rank 1 calls ``stop`` before its fourth step."""
+
+    def before_batch(trainer, *_):
+        time.sleep(0.01)
+        if (trainer.global_rank, trainer.global_step) == (1, 3):
+            stop()
+
+    callbacks = [LambdaCallback(on_train_batch_start=before_batch), ModelCheckpoint(folder)]
+    sizes = {"num_nodes": num_nodes, "devices": 2 // num_nodes, "max_epochs": -1, "limit_val_batches": 0}
+    strategy = ElasticGossipStrategy(start_method="fork", **options)
+    fit(folder, Linear(), strategy, callbacks=callbacks, enable_checkpointing=True, **sizes)
+
+
+def kill_the_script():
+    os.kill(os.getppid(), signal.SIGTERM)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("False-1")
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("exits", [False, True])
+def test_the_scripts_own_handler_runs_once_in_a_process_and_stays(tmp_path, exits, min_replicas):
+    def handler(*_):
+        with (tmp_path / "handled").open("a") as file:
+            file.write(f"{os.getpid()}\n")
+        if exits:
+            sys.exit(0)
+
+    def kill_both():
+        kill_the_script()
+        signal.raise_signal(signal.SIGTERM)
+        time.sleep(0.5)  # the launcher's request arrives within this step
+
+    earlier = signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(SystemExit) as ended:
+            fit_until(tmp_path, kill_both, min_replicas=min_replicas)
+    finally:
+        assert signal.signal(signal.SIGTERM, earlier) is handler
+    assert ended.value.code == (0 if exits else 143)
+    pids = (tmp_path / "handled").read_text().split()
+    assert str(os.getpid()) in pids
+    assert len(pids) == len(set(pids))
+    assert emergency_steps(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.forks
+def test_kill_on_one_node_stops_the_others_despite_min_replicas(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "_is_in_bad_fork", lambda: False)  # the nodes are forks too, and use no GPU
+
+    def node(index):
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), NODE_RANK=str(index))
+        with pytest.raises(SystemExit if index else RuntimeError, match="143"):
+            fit_until(tmp_path / str(index), kill_the_script, num_nodes=2, min_replicas=1)
+
+    port = free_port()
+    assert fork(node, 2) == [0, 0]
+    assert all(emergency_steps(tmp_path / str(index)) for index in range(2))
+
+
+@pytest.mark.long
+@pytest.mark.forks
+def test_a_survivor_saves_where_terminate_kills_as_on_windows(tmp_path, monkeypatch):
+    monkeypatch.setattr(BaseProcess, "terminate", BaseProcess.kill)
+    with pytest.raises(ProcessExitedException, match="process 1 terminated with exit code 7"):
+        fit_until(tmp_path, lambda: os._exit(7), period=3)
+    assert emergency_steps(tmp_path)
