@@ -72,26 +72,29 @@ class Origins:
     @contextmanager
     def changed(self, batch: Batch, device: torch.device, reads: bool = True) -> Iterator[list[Tensor]]:
         """Yield chunks of the origins on ``device``, 1-D, and write them back. Adjacent ones share a copy."""
-        runs: list[tuple[Tensor, int, list[int]]] = []
-        end = None
+        if device.type == "cpu":
+            origins = self.on_host()
+            yield [origins[name].view(-1)[where] for name, where in batch]
+            return
+        self._streams[device] = torch.get_device_module(device).current_stream(device)
+        runs = self._runs(batch)
+        fetched = [r.to(device, non_blocking=True) if reads else torch.empty_like(r, device=device) for r, _ in runs]
+        chunks = [chunk for values, (_, sizes) in zip(fetched, runs, strict=True) for chunk in values.split(sizes)]
+        yield chunks
+        chunks.clear()  # else the caller would hold this memory while it fetches the next stretch
+        for values, (run, _) in zip(fetched, runs, strict=True):
+            run.copy_(values, non_blocking=True)
+
+    def _runs(self, batch: Batch) -> list[tuple[Tensor, list[int]]]:
+        """Return a view of each run of adjacent chunks, with their sizes."""
+        runs, end = list[tuple[Tensor, int, list[int]]](), None
         for name, where in batch:
             buffer, offset = self._places[name]
             if end != (buffer.dtype, offset + where.start):
                 runs.append((buffer, offset + where.start, []))
             runs[-1][2].append(where.stop - where.start)
             end = buffer.dtype, offset + where.stop
-        stored = fetched = [buffer[start : start + sum(sizes)] for buffer, start, sizes in runs]
-        if device.type == "cpu":
-            self.on_host()
-        else:
-            self._streams[device] = torch.get_device_module(device).current_stream(device)
-            fetched = [r.to(device, non_blocking=True) if reads else torch.empty_like(r, device=device) for r in stored]
-        chunks = [chunk for run, (*_, sizes) in zip(fetched, runs, strict=True) for chunk in run.split(sizes)]
-        yield chunks
-        chunks.clear()  # else the caller would hold this memory while it fetches the next stretch
-        if fetched is not stored:
-            for run, values in zip(stored, fetched, strict=True):
-                run.copy_(values, non_blocking=True)
+        return [(buffer[start : start + sum(sizes)], sizes) for buffer, start, sizes in runs]
 
 
 class MoveWithOrigins(Move):
@@ -106,11 +109,13 @@ class MoveWithOrigins(Move):
     def __init__(self, origins: Origins, weights: Mapping[str, Tensor], moved: Mapping[str, Tensor]) -> None:
         self._origins = origins
         self._starts: dict[str, int] = {}  # of the moved rows, in elements
+        self._rounds_alike = True  # whether one addition gives the same bits in a weight and in its origin
         for name in weights.keys() & moved.keys():
             weight, rows = weights[name], moved[name]
             first = (rows.data_ptr() - weight.data_ptr()) // (weight.stride(0) * weight.itemsize)
             if 0 <= first < len(weight):
                 self._starts[name] = first * weight.shape[1:].numel()
+                self._rounds_alike &= weight.dtype == wide(weight.dtype) and weight.is_contiguous()
 
     @property
     def has_origins(self) -> bool:
@@ -119,7 +124,15 @@ class MoveWithOrigins(Move):
 
     def add(self, batch: Batch, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
         """See :meth:`Move.add`."""
-        most = _stretch(chunks[0].device)
+        if chunks[0].is_cpu and self._rounds_alike:  # with few calls, because a chunk is only as large as the cache
+            origins = self._origins.on_host()
+            for (name, where), chunk, move in zip(batch, chunks, moves, strict=True):
+                chunk.add_(move, alpha=alpha)
+                if name in self._starts:
+                    offset = origins[name].storage_offset() + self._starts[name] + where.start
+                    origins[name].as_strided(chunk.shape, chunk.stride(), offset).add_(move, alpha=alpha)
+            return
+        most = _stretch(chunks[0].device, chunks[0].dtype)
         part, size = list[tuple[tuple[str, slice], Tensor, Tensor]](), 0
         for place, whole, move in zip(batch, chunks, moves, strict=True):
             for piece in _pieces(place, whole, move, most):
@@ -131,11 +144,11 @@ class MoveWithOrigins(Move):
         self._add(alpha, *zip(*part, strict=True))
 
     def _add(self, alpha: float, batch: Batch, chunks: Sequence[Tensor], moves: Sequence[Tensor]) -> None:
-        places, (weights, own) = self._with_origin(batch, chunks, moves)
-        if all(weight.dtype == wide(weight.dtype) and weight.is_contiguous() for weight in weights):
+        if self._rounds_alike:
+            places, (weights, own) = self._with_origin(batch, chunks, moves)
             with self._origins.changed(places, chunks[0].device) as origins:
                 torch._foreach_add_([*chunks, *map(Tensor.view_as, origins, weights)], [*moves, *own], alpha=alpha)
-        else:  # the same addition could round differently in the origins
+        else:
             with self.changing(batch, chunks):
                 super().add(batch, chunks, moves, alpha)
 
@@ -162,17 +175,18 @@ class MoveWithOrigins(Move):
         return list(places.values()), [[tensors[index] for index in places] for tensors in lists]
 
 
-def _stretch(device: torch.device) -> int:
-    """Return how many elements of the origins are fetched at a time. Little else is on the device meanwhile."""
-    return 4 * chunk_size(device)
+def _stretch(device: torch.device, dtype: torch.dtype) -> int:
+    """Return how many elements of the origins are fetched at a time: 16 MB on a GPU."""
+    return 16 * chunk_size(device) // wide(dtype).itemsize
 
 
 def _in_stretches(weights: Mapping[str, Tensor]) -> Iterator[tuple[Batch, list[Tensor]]]:
     """Yield batches of ``weights`` with their chunks, which have one device and dtype."""
     for device, dtype in dict.fromkeys((weight.device, weight.dtype) for weight in weights.values()):
         alike = {name: weight for name, weight in weights.items() if (weight.device, weight.dtype) == (device, dtype)}
-        for batch in batches(alike, _stretch(device)):
-            yield batch, Chunks(device).read_all(alike, batch)
+        for batch in batches(alike, _stretch(device, dtype)):
+            yield batch, (chunks := Chunks(device).read_all(alike, batch))
+            chunks.clear()  # those of a tensor that is not contiguous are copies
 
 
 def _pieces(
