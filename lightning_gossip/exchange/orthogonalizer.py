@@ -14,9 +14,9 @@ values are compared there instead.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,13 +29,22 @@ from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.replica.origins import MoveWithOrigins, Origins
 from lightning_gossip.replica.sharding import local, whole
-from lightning_gossip.replica.snapshots.chunks import Chunks, alone_in_storage, host_copy
-from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.chunks import alone_in_storage, chunk_size, host_copy
+from lightning_gossip.replica.snapshots.host_copies import overlapped, stacked_on, to_host
 from lightning_gossip.replica.tensors import digests
 from lightning_gossip.replica.updates import Move, Moved, moving
 from lightning_gossip.rules import orthogonal
+from lightning_gossip.rules.mixing import is_finite
 
 log = logging.getLogger(__name__)
+
+
+class _Block(NamedTuple):
+    """Views of one block of a matrix, and its state of the damping."""
+
+    weight: Tensor
+    origin: Tensor
+    damping: Tensor
 
 
 class Orthogonalizer(ExchangeWrapper):
@@ -196,31 +205,52 @@ class Orthogonalizer(ExchangeWrapper):
 
     @torch.no_grad()
     def _orthogonalize(self, step: int) -> None:
-        device, momenta = self._replica.device, _momenta(self._optimizers())
-        heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
-        total = torch.zeros((), device=device)
+        device, finite = self._replica.device, list[bool]()
         # `moving` also updates the optimizers' own copies of the weights
         with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
-            for name, p in self._parameters.items():
-                total += self._correct(name, step, self._factor_for(momenta.get(id(p), heaviest))).to(device)
+            for factor, blocks in self._stacks():
+                self._correct(blocks, step, factor, finite)
         self._origins.set_to(self._weights())
-        if not total.isfinite():
+        if not all(finite):
             self._warn_of_divergence()
 
-    def _correct(self, name: str, step: int, factor: float) -> Tensor:
-        """Apply the rule to one matrix, and return the sum of its update."""
-        weights, origin = local(self._parameters[name]), self._origins.on_host()[name]
-        total = torch.zeros((), device=weights.device)
-        for index, block in enumerate(orthogonal.blocks(origin.shape)):
-            if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:
-                self._damping[key] = orthogonal.initial_damping(origin[block])
-            weight, state = weights[block], self._damping[key]
-            with Chunks(weight.device) as chunks:
-                update = weight - chunks.read(origin[block], slice(0, weight.numel())).view(weight.shape)
-                change = orthogonal.correction(update, self.gain, step)
-                weight.add_(orthogonal.damp(change, update, chunks.changed(state, slice(0, len(state)))), alpha=factor)
-            total += update.sum()
-        return total
+    def _stacks(self) -> Iterator[tuple[float, list[_Block]]]:
+        """Yield the blocks that are corrected together, with the factor for their optimizer's momentum."""
+        momenta, origins = _momenta(self._optimizers()), self._origins.on_host()
+        heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
+        alike: dict[tuple[float, torch.device, torch.dtype, torch.Size], list[_Block]] = {}
+        for name, p in self._parameters.items():
+            weight, origin, factor = local(p), origins[name], self._factor_for(momenta.get(id(p), heaviest))
+            for index, where in enumerate(orthogonal.blocks(origin.shape)):
+                if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:
+                    self._damping[key] = orthogonal.initial_damping(origin[where])
+                block = _Block(weight[where], origin[where], self._damping[key])
+                alike.setdefault((factor, weight.device, weight.dtype, block.origin.shape), []).append(block)
+        for (factor, *_), blocks in alike.items():
+            count = _at_once(blocks[0])
+            for first in range(0, len(blocks), count):
+                yield factor, blocks[first : first + count]
+
+    def _correct(self, blocks: Sequence[_Block], step: int, factor: float, finite: list[bool]) -> None:
+        """Apply the rule to blocks of one shape. By the end of ``overlapped``, ``finite`` has an entry for them."""
+
+        def keep(states: Tensor) -> None:
+            torch._foreach_copy_(dampings, states.unbind())
+            finite.append(is_finite(states))  # NaN spreads to all of a correction, and so to its sample
+
+        weights, origins, dampings = zip(*blocks, strict=True)
+        device = weights[0].device
+        if device.type == "cpu":
+            updates = origins[0].new_empty(len(blocks), *origins[0].shape)
+            for weight, origin, update in zip(weights, origins, updates, strict=True):
+                torch.sub(weight, origin, out=update)
+        else:
+            updates = stacked_on(device, origins)
+            torch.sub(torch.stack(weights), updates, out=updates)
+        states = stacked_on(device, dampings).to(updates.dtype)
+        changes = orthogonal.damp(orthogonal.corrections(updates, self.gain, step), updates, states)
+        torch._foreach_add_(weights, changes.unbind(), alpha=factor)
+        to_host(states, keep)
 
     def _factor_for(self, momentum: float) -> float:
         if (factor := orthogonal.momentum_factor(momentum)) < 1:
@@ -241,6 +271,15 @@ class Orthogonalizer(ExchangeWrapper):
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, *values)
+
+
+def _at_once(block: _Block) -> int:
+    """Return how many such blocks fit into the CPU's cache, or into 40 MB of a GPU."""
+    origin, device = block.origin, block.weight.device
+    short = min(len(origin), origin.numel() // len(origin))
+    # the update and two iterates, the Gram matrix and its polynomial, and the damping's samples
+    nbytes = (3 * origin.numel() + 2 * short**2 + 2 * len(block.damping)) * origin.itemsize
+    return max(1, (4 if device.type == "cpu" else 40) * chunk_size(device) // nbytes)
 
 
 def _momenta(optimizers: Iterable[Optimizer]) -> dict[int, float]:

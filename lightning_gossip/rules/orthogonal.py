@@ -18,11 +18,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from functools import reduce
 from itertools import pairwise, product
 
 import torch
 from torch import Tensor
+from torch.linalg import vecdot, vector_norm
 
 INTERVAL = 16
 """Preferred number of steps whose updates are orthogonalized together."""
@@ -95,8 +95,13 @@ def correction(update: Tensor, gain: float, step: int, warmup: int = WARMUP) -> 
         step: the current step of the run.
         warmup: steps over which the result rises linearly from zero.
     """
+    return corrections(update[None], gain, step, warmup)[0]
+
+
+def corrections(updates: Tensor, gain: float, step: int, warmup: int = WARMUP) -> Tensor:
+    """Return the :func:`correction` of each block in a stack."""
     blend = step / warmup if step < warmup else 1.0
-    return orthogonalize(update.flatten(1)).reshape_as(update).mul_(gain).sub_(update).mul_(blend)
+    return _projections(updates.flatten(2), gain * blend).view(updates.shape).sub_(updates, alpha=blend)
 
 
 def momentum_factor(momentum: float) -> float:
@@ -106,7 +111,7 @@ def momentum_factor(momentum: float) -> float:
 
 def initial_damping(block: Tensor) -> Tensor:
     """Return the first state of :func:`damp` for a block: its strength, followed by a sample of its last correction."""
-    state = block.new_zeros(1 + len(range(0, block.numel(), _stride(block))))
+    state = block.new_zeros(1 + len(range(0, block.numel(), _stride(block.numel()))))
     state[0] = 1
     return state
 
@@ -114,17 +119,23 @@ def initial_damping(block: Tensor) -> Tensor:
 def damp(change: Tensor, update: Tensor, state: Tensor) -> Tensor:
     """Scale a block's :func:`correction` by its strength, in place, and update ``state``.
 
-    The strength is halved if ``update`` points against the previous correction. Otherwise it recovers toward 1.
+    The strength is halved if ``update`` points against the previous correction. Otherwise it recovers toward 1. All
+    three arguments may also be stacks.
     """
-    strength, previous, stride = state[0], state[1:], _stride(update)
-    cosine = torch.cosine_similarity(update.flatten()[::stride], previous, dim=0, eps=1e-20)
-    strength.copy_(torch.where(cosine < _UNDONE, strength / 2, (strength + _RECOVERY).clamp(max=1)))
-    previous.copy_(change.flatten()[::stride])
-    return change.mul_(strength)
+    strength, previous = state[..., 0], state[..., 1:]
+    sample, latest = (_sample(each.flatten(strength.dim())) for each in (update, change))
+    margin = vecdot(sample, previous).addcmul_(sample.norm(dim=-1), previous.norm(dim=-1), value=-_UNDONE)
+    torch.clamp(torch.where(margin < 0, strength / 2, strength + _RECOVERY), max=1, out=strength)
+    previous.copy_(latest)
+    return change.mul_(strength.view(strength.shape + (1,) * (change.dim() - strength.dim())))
 
 
-def _stride(block: Tensor) -> int:
-    return block.numel() // _SAMPLE | 1  # odd, so that the sample is not confined to a few columns
+def _sample(flat: Tensor) -> Tensor:
+    return flat[..., :: _stride(flat.shape[-1])]
+
+
+def _stride(numel: int) -> int:
+    return numel // _SAMPLE | 1  # odd, so that the sample is not confined to a few columns
 
 
 def orthogonalize(update: Tensor) -> Tensor:
@@ -133,41 +144,68 @@ def orthogonalize(update: Tensor) -> Tensor:
     O is set to zero wherever U is zero, so that pruned or masked weights do not change. The result is a projection of
     U, and therefore never has a larger norm.
     """
-    tiny = torch.finfo(update.dtype).tiny
-    scaled = update / update.abs().amax().clamp(min=tiny)  # the squares of a small update would underflow
-    scaled /= scaled.norm().clamp(min=tiny)
-    short, long = sorted(update.shape)
-    iterate = _newton_schulz_on_gram if long > _OBLONG * short and _has_exact_products(update) else _newton_schulz
-    direction = iterate(scaled).masked_fill_(update == 0, 0)
-    return direction.mul_((direction * update).sum() / direction.square().sum().clamp(min=tiny))
+    return _projections(update[None], 1.0)[0]
 
 
-def _newton_schulz(matrix: Tensor) -> Tensor:
-    """Move singular values between 0.002 and 1 to between 0.68 and 1.21, and keep the singular vectors."""
-    if matrix.shape[0] > matrix.shape[1]:
-        return _newton_schulz(matrix.T).T
+def _projections(updates: Tensor, factor: float) -> Tensor:
+    """Return ``factor`` times :func:`orthogonalize` of each matrix in a stack."""
+    tiny, sides = torch.finfo(updates.dtype).tiny, (1, 2)
+    work = torch.abs(updates, out=updates.new_empty(updates.shape))
+    # the squares of a small update would underflow
+    torch.div(updates, work.amax(sides, keepdim=True).clamp_(min=tiny), out=work)
+    work /= vector_norm(work, dim=sides, keepdim=True).clamp_(min=tiny)
+    short, long = sorted(updates.shape[1:])
+    iterate = _newton_schulz_on_gram if long > _OBLONG * short and _has_exact_products(updates) else _newton_schulz
+    directions = iterate(work)
+    directions *= torch.ne(updates, 0, out=work)
+    along = torch.mul(directions, updates, out=work).sum(sides, keepdim=True)
+    squares = torch.mul(directions, directions, out=work).sum(sides, keepdim=True)
+    return directions.mul_(along.div_(squares.clamp_(min=tiny)).mul_(factor))
+
+
+def _newton_schulz(matrices: Tensor) -> Tensor:
+    """Move singular values between 0.002 and 1 to between 0.68 and 1.21, and keep the singular vectors.
+
+    ``matrices`` is overwritten. The result is in other memory, because the number of iterations is odd.
+    """
     linear, cubic, quintic = _COEFFICIENTS
+    spare = torch.empty_like(matrices)
     for _ in range(_ITERATIONS):
-        gram = matrix @ matrix.T
-        matrix = torch.addmm(matrix, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
-    return matrix
+        gram = _gram(matrices)
+        gram = torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic)
+        matrices, spare = torch.baddbmm(matrices, *_on_short_side(gram, matrices), beta=linear, out=spare), matrices
+    return matrices
 
 
-def _newton_schulz_on_gram(matrix: Tensor) -> Tensor:
+def _newton_schulz_on_gram(matrices: Tensor) -> Tensor:
     """Return :func:`_newton_schulz` up to rounding, with two products along the long side instead of ten.
 
     Each iteration multiplies X by a polynomial Z of the Gram matrix R = X Xᵀ, so the next R is Z R Z.
     """
+    gram = _gram(matrices)
+    total = factor = _polynomial(gram)
+    for _ in range(_ITERATIONS - 1):
+        gram = factor.bmm(gram).bmm(factor)
+        factor = _polynomial(gram)
+        total = factor.bmm(total)
+    return torch.bmm(*_on_short_side(total, matrices))
+
+
+def _polynomial(gram: Tensor) -> Tensor:
     linear, cubic, quintic = _COEFFICIENTS
-    is_tall = matrix.shape[0] > matrix.shape[1]
-    gram, factors = matrix.T @ matrix if is_tall else matrix @ matrix.T, list[Tensor]()
-    for _ in range(_ITERATIONS):
-        if factors:
-            gram = factors[-1] @ gram @ factors[-1]
-        factors.append(torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic))
-        factors[-1].diagonal().add_(linear)
-    total = reduce(torch.matmul, factors)
-    return matrix @ total if is_tall else total.T @ matrix
+    result = torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic)
+    result.diagonal(dim1=1, dim2=2).add_(linear)
+    return result
+
+
+def _gram(matrices: Tensor) -> Tensor:
+    wide = matrices.mT if matrices.shape[1] > matrices.shape[2] else matrices
+    return wide.bmm(wide.mT)
+
+
+def _on_short_side(factors: Tensor, matrices: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the operands of Z X, or for tall matrices of X Zᵀ."""
+    return (matrices, factors.mT) if matrices.shape[1] > matrices.shape[2] else (factors, matrices)
 
 
 def _has_exact_products(like: Tensor) -> bool:

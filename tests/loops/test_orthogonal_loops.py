@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from helpers.on_device import device, needs_mock_gpu, on_device, take_peak
+from helpers.on_device import counts, device, needs_mock_gpu, on_device, take_peak
 from helpers.orthogonal_reference import LR, correction, initial, replay, target
 from helpers.waiting import LIMIT, TIMEOUT
 from torch import nn
@@ -15,6 +15,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
+from lightning_gossip.replica.checks.overwrites import ReturnCheck
+from lightning_gossip.replica.origins import Origins
 from lightning_gossip.rules.orthogonal import is_due
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
@@ -97,6 +99,107 @@ def test_a_resume_with_compression_is_exact(kind):
     options = {"period": 4, "delay": 3, "wire_dtype": "int4"}
     saved, expected = zip(*on_two_ranks(whole, kind, **options), strict=True)
     np.testing.assert_array_equal(on_two_ranks(resumed, kind, **options), expected)
+
+
+def matrices(**to):
+    """Matrices of which several have one shape, and one is split into blocks."""
+    shapes = {"weight": (6, 4, 3, 3), "a": (6, 4, 3, 3), "bias": (6,), "c": (9, 7), "d": (9, 7), "wide": (2, 4100)}
+    generator = torch.Generator().manual_seed(0)
+    return nn.ParameterDict({name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}).to(**to)
+
+
+MOVES = {
+    "plain": (Gossip, {"alpha": 0.3}),
+    "int8": (Gossip, {"wire_dtype": "int8", "delay": 1}),
+    "int4": (Gossip, {"wire_dtype": "int4", "delay": 3}),
+    "outer step": (Gossip, {"outer_momentum": 0.5}),
+    "rounds": (DiLoCo, {"delay": 1}),
+}
+
+
+def check_moves(case, layout, where=lambda: "cpu"):
+    """Compare θ − origin with the sum of Adam's updates, half of which are zero on each rank."""
+    store, (kind, options) = HashStore(), MOVES[case]
+
+    def run(rank):
+        model = matrices(device=where(), memory_format=layout)
+        optimizer, updates = torch.optim.Adam(model.parameters(), 0.01), dict.fromkeys(model, 0)
+        for p in model.values():
+            p.grad = ((-1) ** rank * p.detach()).relu()
+        with Loop(kind, rank, 2, store, model, period=4, **options) as loop:
+            for _ in range(12):
+                with loop.replicas.step(), torch.no_grad():
+                    before = {name: p.clone() for name, p in model.items()}
+                    optimizer.step()
+                    updates = {name: updates[name] + (p - before[name]).cpu() for name, p in model.items()}
+            origins = loop.replicas.state_dict()["orthogonalizer"]["origins"]
+            assert len(origins) == 5
+            for name, origin in origins.items():
+                assert not torch.equal(origin, matrices()[name])
+                torch.testing.assert_close(found := model[name].detach().cpu() - origin, updates[name])
+                assert torch.equal(found == 0, updates[name] == 0)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run, range(2), timeout=2 * LIMIT))
+
+
+@pytest.mark.parametrize("case", MOVES)
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last], ids=str)
+def test_a_move_reaches_the_origins_without_another_pass(case, layout, monkeypatch):
+    monkeypatch.delattr(Origins, "add")
+    check_moves(case, layout)
+
+
+@pytest.mark.long
+@pytest.mark.device
+@pytest.mark.parametrize("case", MOVES)
+def test_a_move_reaches_the_origins_from_a_device(case):
+    on_device(lambda: [check_moves(case, layout, device) for layout in (torch.contiguous_format, torch.channels_last)])
+
+
+def test_blocks_of_one_shape_are_corrected_and_damped_independently():
+    model = nn.ParameterDict({name: torch.tensor(initial()) for name in ("steady", "weight", "zero")})
+    model.steady.grad, model.zero.grad = torch.tensor(1e3 * target(1, 1)), torch.zeros_like(model.zero)
+    with Loop(model=model) as loop:
+        loop.optimizer.add_param_group({"params": [model.steady, model.zero]})
+        np.testing.assert_allclose(loop.train(100), replay(100, 1000, replicas=1)[0], atol=1e-10)
+        dampings = loop.replicas.state_dict()["orthogonalizer"]["damping"]
+    assert [damping[0] == 1 for damping in dampings.values()] == [True, False, True]
+    np.testing.assert_array_equal(model.zero.detach(), initial())
+
+
+def test_the_rule_notices_a_divergence_without_an_exchange(caplog):
+    with Loop() as loop:
+        loop.train(15, mask=torch.inf)
+        assert "This replica has diverged by step 15" in caplog.text
+        loop.model.load_state_dict({"weight": torch.tensor(initial())})
+
+
+@pytest.mark.long
+@pytest.mark.device
+@needs_mock_gpu
+def test_a_device_is_not_awaited_for_a_move_and_corrects_equal_blocks_together(monkeypatch):
+    monkeypatch.setattr(ReturnCheck, "before_exchange", lambda self: None)  # it samples the first few exchanges
+
+    def calls(orthogonalize):
+        model = nn.ParameterDict({name: torch.ones(8, 8) for name in ("weight", *map(str, range(30)))}).to(device())
+        optimizer = torch.optim.SGD(model.parameters(), LR, momentum=0.9, foreach=True)
+        for p in model.values():
+            p.grad = torch.ones_like(p)
+        with Loop(model=model, period=4, orthogonalize=orthogonalize) as loop:
+            for _ in range(15):
+                before = counts["training"].copy()
+                with loop.replicas.step():
+                    optimizer.step()
+                yield counts["training"] - before
+
+    def added():
+        return [dict(on - off) for on, off in zip(list(calls(3)), list(calls(False)), strict=True)]
+
+    _, *between, due = on_device(added)
+    assert not any("waits" in step or "kernels" in step for step in between)
+    assert max(step.get("copies", 0) for step in between) == 2
+    assert 15 < due["kernels"] + due["copies"] < 70
 
 
 def test_elements_that_only_an_exchange_moves_get_no_correction():
@@ -239,6 +342,25 @@ def test_a_device_corrects_each_block_with_memory_that_does_not_grow():
 
     small, large = on_device(lambda: (peak(2), peak(12)), timeout=2 * LIMIT)
     assert 0 < large <= 1.05 * small
+
+
+@pytest.mark.long
+@pytest.mark.device
+@pytest.mark.parametrize("shape", [(32, 32), (4, 16, 4, 4)], ids=str)
+def test_stacks_of_blocks_leave_a_device_room_for_mixing(shape):
+    """With the real chunks, 44 bytes per element of a chunk are 44 of the documented 64 MB."""
+
+    def extra():
+        model = nn.ParameterDict({name: torch.ones(shape) for name in ("weight", *map(str, range(40)))}).to(device())
+        with Loop(model=model) as loop:
+            for _ in range(15):
+                take_peak()
+                resident = take_peak()
+                with loop.replicas.step():
+                    pass
+            return take_peak() - resident
+
+    assert 20 < on_device(extra, piece=2**13) / 2**13 < 44
 
 
 def test_a_damped_run_equals_the_replay_also_across_a_resume():

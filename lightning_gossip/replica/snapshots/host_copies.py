@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -112,6 +113,8 @@ def _buffers_for(device: torch.device) -> _Buffers | None:
 def to_device(chunks: Sequence[Tensor], device: torch.device) -> Sequence[Tensor]:
     """Return ``chunks`` (1-D) on ``device``; those of the host share one copy if they can."""
     buffers = _buffers_for(device) if any(chunk.device != device for chunk in chunks) else None
+    if buffers is not None and (stretch := _pinned_stretch(chunks)) is not None:
+        return stretch.to(device, non_blocking=True).split(list(map(len, chunks)))
     if buffers is None or not chunks[0].is_cpu or chunks[0].is_pinned():
         return [chunk.to(device, non_blocking=buffers is not None) for chunk in chunks]
     if not _are_alike(chunks):
@@ -122,9 +125,20 @@ def to_device(chunks: Sequence[Tensor], device: torch.device) -> Sequence[Tensor
     return place.to(device, non_blocking=True).split(sizes)
 
 
+def stacked_on(device: torch.device, tensors: Sequence[Tensor]) -> Tensor:
+    """Return a stack of host tensors on ``device``, with one copy between the two."""
+    if (buffers := _buffers_for(device)) is None:
+        return torch.stack(list(tensors)).to(device)
+    place = buffers.take(len(tensors) * tensors[0].numel(), tensors[0].dtype).view(-1, *tensors[0].shape)
+    return torch.stack(list(tensors), out=place).to(device, non_blocking=True)
+
+
 def write_back(originals: Sequence[Tensor], copies: Sequence[Tensor]) -> None:
     """Write ``copies`` (1-D) to their ``originals``; the reverse of :func:`to_device`."""
     buffers = _buffers_for(copies[0].device) if originals[0].is_cpu else None
+    if buffers is not None and (stretch := _pinned_stretch(originals)) is not None:
+        stretch.copy_(torch.cat(list(copies)), non_blocking=True)
+        return
     if buffers is None or originals[0].is_pinned() or not _are_alike(originals):
         for original, copy in zip(originals, copies, strict=True):
             original.copy_(copy, non_blocking=buffers is not None)
@@ -143,6 +157,17 @@ def to_host(value: Tensor, use: Callable[[Tensor], object]) -> None:
     for earlier in (_thread.buffers or {}).values():
         earlier.finish()
     use(value.cpu())
+
+
+def _pinned_stretch(chunks: Sequence[Tensor]) -> Tensor | None:
+    """Return one view of several chunks, if they follow each other in a pinned buffer."""
+    first, last = chunks[0], chunks[-1]
+    if first is last or not (first.is_cpu and first.is_pinned() and _are_alike(chunks)):
+        return None
+    are_adjacent = all(one.data_ptr() + one.nbytes == other.data_ptr() for one, other in pairwise(chunks))
+    if are_adjacent and first.untyped_storage().data_ptr() == last.untyped_storage().data_ptr():
+        return first.as_strided((sum(map(len, chunks)),), (1,))
+    return None
 
 
 def _are_alike(chunks: Sequence[Tensor]) -> bool:
