@@ -45,6 +45,8 @@ def tree_of(commit):
 def for_release(script, tree):
     """Return the script without the arguments that came after this release."""
     interface = (tree / "tests" / "compatibility" / "interface.json").read_text()
+    if script.kind == "DownpourStrategy" and "wire_dtype" not in json.loads(interface)["callables"][script.kind]:
+        script = script.without("wire_dtype")  # the other strategies had it earlier
     return script.without(*(name for name in ARGUMENTS[script.kind] if name not in interface))
 
 
