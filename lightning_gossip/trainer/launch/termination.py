@@ -74,5 +74,6 @@ class SigtermHandler:
 
     def uninstall(self) -> None:
         """Restore the earlier handler."""
-        if signal.getsignal(signal.SIGTERM) is self:
+        is_installed = signal.getsignal(signal.SIGTERM) is self
+        if is_installed:
             signal.signal(signal.SIGTERM, self._earlier)
