@@ -1,7 +1,7 @@
 """Metrics and logs of a run with Lightning.
 
 This subpackage may import from strategies, from everything below it, and from Lightning. ``monitor`` logs the metrics
-of the exchanges, ``loggers`` writes the event files of all ranks, ``run_folder`` finds a common folder for them, and
-``shipping`` sends their scalars to rank 0.
+of the exchanges, ``loggers`` writes the event files of all ranks, ``run_folder`` finds a common folder for them,
+``pairing`` matches the loggers of different ranks, and ``shipping`` sends their scalars to rank 0.
 The planner and the report are in :mod:`lightning_gossip.tools`.
 """

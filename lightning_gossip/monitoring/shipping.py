@@ -52,12 +52,14 @@ class QueueingWriter(SummaryWriter):
 
     Attributes:
         queue: the scalars that were not sent yet.
+        unsent_purge_step: the ``purge_step``, until it is sent. A second purge would hide this run's own scalars.
     """
 
-    def __init__(self, log_dir: str, **kwargs: Any) -> None:
+    def __init__(self, log_dir: str, filename_suffix: str = "", **kwargs: Any) -> None:
         # rank 0 looks for this suffix to find out whether it can see the original files
-        super().__init__(log_dir, filename_suffix=f".{uuid.uuid4().hex[:12]}", **kwargs)
+        super().__init__(log_dir, filename_suffix=f".{uuid.uuid4().hex[:12]}{filename_suffix}", **kwargs)
         self.queue: deque[Scalar] = deque(maxlen=QUEUE_LENGTH)
+        self.unsent_purge_step: int | None = kwargs.get("purge_step")
 
     @override
     def add_scalar(
@@ -126,7 +128,10 @@ class Sender:
                 self._writer.log_dir,
             )
         scalars = [queue.popleft() for _ in range(len(queue))]
-        return zlib.compress(json.dumps({"suffix": self._writer.filename_suffix, "scalars": scalars}).encode())
+        batch = {"suffix": self._writer.filename_suffix, "scalars": scalars}
+        if scalars and self._writer.unsent_purge_step is not None:
+            batch["purge_step"], self._writer.unsent_purge_step = self._writer.unsent_purge_step, None
+        return zlib.compress(json.dumps(batch).encode())
 
 
 class Receiver:
@@ -145,7 +150,8 @@ class Receiver:
             for key in keys:
                 if (payload := payloads[key]) is not None:
                     batch = json.loads(zlib.decompress(payload))
-                    self._copy_of(rank, batch["suffix"]).write([Scalar(*scalar) for scalar in batch["scalars"]])
+                    scalars = [Scalar(*scalar) for scalar in batch["scalars"]]
+                    self._copy_of(rank, batch["suffix"]).write(scalars, batch.get("purge_step"))
                     store.delete_key(key)
 
     def finish(self, store: Store) -> None:
@@ -174,13 +180,13 @@ class _Copy:
         self._writer: SummaryWriter | None = None
         self._is_shared = False
 
-    def write(self, scalars: list[Scalar]) -> None:
+    def write(self, scalars: list[Scalar], purge_step: int | None) -> None:
         if not self._is_shared:
             self._look_for_original()
         if self._is_shared or not scalars:
             return
         if self._writer is None:
-            self._writer = SummaryWriter(self._folder, filename_suffix=self._copy_suffix)
+            self._writer = SummaryWriter(self._folder, purge_step=purge_step, filename_suffix=self._copy_suffix)
         for scalar in scalars:
             if isinstance(scalar.value, dict):
                 self._writer.add_scalars(*scalar)

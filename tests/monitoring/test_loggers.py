@@ -12,6 +12,7 @@ import pytest
 from helpers.logged_curves import AsProcess, Connect, scalars
 from torch.distributed import HashStore
 
+from lightning_gossip.monitoring import run_folder
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger
 
 
@@ -76,12 +77,13 @@ def test_ranks_started_from_outside_learn_the_version_from_the_store(
         _ = follower.version
     connect(store, 0, 4)
     assert (first.version, second_run_of_rank_zero.version) == (0, 1)
+    run_folder._handed_on.clear()  # those of rank 0
     connect(store, 3, 4)
     assert follower.rank_dir == os.path.join(first.log_dir, "rank_3")
     # constructed while connected, as in the second run of a script
     assert RankTensorBoardLogger(tmp_path).log_dir == second_run_of_rank_zero.log_dir
     # any rank can give a joining rank the folder, not only rank 0
-    assert json.loads(os.environ["LIGHTNING_GOSSIP_RUN_FOLDERS"]) == json.loads(handed_on)
+    assert [*json.loads(os.environ["LIGHTNING_GOSSIP_RUN_FOLDERS"]).values()] == [*json.loads(handed_on).values()]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
@@ -158,6 +160,9 @@ def test_versions_are_counted_in_the_expanded_save_dir(
         ({"version": ""}, "`version` must be"),
         ({"version": True}, "`version` must be"),
         ({"prefix": None}, "`prefix` must be a string, got None"),
+        ({"sub_dir": 1}, "`sub_dir` must be a path or None, got 1"),
+        ({"purge_step": -1}, "`purge_step` must be an integer of at least 0"),
+        ({"filename_suffix": 1}, "`filename_suffix` must be a string, got 1"),
         ({"max_queue": 0}, "`max_queue` must be an integer of at least 1"),
         ({"flush_secs": "1"}, "`flush_secs` must be an integer of at least 1"),
     ],
@@ -174,3 +179,25 @@ def test_a_forked_rank_keeps_the_folder_that_rank_0_is_about_to_use(tmp_path, as
         patch.setattr(os, "getpid", lambda: -1)
         logger._adopt(logger._choose())
     assert list(tmp_path.glob("*/version_0"))
+
+
+@pytest.mark.filterwarnings("ignore:RankTensorBoardLogger. rank 1 ignores version='fold")
+@pytest.mark.parametrize("summary", ["summary", None])
+@pytest.mark.parametrize("version", [None, "fold {fold}", "fold {fold} at 12.0{rank}"])
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_loggers_of_rank_zero_alone_do_not_shift_others(tmp_path, as_process, connect, is_connected, version, summary):
+    def log_dir(version):
+        loggers.append(RankTensorBoardLogger(tmp_path, version=version))
+        return loggers[-1].log_dir
+
+    store, loggers, folders = HashStore(), [], ([], [])
+    for rank in (0, 1):
+        as_process(rank)
+        if is_connected:
+            connect(store, rank, 2)
+        for fold in range(3):
+            folders[rank].append(log_dir(version and version.format(fold=fold, rank=rank)))
+            if rank == 0:
+                log_dir(summary)
+    assert folders[0] == folders[1]
+    assert len(set(folders[0])) == 3

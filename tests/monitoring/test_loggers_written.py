@@ -15,7 +15,9 @@ import pytest
 import torch
 from helpers.logged_curves import AsProcess, Connect, scalars
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.loggers import TensorBoardLogger
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -218,3 +220,14 @@ def test_a_resumed_run_keeps_the_record_of_its_first_start(as_process: AsProcess
     assert [earlier["alpha"] for earlier in record["earlier"]] == [0.1, 0.2]
     starts = [*(earlier["start_time"] for earlier in record["earlier"]), record["start_time"]]
     assert starts == sorted(set(starts))
+
+
+def test_sub_dir_purge_step_and_filename_suffix_act_as_in_lightnings_logger(as_process, tmp_path):
+    for kind, rank in ((TensorBoardLogger, 0), (RankTensorBoardLogger, 0), (RankTensorBoardLogger, 1)):
+        as_process(rank)
+        logger = kind(tmp_path, version=0, sub_dir=Path("sub"), purge_step=2, filename_suffix=".mine")
+        logger.log_metrics({"x": 1.0}, 2)
+        logger.finalize("success")
+        assert Path(logger.log_dir) == tmp_path / "lightning_logs/version_0/sub"
+        [file] = Path(getattr(logger, "rank_dir", logger.log_dir)).glob("*tfevents*.mine")
+        assert [event.step for event in EventFileLoader(str(file)).Load() if event.HasField("session_log")] == [2]

@@ -10,12 +10,19 @@ import pytest
 from torch.distributed import HashStore
 
 from lightning_gossip.monitoring import run_folder
+from lightning_gossip.monitoring.pairing import LoggerId
 from lightning_gossip.monitoring.run_folder import GroupStore
 
 
 def test_waiting_for_rank_zero_ends_with_an_explanation() -> None:
     with pytest.raises(RuntimeError, match=r"Rank 2 got no log folder .* number 5 .* within 0\.1 s.* on every rank"):
-        run_folder.fetch(GroupStore(HashStore(), 2, 4), 5, timeout=timedelta(seconds=0.1))
+        run_folder.fetch(GroupStore(HashStore(), 2, 4), LoggerId(5, "a", ("a/0",)), timeout=timedelta(seconds=0.1))
+
+
+def test_a_rank_that_is_ahead_waits_for_the_logger_of_its_own_lines() -> None:
+    second_fold, published = LoggerId(1, "fold", ("fold/1", "arguments/1")), {"fold/0", "summary/0", "arguments/1"}
+    assert second_fold.match(published.__contains__) is None
+    assert second_fold.match((published | {"fold/1"}).__contains__) == "fold/1"
 
 
 def test_a_folder_created_by_another_run_meanwhile_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from helpers.forked_ranks import fork
 from helpers.logged_curves import scalars
 from helpers.ports import free_port
 from helpers.waiting import LIMIT, TIMEOUT, until
+from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader
 
@@ -48,6 +49,17 @@ def test_every_kind_of_scalar_arrives_as_it_was_written(tmp_path, writer, receiv
     assert scalars(tmp_path / "near/rank_1", "loss") == scalars(tmp_path / "far/rank_1", "loss") != []
     assert scalars(tmp_path / "near/rank_1/parts_a", "parts") == [(7, 3)]
     assert store.num_keys() == 0
+
+
+def test_the_copy_is_purged_once_like_the_original(tmp_path):
+    with QueueingWriter(str(tmp_path / "far"), filename_suffix=".mine", purge_step=3) as writer:
+        for step in (3, 4):  # as in `fit` and then `test`
+            writer.add_scalar("loss", 1.0, step)
+            Sender(1, writer).finish(store := HashStore())
+            (receiver := Receiver(str(tmp_path / "near"), 2)).finish(store)
+            receiver.close()
+    events = [event for file in tmp_path.glob("near/rank_1/*") for event in EventFileLoader(str(file)).Load()]
+    assert [event.step for event in events if event.HasField("session_log")] == [3]
 
 
 def test_memory_is_bounded_while_rank_0_is_away(tmp_path, writer, receiver, caplog):
