@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -16,9 +16,12 @@ from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 
+from lightning_gossip.tools.logged_steps import at_updates, without_abandoned
+
 _EVENT_FILES = "*tfevents*"
 _FRAME_BYTES = 16  # length of a record, its checksum, and the checksum of the data
 _VALIDATION_WORDS = {"val", "valid", "validation"}
+_MONITORED = re.compile(r"(.*-|)(?:gossip|downpour)/(?:bytes_sent|consensus_distance)")
 
 
 class UnreadableRunError(Exception):
@@ -34,11 +37,31 @@ class Run:
         metadata: content of its ``metadata.json``; empty if there is none.
         ranks: a table of scalars for each rank, with the columns ``tag``, ``step``, ``seconds`` (since training began)
             and ``value``.
+        prefix: what :meth:`for_report` has removed from the start of the tags.
     """
 
     path: Path
     metadata: dict[str, Any]
     ranks: dict[int, pd.DataFrame]
+    prefix: str = ""
+
+    def for_report(self) -> list[Run]:
+        """Return a run for each logger's ``prefix`` in this folder, without it and with steps that count updates."""
+        prefixes = sorted({found[1] for found in map(_MONITORED.fullmatch, self.tags) if found}) or [""]
+        owners = {tag: max(filter(tag.startswith, prefixes), key=len, default=None) for tag in self.tags}
+        logged, runs = pd.concat(self.ranks.values()), []
+        spans = logged.groupby(logged["tag"].map(owners).to_numpy())["seconds"].agg(["min", "max"])
+        for prefix in prefixes:
+            names = {tag: tag.removeprefix(prefix) for tag, owner in owners.items() if owner in (prefix, None)}
+            validated = {name for name in names.values() if _VALIDATION_WORDS.intersection(_words(name))}
+            start = max(spans["max"][spans["max"] < spans["min"][prefix]], default=0.0)  # the previous one's end
+            ranks = {
+                rank: at_updates(own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start), validated)
+                for rank, frame in self.ranks.items()
+                if len(own := frame[frame["tag"].isin(names)])
+            }
+            runs.append(replace(self, ranks=ranks, prefix=prefix))
+        return runs
 
     @property
     def strategy(self) -> str:
@@ -115,11 +138,19 @@ class Run:
         return np.array([table["value"].iloc[-1] for table in self._tables(tag)])
 
     def _tables(self, tag: str | None) -> list[pd.DataFrame]:
+        tag = tag and tag.removeprefix(self.prefix)
         return [table for frame in self.ranks.values() if len(table := frame[frame["tag"] == tag])]
 
     def validation_tag(self, quantity: str, *, consensus: bool = False) -> str | None:
         """Return the tag of a validation quantity; see :func:`choose_tag`."""
         return choose_tag(self.tags, quantity, _VALIDATION_WORDS, consensus=consensus)
+
+    def training_loss_tag(self) -> str | None:
+        """Return the tag of the training loss, if the run has no validation loss to show instead."""
+        if self.validation_tag("loss"):
+            return None
+        others = filter(self.tags.__contains__, ("loss", "loss_epoch", "train_loss_step", "loss_step"))
+        return choose_tag(self.tags, "loss", {"train", "training"}) or next(others, None)
 
     def test_tag(self, quantity: str) -> str | None:
         """Return the tag of a test quantity; see :func:`choose_tag`."""
@@ -147,8 +178,12 @@ def choose_tag(
         is_stage = bool(stage.intersection(words)) and any(word.startswith(quantity) for word in words)
         return is_stage and "step" not in words and ("consensus" in words) == consensus
 
-    split = {tag: re.findall(r"[a-z]+|\d+", tag.lower()) for tag in tags}
+    split = {tag: _words(tag) for tag in tags}
     return min((tag for tag in tags if fits(split[tag])), key=lambda tag: (len(split[tag]), tag), default=None)
+
+
+def _words(tag: str) -> list[str]:
+    return re.findall(r"[a-z]+|\d+", tag.lower())
 
 
 def find_runs(path: Path) -> Iterator[Path]:
@@ -166,6 +201,7 @@ def find_runs(path: Path) -> Iterator[Path]:
     )
     if any(path.glob("rank_*/")) or any(path.glob(_EVENT_FILES)):
         yield path
+        yield from (folder for folder in folders if any(folder.glob("rank_*/")) and (folder / "metadata.json").exists())
         return
     below = [run for folder in folders for run in find_runs(folder)]
     yield from below
@@ -174,27 +210,28 @@ def find_runs(path: Path) -> Iterator[Path]:
 
 
 def read_run(path: Path) -> Run:
-    """Read one run folder.
+    """Read one run folder, without the values that a resume from an earlier checkpoint has abandoned.
 
     Raises:
         UnreadableRunError: if there are no scalars, or a file is damaged or cut off.
     """
     folders = {int(folder.name[5:]): folder for folder in path.glob("rank_*/") if folder.name[5:].isdigit()}
     read = {rank: _read_rank(folder) for rank, folder in sorted((folders or {0: path}).items())}
-    frames = {rank: frame for rank, (frame, _) in read.items() if len(frame)}
+    files = {rank: tables for rank, (tables, _) in read.items()}
+    frames = [table for tables in files.values() for table in tables]
     if not frames:
         raise UnreadableRunError("no scalars in its event files" if _event_files(path) else "no event files")
     metadata = _read_metadata(path / "metadata.json")
     _add_seconds(frames, _start_times(metadata), [time for _, opened in read.values() for time in opened])
-    return Run(path, metadata, {rank: _latest(frame) for rank, frame in frames.items()})
+    return Run(path, metadata, {rank: _latest(frame) for rank, frame in without_abandoned(files).items()})
 
 
 def _event_files(path: Path) -> list[Path]:
     return sorted([*path.glob(_EVENT_FILES), *path.glob(f"rank_*/{_EVENT_FILES}")])
 
 
-def _read_rank(folder: Path) -> tuple[pd.DataFrame, list[float]]:
-    """Return all scalars that one rank logged, and the times at which its files were opened (Unix time)."""
+def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float]]:
+    """Return the scalars in each of a rank's files, and the times at which the files were opened (Unix time)."""
     frames, opened = [], []
     for file in sorted(folder.glob(_EVENT_FILES)):
         size = file.stat().st_size  # read first, because a run in progress appends records
@@ -207,9 +244,7 @@ def _read_rank(folder: Path) -> tuple[pd.DataFrame, list[float]]:
         scalars = SummaryReader(str(file), event_types={"scalars"}, extra_columns={"wall_time"}).scalars
         if len(scalars):
             frames.append(scalars)
-    if not frames:
-        return pd.DataFrame({"tag": [], "step": [], "value": [], "wall_time": []}), opened
-    return pd.concat(frames), opened
+    return frames, opened
 
 
 def _latest(frame: pd.DataFrame) -> pd.DataFrame:
@@ -237,12 +272,12 @@ def _start_times(metadata: dict[str, Any]) -> list[float]:
         raise UnreadableRunError(f"start time in metadata.json cannot be read: {error}") from error
 
 
-def _add_seconds(frames: dict[int, pd.DataFrame], starts: list[float], opened: list[float]) -> None:
+def _add_seconds(frames: list[pd.DataFrame], starts: list[float], opened: list[float]) -> None:
     """Convert wall times to running time: the time between the end of a run and its resume does not count.
 
     The running time begins when the first file is opened, if known, because loading and launching are not training.
     """
-    times = np.concatenate([frame["wall_time"].to_numpy(dtype=float) for frame in frames.values()])
+    times = np.concatenate([frame["wall_time"].to_numpy(dtype=float) for frame in frames])
     starts = starts or [times.min()]
     ran_before, offsets = 0.0, []
     for start, end in zip(starts, [*starts[1:], np.inf], strict=True):
@@ -251,7 +286,7 @@ def _add_seconds(frames: dict[int, pd.DataFrame], starts: list[float], opened: l
         begin = min((time for time in opened if start <= time <= first), default=start)
         offsets.append(ran_before - begin)
         ran_before += last - begin
-    for frame in frames.values():
+    for frame in frames:
         wall = frame["wall_time"].to_numpy(dtype=float)
         part = np.clip(np.searchsorted(starts, wall, side="right") - 1, 0, None)
         frame["seconds"] = wall + np.array(offsets)[part]

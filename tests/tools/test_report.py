@@ -23,7 +23,7 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools import event_files
 from lightning_gossip.tools.event_files import choose_tag, read_run
 from lightning_gossip.tools.report import curves as report_plots
-from lightning_gossip.tools.report.command import as_markdown, final_numbers
+from lightning_gossip.tools.report.command import as_markdown, final_numbers, read_runs
 
 
 @pytest.fixture
@@ -119,6 +119,44 @@ def test_a_resumed_run_uses_the_last_values_and_skips_the_pause(tmp_path: Path) 
     assert curve["mean"].tolist() == [1, 20, 30]
     # two seconds before the pause, then two and three after it
     assert curve["seconds"].tolist() == [1, 2 + 2, 2 + 3]
+
+
+def epochs(*steps, loss=1.0):
+    return {tag: [(step, loss) for step in steps] for tag in ("val_loss", "epoch")}
+
+
+def test_a_resume_also_abandons_tags_and_ranks_that_do_not_log_again(tmp_path):
+    folder = write_run(tmp_path / "run", [epochs(7, 15, 23) | {"test_loss": [(24, 1.0)]}] * 2)
+    write_rank(folder / "rank_0", epochs(15, loss=0.5), late=100)
+    run = read_run(folder)
+    assert run.evaluations("val_loss")[["step", "mean"]].to_numpy().tolist() == [[7, 1], [15, 0.5]]
+    assert "test_loss" not in run.tags
+
+
+@pytest.mark.parametrize("step", [0, 24])
+def test_a_later_evaluation_abandons_nothing(tmp_path, step):
+    batches = {"val_loss_step": [(batch, 1.0) for batch in range(3)]}
+    folder = write_run(tmp_path / "run", [epochs(7, 15, 24) | batches | {"test_loss": [(24, 1.0)]}])
+    write_rank(folder / "rank_0", epochs(step) | batches, late=100)
+    [run] = read_runs([folder]).values()
+    assert set(run.evaluations("val_loss")["step"]) == {7, 15, 24, step}
+    assert "test_loss" in run.tags
+
+
+def test_each_prefix_in_a_folder_is_a_run(tmp_path):
+    folder = write_run(tmp_path / "run", [{f"a-{tag}": points for tag, points in GOSSIP.items()}])
+    write_rank(folder / "rank_0", {f"a-b-{tag}": points for tag, points in DOWNPOUR.items()}, late=21)
+    runs = read_runs([folder])
+    assert {label: run.tags for label, run in runs.items()} == {"run, a": set(GOSSIP), "run, a-b": set(DOWNPOUR)}
+    assert [final_numbers(*each)["seconds"] for each in runs.items()] == [21, 20]
+    for tag in ("val_loss", "a-val_loss"):
+        assert final_numbers("", runs["run, a"], loss_tag=tag)["val_loss"] == 0.5
+
+
+def test_training_and_validation_losses_do_not_share_a_plot(gossip_run, tmp_path):
+    runs = {"with": read_run(gossip_run), "without": read_run(write_run(tmp_path / "run", [{"loss": [(1, 2.0)]}]))}
+    drawn = [(plot.name, plot.label, *plot.curves) for plot in report_plots.accuracy_and_loss(runs)[1:]]
+    assert drawn == [("loss", "Validation loss", "with"), ("train_loss", "Training loss", "without")]
 
 
 def test_wall_time_excludes_launching(tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ _COLUMNS = (
     ("val_accuracy_percent_min", "min", "{:.2f}"),
     ("val_accuracy_percent_max", "max", "{:.2f}"),
     ("val_loss", "val. loss", "{:.4g}"),
+    ("train_loss", "training loss", "{:.4g}"),
     ("test_accuracy_percent", "test accuracy (%)", "{:.2f}"),
     ("test_loss", "test loss", "{:.4g}"),
     ("consensus_distance", "consensus distance", "{:.3g}"),
@@ -69,7 +70,7 @@ def write_report(
     if not runs:
         return []
     for tag in filter(None, (accuracy_tag, loss_tag)):
-        if not any(tag in run.tags for run in runs.values()):
+        if not any(len(run.last(tag)) for run in runs.values()):
             known = ", ".join(sorted(set().union(*(run.tags for run in runs.values()))))
             _complain(f"no run has the tag {tag!r}; there are: {known}")
     make_folder("out", out)
@@ -117,7 +118,7 @@ def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
             if isinstance(expected, int) and expected > len(run.ranks):
                 _complain(f"{folder}: found logs of only {len(run.ranks)} of {expected} ranks")
             runs[folder.resolve()] = run
-    return {_label(path, list(runs), run): run for path, run in runs.items()}
+    return {_label(path, list(runs), part): part for path, run in runs.items() for part in run.for_report()}
 
 
 def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_tag: str | None = None) -> dict[str, Any]:
@@ -136,6 +137,7 @@ def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_ta
         "val_accuracy_percent_min": validation.min(initial=np.inf) if len(validation) else np.nan,
         "val_accuracy_percent_max": validation.max(initial=-np.inf) if len(validation) else np.nan,
         "val_loss": _mean(run.last(loss_tag or run.validation_tag("loss"))),
+        "train_loss": _mean(run.last(None if loss_tag else run.training_loss_tag())),
         "test_accuracy_percent": _mean(_percent(run.last(run.test_tag("acc")))),
         "test_loss": _mean(run.last(run.test_tag("loss"))),
         "consensus_distance": _mean(run.last("gossip/consensus_distance")),
@@ -186,9 +188,9 @@ def _cell(value: Any, form: str, scale: float) -> str:
 
 
 def _label(path: Path, paths: list[Path], run: Run) -> str:
-    """Return a label for a run: the part of its path that differs from the others, and its strategy."""
+    """Return a label for a run: the part of its path that differs from the others, its prefix and its strategy."""
     common = os.path.commonpath([other.parent for other in paths])
-    name = os.path.relpath(path, common)
+    name = os.path.relpath(path, common) + (f", {run.prefix[:-1]}" if run.prefix else "")
     strategy = run.strategy.removesuffix("Strategy")
     return f"{name} ({strategy})" if strategy else name
 

@@ -54,7 +54,10 @@ class Plot:
 def accuracy_and_loss(
     runs: Mapping[str, Run], accuracy_tag: str | None = None, loss_tag: str | None = None
 ) -> list[Plot]:
-    """Return the plots of validation accuracy and loss. If a tag is ``None``, it is found for each run."""
+    """Return the plots of validation accuracy and loss. If a tag is ``None``, it is found for each run.
+
+    Runs without a validation loss show their training loss, in a third plot if other runs have one.
+    """
     plots = []
     for name, quantity, given in (("accuracy", "acc", accuracy_tag), ("loss", "loss", loss_tag)):
         tags = {label: given or run.validation_tag(quantity) for label, run in runs.items()}
@@ -70,6 +73,10 @@ def accuracy_and_loss(
             )
         subjects = {label: _SUBJECTS.get(run.evaluated, "") for label, run in runs.items()}
         plots.append(Plot(name, axis, curves, consensus if curves else {}, subjects=subjects))
+    tags = {label: run.training_loss_tag() for label, run in runs.items()}
+    if loss_tag is None and (training := _interpolated(runs, tags)):
+        name = "train_loss" if plots[-1].curves else plots.pop().name
+        plots.append(Plot(name, "Training loss", training))
     return plots
 
 
@@ -144,7 +151,12 @@ def _evaluations(runs: Mapping[str, Run], tags: Mapping[str, str | None]) -> dic
 
 def _logged(runs: Mapping[str, Run], name: str, windows: int | None = None) -> dict[str, pd.DataFrame]:
     """Return the curves of a quantity that ``GossipMonitor`` logs during training."""
-    tags = _tags(runs, name)
+    return _interpolated(runs, _tags(runs, name), windows)
+
+
+def _interpolated(
+    runs: Mapping[str, Run], tags: Mapping[str, str | None], windows: int | None = None
+) -> dict[str, pd.DataFrame]:
     found = _drawable({label: run.curve(tags[label], windows) for label, run in runs.items()})
     for label, curve in found.items():
         curve["measured"] = bool(windows) or runs[label].ranks_at(tags[label], curve["step"]) == curve["ranks"]

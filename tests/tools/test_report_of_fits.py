@@ -1,0 +1,93 @@
+"""The last values in the report of a real run equal what its script saw."""
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.schemes import strategy_of
+from torch.utils.data import DataLoader
+
+from lightning_gossip import GossipMonitor, RankTensorBoardLogger
+from lightning_gossip.tools.report import curves
+from lightning_gossip.tools.report.command import final_numbers, read_runs
+
+pytestmark = [pytest.mark.forks, pytest.mark.usefixtures("as_forked_script")]
+
+STEPS = 8  # of an epoch
+
+
+@pytest.fixture
+def as_forked_script(monkeypatch):
+    monkeypatch.setenv("LIGHTNING_GOSSIP_RUN_FOLDERS", "{}")  # restored afterwards
+
+
+class Script(Linear):
+    def __init__(self, step_per_epoch):
+        super().__init__()
+        self.step_per_epoch = step_per_epoch
+
+    def training_step(self, batch, batch_idx):
+        self.log("train_loss", loss := super().training_step(batch, batch_idx))
+        return loss
+
+    def on_validation_epoch_end(self):
+        if self.step_per_epoch:
+            self.log("step", float(self.step_per_epoch * self.current_epoch), sync_dist=True)
+
+    def on_train_end(self):
+        recorded(self)["sent"] = self.trainer.strategy.exchange.stats.bytes_sent
+
+
+def train(folder, scheme, epochs, step=0, prefix="", validates=True, evaluate="consensus", sub_dir=None, **options):
+    loader = DataLoader(regression(8 * STEPS), 4)
+    saving = pl.callbacks.ModelCheckpoint(folder / f"saved_{epochs}", "{epoch}", save_top_k=-1)
+    return fit(
+        folder,
+        Script(step),
+        strategy_of(scheme, evaluate=evaluate, load_balancing=False),
+        train=loader,
+        val=loader if validates else None,
+        limit_val_batches=2 * validates,
+        logger=RankTensorBoardLogger(folder / "logs", version=0, prefix=prefix, sub_dir=sub_dir),
+        callbacks=[GossipMonitor(every_n_steps=5), saving],
+        enable_checkpointing=True,
+        log_every_n_steps=3 if validates else 4,
+        max_epochs=epochs,
+        **options,
+    )
+
+
+HABITS = {
+    "resumed": {"resumes": True},
+    "epochs as steps": {"step": 1},
+    "samples as steps": {"step": 64, "evaluate": "replica"},
+    "prefix": {"prefix": "fold1"},
+    "no validation": {"validates": False},
+    "all": {"resumes": True, "step": 1, "prefix": "step-2", "sub_dir": "sub"},
+}
+
+
+@pytest.mark.cases("all-elastic")
+@pytest.mark.filterwarnings("ignore:.*The dirpath has changed")
+@pytest.mark.parametrize(
+    ("habit", "scheme"), [*((habit, "elastic") for habit in HABITS), ("all", "downpour"), ("all", "diloco")]
+)
+def test_the_report_ends_with_what_the_script_saw(tmp_path, habit, scheme):
+    options = dict(HABITS[habit])
+    if options.pop("resumes", False):
+        train(tmp_path, scheme, 6, **options)
+        options["ckpt_path"] = tmp_path / "saved_6/epoch=1.ckpt"
+    ranks = train(tmp_path, scheme, 4, **options)
+    tag = "val_loss" if options.get("validates", True) else "train_loss"
+    loss, sent = np.mean([(rank["metrics"][tag], rank["sent"]) for rank in ranks], axis=0)
+
+    [(label, run)] = (runs := read_runs([tmp_path / "logs"])).items()
+    plot = curves.against_traffic(curves.accuracy_and_loss(runs)[1], runs)
+    curve, unit = plot.curves[label], 1e3 if "kB" in plot.traffic else 1
+    assert (curve["mean"].iloc[-1], curve["bytes"].iloc[-1] * unit) == pytest.approx((loss, sent))
+    every = STEPS if tag == "val_loss" else 4
+    assert curve["step"].tolist() == list(range(every - 1, 4 * STEPS, every))
+    row = final_numbers(label, run)
+    assert (row[tag], row["bytes_sent_per_rank"], row["updates"]) == pytest.approx((loss, sent, 4 * STEPS))
+    drawn = {plot.name for plot in curves.network(runs) if plot.curves}
+    assert {"bytes_sent", "wait_seconds", "consensus_distance"} <= drawn
