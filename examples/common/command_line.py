@@ -124,7 +124,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
         help="compression of the updates, except with all-reduce. auto adapts it to the bandwidth, and"
-        " needs --period auto",
+        " needs --period auto. downpour compresses only if this is given",
     )
     add("--asynchronous", action="store_true", help="gossip asynchronously, so that no rank waits for a straggler")
     add(
@@ -275,7 +275,10 @@ def parse(
     :func:`make_strategy`. A ``ValueError`` from either becomes such a message.
     """
     # These stay None unless they are given, because their defaults depend on other options and on the hardware.
-    args = parser.parse_args(None, argparse.Namespace(data_shares=None, devices=None, num_nodes=None, batch_size=None))
+    unset = dict.fromkeys(("data_shares", "devices", "num_nodes", "batch_size", "wire_dtype"))
+    args = parser.parse_args(None, argparse.Namespace(**unset))
+    if args.wire_dtype is None:
+        args.wire_dtype = "float32" if args.strategy == "downpour" else parser.get_default("wire_dtype")
     if args.data_shares is None:
         own_pace = args.period == "auto" and args.strategy in ROUNDS and args.non_iid is None
         args.data_shares = "dealt" if own_pace else parser.get_default("data_shares")

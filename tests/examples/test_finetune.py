@@ -80,3 +80,14 @@ def test_invalid_options_end_with_status_2(
         runpy.run_path(str(PROGRAM), run_name="__main__")
     assert ended.value.code == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "expected"), [("", None), ("--wire-dtype int8", "int8")])
+def test_downpour_does_not_take_an_examples_default_compression(monkeypatch, options, expected):
+    monkeypatch.syspath_prepend(PROGRAM.parent)
+    from common.command_line import make_parser, parse
+
+    monkeypatch.setattr(sys, "argv", ["finetune.py", "--strategy=downpour", *options.split()])
+    parser = make_parser("", devices=2, epochs=1, batch_size=16, lr=0.1)
+    parser.set_defaults(wire_dtype="int4")
+    assert parse(parser).strategy_object.scheme.wire_dtype == expected
