@@ -1,5 +1,6 @@
 # Four ranks with `min_replicas`, and their store. Untested: checked against the schema, but never run on a cluster.
 # Replace the image, and train with `devices=1, num_nodes=4`. Delete all of it before the next run: the store stays.
+# Create the ReadWriteMany claim `gossip-checkpoints` first, and use `ModelCheckpoint("/checkpoints")`.
 apiVersion: v1
 kind: Service
 metadata: {name: gossip-store}
@@ -37,10 +38,14 @@ spec:
       labels: {run: gossip, role: rank}
     spec:
       restartPolicy: Never
+      terminationGracePeriodSeconds: 600  # time to save an emergency checkpoint after SIGTERM
+      volumes:
+        - {name: checkpoints, persistentVolumeClaim: {claimName: gossip-checkpoints}}
       containers:
         - name: rank
           image: example.com/training:1
           command: [python, train.py]
+          volumeMounts: [{name: checkpoints, mountPath: /checkpoints}]
           env:
             - {name: LIGHTNING_GOSSIP_RUN, value: gossip}
             - {name: MASTER_ADDR, value: gossip-store}
