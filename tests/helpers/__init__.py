@@ -1,1 +1,1 @@
-"""Helpers that the tests of several folders share. CONTRIBUTING.md says which one to use for what."""
+"""Helpers that the tests of several folders share. tests/README.md says which one to use for what."""

@@ -159,7 +159,7 @@ OF_A_DEFAULT_RUN = {
     "_ManualOptimization": "run",
     "_EvaluationLoop": "setup_data run on_run_start _on_evaluation_start on_run_end _on_evaluation_end",
 }
-"""The patched methods by class. CONTRIBUTING.md gives the reason for each."""
+"""The patched methods by class. docs/design.md gives the reason for each."""
 
 
 @pytest.mark.forks
