@@ -32,6 +32,10 @@ class LoggerId(NamedTuple):
     call_site: str
     keys: tuple[str, ...]
 
+    def with_order(self) -> LoggerId:
+        """Return this id with the number as a last key, for loggers that share neither lines nor arguments."""
+        return self._replace(keys=(*self.keys, f"number/{self.number}"))
+
     def match(self, is_published: Callable[[str], bool]) -> str | None:
         """Return the key of rank 0's corresponding logger; None if that is not published yet."""
         if is_published(self.keys[0]):

@@ -19,6 +19,14 @@ def test_waiting_for_rank_zero_ends_with_an_explanation() -> None:
         run_folder.fetch(GroupStore(HashStore(), 2, 4), LoggerId(5, "a", ("a/0",)), timeout=timedelta(seconds=0.1))
 
 
+def test_loggers_with_other_lines_and_arguments_are_paired_by_their_order() -> None:
+    store, folder = HashStore(), run_folder.RunFolder("logs", "", 3, "")
+    run_folder.publish(GroupStore(store, 0, 2), LoggerId(1, "if", ("if/0",)), folder)
+    with pytest.warns(UserWarning, match="by their order"):
+        found = run_folder.fetch(GroupStore(store, 1, 2), LoggerId(1, "else", ("else/0",)), timedelta(seconds=0.1))
+    assert found == folder
+
+
 def test_a_rank_that_is_ahead_waits_for_the_logger_of_its_own_lines() -> None:
     second_fold, published = LoggerId(1, "fold", ("fold/1", "arguments/1")), {"fold/0", "summary/0", "arguments/1"}
     assert second_fold.match(published.__contains__) is None
