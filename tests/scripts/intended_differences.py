@@ -177,4 +177,6 @@ INTENDED = [
         r"-the others train during a pause: False|\+the others train during a pause: True",
         since="0.7.0",
     ),
+    # 0.9.0
+    Change("the same rule with different rounding", lambda s: s["orthogonalize"], ".weights"),
 ]
