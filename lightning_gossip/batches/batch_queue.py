@@ -133,7 +133,7 @@ class ClaimedBatches:
 
     Args:
         queue: the same on all ranks.
-        rank: of this process, for its fixed ticket; None if it joined later.
+        rank: the rank of this process, for its fixed ticket; None if it joined later.
 
     Attributes:
         issued: numbers of the batches that the loader was told to load, in this order.

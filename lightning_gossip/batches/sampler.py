@@ -173,7 +173,7 @@ def shares_in_turn(loader: DataLoader[Any], divides: bool, source: Any, seed: in
         loader: has a length.
         divides: whether its sampler yields only the batches of its rank (:func:`divider_of`).
         source: its batch sampler or sampler.
-        seed: for samplers that use the global random numbers.
+        seed: the seed for samplers that use the global random numbers.
     """
     sources, divider = [source], divider_of(source)
     if divides:

@@ -53,7 +53,7 @@ class EmergencyCheckpoints:
     Attributes:
         directory: returns where they are; None if this run saves none.
         how_to_resume: returns the code that resumes from a path, for the log.
-        prefix, suffix: of the file name.
+        prefix, suffix: the start and the end of the file name.
         prefers_regular: whether restarts use the regular checkpoints, from which they continue bit for bit. That suits
             a single node, which cannot lose them, unless the script has asked for emergency checkpoints.
         step_in: returns the step of the checkpoint at a path; None if it is unknown.

@@ -56,7 +56,7 @@ class Loaded:
         replica: the complete contents of this rank's replica file, or None.
         checkpoint: the contents of the checkpoint if there is no ``replica``; else empty.
         problem: why the replica files cannot be used; empty if they can, or if none were expected.
-        path: of the ``checkpoint``, on the disk from which it was read.
+        path: the path of the ``checkpoint``, on the disk from which it was read.
     """
 
     replica: dict[str, Any] | None

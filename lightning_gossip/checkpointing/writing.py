@@ -50,7 +50,7 @@ class CheckpointWriter:
         """Write replica files and a checkpoint, which appears last; a collective. If a rank is lost, all begin again.
 
         Args:
-            path: of the checkpoint; the first rank's counts.
+            path: the path of the checkpoint; the first rank's counts.
             checkpoint: its contents, on the first rank. Its entry under :data:`KEY` gets the save id and the ranks.
             replica: returns the contents of this rank's file; None, on all ranks, to write ``checkpoint`` as it is.
             disk: writes the files.
@@ -184,7 +184,7 @@ class CheckpointWriter:
         A collective.
 
         Args:
-            path: of the checkpoint on this rank's disk.
+            path: the path of the checkpoint on this rank's disk.
             disk: reads the files.
             refusal: returns why the ranks cannot continue from a checkpoint, by the entry under :data:`KEY` of its
                 checkpoint, and then of a replica file; empty if they can.

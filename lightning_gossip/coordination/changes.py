@@ -12,13 +12,14 @@ class Change:
     """One entry of the log.
 
     Attributes:
-        number: of the entry, from 1.
+        number: the number of the entry, from 1.
         kind: ``"lost"``, ``"left"``, ``"joining"`` or ``"joined"``.
         rank: the rank that the entry is about.
-        incarnation: of that rank's process: the number of processes that were there, or were expected, before it.
+        incarnation: the incarnation of that rank's process: the number of processes that were there, or were expected,
+            before it.
         by: the rank that wrote it.
-        step: of that rank's exchange; if it takes no part yet, the largest step that a member has published.
-        cause: in words.
+        step: the step of that rank's exchange; if it takes no part yet, the largest step that a member has published.
+        cause: the cause, in words.
     """
 
     number: int

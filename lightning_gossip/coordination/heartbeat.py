@@ -38,7 +38,7 @@ class Heartbeat:
     nothing and touches no tensor: each of these can block for longer than ``lost_after``.
 
     Args:
-        store: on a connection that no other call blocks.
+        store: the store, on a connection that no other call blocks.
         closing: ends the thread.
         answered: called after each heartbeat; it must not wait.
     """

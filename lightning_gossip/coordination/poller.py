@@ -17,7 +17,7 @@ class Poller:
     """Looks at the store a few times a second, until ``closing`` is set or a look raises.
 
     Args:
-        store: on a connection that no other call blocks.
+        store: the store, on a connection that no other call blocks.
         closing: ends the thread.
         look: called with ``store``. It must not wait for a device or another rank: it reads the stop message.
         on_error: called with the exception of a look.

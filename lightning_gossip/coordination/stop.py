@@ -26,8 +26,8 @@ class Stop:
             declared it lost and continue: it may join them again. ``"external"`` raises the same exception as
             ``"error"``, for a cause outside the training script.
         rank: the rank that wrote it; -1 if none could (the store is gone).
-        step: of that rank's exchange.
-        cause: in words.
+        step: the step of that rank's exchange.
+        cause: the cause, in words.
         lost: the rank whose loss was the cause; -1 for any other cause.
     """
 

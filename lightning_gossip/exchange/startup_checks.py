@@ -42,7 +42,7 @@ class Comparison:
     """Compares the facts of one rank with those of the others, and warns once of each difference.
 
     Attributes:
-        facts: of this rank. Front ends add theirs as they become known.
+        facts: the facts of this rank. Front ends add theirs as they become known.
     """
 
     def __init__(self, membership: Membership) -> None:

@@ -41,8 +41,8 @@ def unpack(data: memoryview | bytes | io.BytesIO, device: str | None = None) -> 
     """Return the value that :func:`pack` made into ``data``.
 
     Args:
-        data: from any source.
-        device: for all tensors; None for that of each.
+        data: the packed bytes, from any source.
+        device: the target device for all tensors; None for that of each.
 
     Raises:
         pickle.UnpicklingError: if the value contains an object of another type.

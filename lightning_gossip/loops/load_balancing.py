@@ -33,11 +33,11 @@ class LoopBatches:
     """Gives one rank its batches of a loader that all ranks have.
 
     Args:
-        membership, comparison: of this rank.
+        membership, comparison: the membership and the startup comparison of this rank.
 
     Attributes:
         progress: epochs that all ranks together had begun before the current batch.
-        samples: of the batches since a step last took them, if the batch sizes differ; else 0.
+        samples: the sample count of the batches since a step last took them, if the batch sizes differ; else 0.
         waits: whether this rank waits for the others at the end of an epoch.
     """
 

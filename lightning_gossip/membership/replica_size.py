@@ -65,7 +65,7 @@ class ReplicaGroup:
 
     Attributes:
         size: number of these ranks.
-        index: of this rank in its replica; the rank 0 of a replica exchanges for it.
+        index: the index of this rank in its replica; the rank 0 of a replica exchanges for it.
         group: process group of these ranks, with the backend of the default group.
         host_group: the same ranks on gloo, for decisions, which must not wait for a GPU.
         mesh: all ranks, with the dimensions ``"replica"`` and ``"member"``; None if ranks can be lost.

@@ -24,8 +24,8 @@ class LoggerId(NamedTuple):
     Attributes:
         number: how many loggers were constructed before it.
         call_site: a hash of the lines that constructed it.
-        keys: under which rank 0 publishes its folder. The first counts the loggers of the call site. The others serve
-            ranks that run other code.
+        keys: the keys under which rank 0 publishes its folder. The first counts the loggers of the call site. The
+            others serve ranks that run other code.
     """
 
     number: int

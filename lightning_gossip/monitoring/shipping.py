@@ -217,7 +217,7 @@ class Shipping:
     Args:
         endpoint: the side of this rank.
         connect: returns a new connection to the run's store.
-        prefix: of the keys; the same on all ranks, and different for each logger.
+        prefix: the prefix of the keys; the same on all ranks, and different for each logger.
         world_size: number of ranks.
     """
 

@@ -58,11 +58,11 @@ class ShardConnection:
     """Sends requests in order, so that the shard carries out each one once.
 
     Args:
-        store: of the shard.
+        store: the store of the shard.
         worker: the number of this worker.
 
     Attributes:
-        setup: of the shard; set it before the first request, which is a HELLO.
+        setup: the configuration of the shard; set it before the first request, which is a HELLO.
         link: the current one.
     """
 

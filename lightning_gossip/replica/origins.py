@@ -23,7 +23,7 @@ class Origins:
     """A contiguous copy of each of some weights, in float32 or wider.
 
     Args:
-        device: of the replica.
+        device: the device of the replica.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -101,8 +101,8 @@ class MoveWithOrigins(Move):
     """Changes the origins as much as the weights. Where a weight equals its origin, the two stay exactly equal.
 
     Args:
-        origins: of ``weights``.
-        weights: by name.
+        origins: the origins of ``weights``.
+        weights: the weights by name.
         moved: the tensors of the move. They may be ranges of rows of the weights, or belong to another replica.
     """
 

@@ -172,7 +172,7 @@ def differences_of(
             the sum is exact. At least one.
         scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
             all elements. Snapshots in host memory are copied to the device of the targets chunk by chunk.
-        names: of the targets. Without them, places have indices.
+        names: the names of the targets. Without them, places have indices.
     """
     chunk_size = own.numel() if scratch is None else scratch.numel()
     for stretch, places, chunks in reversed(_cut(targets, names or range(len(targets)), chunk_size)):

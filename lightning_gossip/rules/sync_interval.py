@@ -91,8 +91,8 @@ def parts_for(step_seconds: Sequence[float], transfer_seconds: float, round_trip
     Args:
         step_seconds: duration of a step on each replica.
         transfer_seconds: duration of the transfer of the whole model.
-        round_trip: of the link, in seconds.
-        elements: of the exchanged parameters.
+        round_trip: the round-trip time of the link, in seconds.
+        elements: the element count of the exchanged parameters.
     """
     if TRANSFERS * transfer_seconds <= LEAST_STEPS * min(step_seconds):
         return 1

@@ -29,7 +29,8 @@ class RendezvousStore(Store):
         store: the run's, on a connection that no other call blocks.
         pause: called between two looks with the seconds to wait; raises to end the wait.
         late: error message for a timeout, without the time.
-        timeout: of every wait, instead of gloo's own, which is the timeout of a single connection attempt.
+        timeout: the time limit of every wait, instead of gloo's own, which is the timeout of a single connection
+            attempt.
         is_excused: returns whether to keep waiting after the timeout.
     """
 

@@ -33,8 +33,8 @@ def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
     it takes the GPU of its first tensor.
 
     Args:
-        backend: of the group, such as ``"cpu:gloo,cuda:nccl"``.
-        device: of this rank. There are no arguments unless ``backend`` names NCCL for it.
+        backend: the backend of the group, such as ``"cpu:gloo,cuda:nccl"``.
+        device: the device of this rank. There are no arguments unless ``backend`` names NCCL for it.
     """
     if device is None or f"{device.type}:nccl" not in backend or not dist.is_nccl_available():
         return {}

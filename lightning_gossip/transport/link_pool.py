@@ -20,7 +20,7 @@ class Links:
     Args:
         store: the run's store, on a connection that no other call blocks.
         own: name of this process in its links.
-        timeout: of every wait.
+        timeout: the time limit of every wait.
         threads: owns the links' threads.
         monitor: see :class:`Link`.
 

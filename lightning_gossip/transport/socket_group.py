@@ -37,11 +37,11 @@ class SocketGroup:
     """One end of a connection, for one thread; the constructor waits for the other end.
 
     Args:
-        store: through which the ends find each other.
-        index: of this end, 0 or 1. End 0 listens, until the other one has connected and sent the token that it
-            has found in the store.
-        address: of this node.
-        timeout: for connecting.
+        store: the store through which the ends find each other.
+        index: the index of this end, 0 or 1. End 0 listens, until the other one has connected and sent the token that
+            it has found in the store.
+        address: the address of this node.
+        timeout: the time limit for connecting.
         check: raises if the link was closed.
 
     Raises:

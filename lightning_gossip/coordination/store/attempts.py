@@ -56,7 +56,7 @@ def store_of_attempt(
     On several nodes the first call in a process waits for all ranks.
 
     Args:
-        store: of the run, on a connection that no other call blocks.
+        store: the store of the run, on a connection that no other call blocks.
         world_size: see :func:`prefix`.
         timeout, run: see :func:`agree`.
 
@@ -120,7 +120,7 @@ def agree(store: Store, rank: int, world_size: int, timeout: timedelta, run: str
     never count.
 
     Args:
-        store: of all attempts, on a connection that no other call blocks.
+        store: the store of all attempts, on a connection that no other call blocks.
         world_size: number of ranks.
         timeout: how long to wait for the other ranks.
         run: prefix of a run that continues without lost ranks. While it does, a restarted rank gets the name of the

@@ -91,8 +91,9 @@ class ReconnectingStore(WatchedStore):
     Args:
         connection: the result of :func:`interruptible_clone`, which nothing else may refer to.
         timeout: how long to try to reconnect.
-        lost_after: of the run. :meth:`watch` replaces a connection that is silent for a third of it.
-        prefix: of all keys.
+        lost_after: the heartbeat timeout of the run. :meth:`watch` replaces a connection that is silent for a third of
+            it.
+        prefix: the prefix of all keys.
     """
 
     def __init__(

@@ -51,7 +51,7 @@ class CurrentParameters:
         layout: layout of a snapshot.
         tensors: parameters by name.
         anchor: see :mod:`~lightning_gossip.replica.snapshots.anchor`.
-        stream: on which the parameters change; None on the CPU.
+        stream: the CUDA stream on which the parameters change; None on the CPU.
         key: seeds a random codec.
     """
 

@@ -84,7 +84,7 @@ class OuterGossip:
             exchange: holds what :meth:`propose` has written. Its proposal is used up, so a second call only mixes.
             received: partners' snapshots, in ascending rank; may be empty.
             weight: weight of the sum.
-            move: of the exchange's parameters.
+            move: the pending change of the exchange's parameters.
 
         Returns:
             Whether all differences were finite. If not, nothing is mixed in, but the outer step is applied.

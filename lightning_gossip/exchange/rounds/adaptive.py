@@ -58,7 +58,7 @@ class AdaptiveRounds(Rounds):
     """Rounds of one rank that follow the clock.
 
     Args:
-        rendezvous: of this rank with those of the other replicas; closed with this object.
+        rendezvous: the rendezvous of this rank with those of the other replicas; closed with this object.
         chooses_code: whether a link that is too slow for the wire dtype, which is then int4, carries signs.
         args, kwargs: see :class:`~lightning_gossip.exchange.rounds.exchange.Rounds`.
 

@@ -44,7 +44,7 @@ class Session:
         link: link to the worker.
         registry: worker registry of the shard.
         timeout: time after which a silent worker is lost.
-        histories: of the shard, by the name of a worker's first link.
+        histories: the histories of the shard, by the name of a worker's first link.
     """
 
     def __init__(self, link: Link, registry: WorkerRegistry, timeout: timedelta, histories: dict[str, History]) -> None:

@@ -75,7 +75,7 @@ class Chunks:
     contiguous. Copies are complete when a call returns, except within :func:`~.host_copies.overlapped`.
 
     Args:
-        device: on which the chunks are needed.
+        device: the device on which the chunks are needed.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -63,7 +63,7 @@ class Staging:
         """Start to copy ``snapshot``, which the training stream has packed, to ``buffer`` in host memory.
 
         Args:
-            snapshot: on the device.
+            snapshot: the packed snapshot on the device.
             buffer: 1-D, uint8, pinned.
             summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """

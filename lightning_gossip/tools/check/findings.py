@@ -20,11 +20,11 @@ class NodeInfo:
     """What a node says about itself.
 
     Attributes:
-        name: of the host.
+        name: the name of the host.
         interface, address: where its links would listen.
-        port, token: of its server for probes.
+        port, token: the port and the access token of its server for probes.
         towards_main: the interface that leads to the main address.
-        versions: of the packages that have to be equal, by name.
+        versions: the versions of the packages that have to be equal, by name.
         free_gib: available memory.
         system: its operating system; empty if an older version runs there.
     """
@@ -46,7 +46,7 @@ class Route:
 
     Attributes:
         error: why there is no connection; empty if there is one.
-        round_trip: in seconds.
+        round_trip: the round-trip time in seconds.
         ahead: seconds by which the other clock is ahead.
         mbit: rate; 0 if the transfer stalled.
         path: ``"direct"`` or ``"relay"`` with ``lightning-gossip run``; else empty.
@@ -66,8 +66,8 @@ class Findings:
     Attributes:
         nodes: number of nodes that were expected.
         main, port: where the store listens.
-        infos: by node rank.
-        routes: by the node ranks of source and target.
+        infos: what each node says about itself, by node rank.
+        routes: the routes by the node ranks of source and target.
     """
 
     nodes: int

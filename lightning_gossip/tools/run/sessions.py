@@ -47,7 +47,7 @@ class Session:
     Args:
         owner: the sessions of this process.
         connect: returns the local connection.
-        node: at the other end; None while that is unknown.
+        node: the node at the other end; None while that is unknown.
         dial: returns a line on which it has sent the opening; None at the end that accepts lines.
 
     Attributes:

@@ -37,7 +37,7 @@ class StartBarrier:
         """Let the waiting ranks pass if they can.
 
         Args:
-            statuses: by rank, without the ranks whose node may still join.
+            statuses: the statuses by rank, without the ranks whose node may still join.
             sizes: the number of ranks on each node.
             hosts: the names of the connected nodes, by number.
             now: the time in seconds.

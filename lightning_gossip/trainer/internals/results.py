@@ -24,7 +24,7 @@ class Entry(TypedDict):
 
     Attributes:
         options: the arguments with which it was logged.
-        dtype, value, weight: of the accumulated number; unused for a torchmetric.
+        dtype, value, weight: the dtype, value and weight of the accumulated number; unused for a torchmetric.
     """
 
     options: dict[str, Any]

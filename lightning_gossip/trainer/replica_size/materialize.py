@@ -64,7 +64,7 @@ def initialize(module: nn.Module, empty: set[str], device: torch.device) -> None
     """Initialize the tensors on the meta device, and those of ``empty`` that are still marked; a collective.
 
     Args:
-        module: after ``configure_model``.
+        module: the module after ``configure_model``.
         empty: the result of :func:`marked` before it.
     """
     tensors = dict(_tensors(module))

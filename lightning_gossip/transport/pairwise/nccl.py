@@ -29,7 +29,7 @@ class NcclTransport(Transport):
     This class was written from NCCL's documentation and torch's source. Between ranks, it has run only on the mock GPU.
 
     Args:
-        links: of this process, for the headers; closed with this object.
+        links: the links of this process, for the headers; closed with this object.
         idle_steps: see :class:`.LinkTransport`.
     """
 

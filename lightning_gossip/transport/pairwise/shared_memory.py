@@ -74,7 +74,7 @@ class Address:
     """The address of a shared buffer for other processes: four integers of 64 bits.
 
     Attributes:
-        pid, descriptor: of the owner; process 0 means no buffer.
+        pid, descriptor: the process id and file descriptor of the owner; process 0 means no buffer.
         token: is also in the memory, because a process number can mean another process in another container.
         slot_bytes: size of a slot.
     """
@@ -134,9 +134,9 @@ class LocalBuffer:
     """The shared buffer of this process, with a list of its current readers; used by one thread.
 
     Args:
-        nbytes: of the largest snapshot; pages that are never written take no memory.
+        nbytes: the size in bytes of the largest snapshot; pages that are never written take no memory.
         readers: number of ranks.
-        gpu: from which snapshots are copied, if the replica is on one.
+        gpu: the GPU from which snapshots are copied, if the replica is on one.
 
     Raises:
         OSError: if the operating system refuses such memory to this process; see :meth:`where_possible`.
