@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import tempfile
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
-
-T = TypeVar("T")
 
 
 def check_number(
@@ -113,12 +110,3 @@ def check_alias(name: str, value: Any, alias: str, alias_value: Any) -> Any:
     if None not in (value, alias_value) and value != alias_value:
         raise ValueError(f"`{alias}` is another name for `{name}`, got {alias_value!r} and {value!r}. Pass only one")
     return alias_value if value is None else value
-
-
-def call_with(function: Callable[..., T], arguments: Mapping[str, Any], **others: Any) -> T:
-    """Call ``function`` with ``others``, and with those of ``arguments`` that its signature names.
-
-    The public constructors list all of their arguments, for IDEs and LightningCLI, and pass them on as ``locals()``.
-    """
-    names = inspect.signature(function).parameters
-    return function(**{name: arguments[name] for name in names if name in arguments} | others)
