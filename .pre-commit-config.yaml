@@ -1,0 +1,15 @@
+# The checks of `make lint` on the staged files. Enable them with `pre-commit install`.
+# They use the ruff that `make lint` installs, so the two agree. This configuration has not run yet.
+repos:
+  - repo: local
+    hooks:
+      - id: ruff-check
+        name: ruff check
+        entry: .venv/bin/ruff check --fix --force-exclude
+        language: system
+        types_or: [python, pyi, jupyter]
+      - id: ruff-format
+        name: ruff format
+        entry: .venv/bin/ruff format --force-exclude
+        language: system
+        types_or: [python, pyi, jupyter]
