@@ -33,12 +33,12 @@ EMERGENCY, OUTER = "emergency", "outer"
 """Keys in this package's entry: the mark of an emergency checkpoint, and the state of the outer optimizer."""
 
 _ANCESTORS = "ancestors"
-_NAME = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
+_FILE_NAME_PATTERN = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
 
 
 def is_emergency(path: str | os.PathLike[str]) -> bool:
     """Whether ``path`` has the name of an emergency checkpoint."""
-    return _NAME.fullmatch(os.path.basename(path)) is not None
+    return _FILE_NAME_PATTERN.fullmatch(os.path.basename(path)) is not None
 
 
 def global_step_in(path: str) -> int | None:
@@ -83,7 +83,7 @@ class EmergencyCheckpoints:
         if not self._ancestors or step <= self._resumed_at or (directory := self.directory()) is None:
             return
         ancestors, self._ancestors = self._ancestors, []
-        runs = {match["run"] for match in map(_NAME.fullmatch, ancestors) if match}
+        runs = {match["run"] for match in map(_FILE_NAME_PATTERN.fullmatch, ancestors) if match}
         for file, name in _emergencies_in(directory).items():
             # each node has saved its own file when that run stopped
             is_counterpart = name["last"] and name["run"] in runs and (self.step_in(file) or step) < step
@@ -134,7 +134,7 @@ def last_of(
     one, and has more steps. Time alone would prefer a rank that left early and saved slowly, and steps alone an
     abandoned run in the same directory.
     """
-    marked = [path for path in paths if (name := _NAME.fullmatch(os.path.basename(path))) and name["last"]]
+    marked = [path for path in paths if (name := _FILE_NAME_PATTERN.fullmatch(os.path.basename(path))) and name["last"]]
     if regular is not None and marked:
         written, step = os.path.getmtime(regular), step_in(regular) or 0
         later = [path for path in marked if os.path.getmtime(path) >= written]
@@ -143,7 +143,7 @@ def last_of(
 
 
 def _emergencies_in(directory: str) -> dict[str, re.Match[str]]:
-    matches = filter(None, map(_NAME.fullmatch, names_in(directory)))
+    matches = filter(None, map(_FILE_NAME_PATTERN.fullmatch, names_in(directory)))
     return {os.path.join(directory, match[0]): match for match in matches}
 
 

@@ -83,9 +83,9 @@ class ReplicaGroup:
 
     def decide(self, decision: bool) -> bool:
         """Return the first rank's ``decision``; a collective of these ranks."""
-        return bool(self.tell([decision])[0])
+        return bool(self.broadcast_bytes([decision])[0])
 
-    def tell(self, values: list[int]) -> list[int]:
+    def broadcast_bytes(self, values: list[int]) -> list[int]:
         """Return the first rank's ``values``, which are bytes; a collective of these ranks."""
         told = torch.tensor(values, dtype=torch.uint8, device="cpu")
         dist.broadcast(told, group=self.host_group, group_src=0)

@@ -58,15 +58,15 @@ def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any])
         return None
     closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
     if not callable(closure):
-        _tell(optimizer)
+        _call_hooks(optimizer)
         return None
-    closing = followed_by(closure, lambda: _tell(optimizer))
+    closing = followed_by(closure, lambda: _call_hooks(optimizer))
     if "closure" in kwargs:
         return args, {**kwargs, "closure": closing}
     return (args[0], closing, *args[2:]), kwargs
 
 
-def _tell(optimizer: Optimizer) -> None:
+def _call_hooks(optimizer: Optimizer) -> None:
     for hook in _called or ():
         if (method := hook.method()) is not None:
             method(optimizer)

@@ -14,7 +14,7 @@ from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore
 
-from lightning_gossip.coordination.barrier import tell_clock
+from lightning_gossip.coordination.barrier import publish_step
 from lightning_gossip.coordination.changes import JOINED, JOINING, LOST
 from lightning_gossip.coordination.elastic.claims import claim_rank
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
@@ -46,8 +46,8 @@ def lose_and_rejoin(store: HashStore, rank: int, size: int, by: int) -> None:
 
 def test_claiming_a_dead_rank_logs_the_step_of_its_loss() -> None:
     store = HashStore()
-    tell_clock(store, "0.0", 1203)
-    tell_clock(store, "1.0", 1204)
+    publish_step(store, "0.0", 1203)
+    publish_step(store, "1.0", 1204)
     store.set("process/1.0", "host|1|0")
     assert claim_rank(store, 1, 2, FaultTolerance(1, LOST_AFTER, "host|2|0", lambda _: True)) == 1
     log = MemberLog(2, 0, lambda change: None)

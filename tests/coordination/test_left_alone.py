@@ -78,7 +78,7 @@ def test_the_end_of_training_is_reported_instead_of_missing_ranks() -> None:
     members = [coordinator_of(store, rank) for rank in range(2)]
     members[0].declare_lost(2, "it never started")
     joiner = coordinator_of(store, 2, 1)
-    members[1].tell_over("a checkpoint")
+    members[1].publish_training_over("a checkpoint")
     for member in members:
         member.close()
     with pytest.raises(RunOver, match="a checkpoint"):

@@ -168,7 +168,7 @@ class WithReturns:
             try:
                 me.rejoin() if me.again else me.live()
                 if rank == me.coordinator.members[0]:
-                    me.coordinator.tell_over("nothing")
+                    me.coordinator.publish_training_over("nothing")
             except RunOver:
                 me.stay.over = True
             except BaseException as error:

@@ -91,7 +91,7 @@ def test_a_busy_rank_stops_no_other_one_and_is_reconnected_afterwards(monkeypatc
         return replicas.stats.exchanges - before[0], replicas.stats.skipped - before[1]
 
     let_all_come_soon(monkeypatch, broken_links)
-    monkeypatch.setattr(failure_detection, "_WORD", 0)
+    monkeypatch.setattr(failure_detection, "_LOG_ENTRY_SECONDS", 0)
     exchanges, skipped = zip(*run_loops(3, body, Gossip, shared_memory=False, **options), strict=True)
     assert min(exchanges) > 0 == max(skipped)
 

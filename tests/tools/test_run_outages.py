@@ -70,7 +70,7 @@ def test_the_connections_of_ranks_survive_and_each_node_logs_two_lines(run, faul
     proxy.outage = "reset" if fault == "tunnel" else None
     (proxy.forget if fault == "forget" else proxy.reset)()
     if proxy.outage:
-        time.sleep(2 * sessions.BRIEFLY)
+        time.sleep(2 * sessions.CHECKS_AFTER_RESET)
         proxy.outage = None
     list(map(echo, [*connections, connect(run, run.ranks(2), 0, 1), connect(run, run.ranks(2), 1, 0)]))
     for command in commands:

@@ -24,7 +24,7 @@ from lightning_gossip.transport.listener import incoming_peers
 
 log = logging.getLogger(__name__)
 
-_NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+_PEER_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 
 
 class ShardServer:
@@ -89,7 +89,7 @@ class ShardServer:
 
     def _open_link(self, name: bytes) -> None:
         peer = name.decode(errors="replace")
-        if not _NAME.fullmatch(peer) or peer == SHARD:
+        if not _PEER_NAME_PATTERN.fullmatch(peer) or peer == SHARD:
             log.warning("%s: rejected a connection with the invalid name %r", self.name, peer[:100])
             return
         link = Link(self._connect(), self._device, SHARD, peer, self._timeout, self._threads, self._monitor)

@@ -20,7 +20,7 @@ from lightning_gossip.arguments import check_integer, check_number
 from lightning_gossip.compression.select import bits_sent
 from lightning_gossip.rules.sync_interval import PARTS, code_for, seconds_between_rounds
 from lightning_gossip.tools.plan.predict import Workload
-from lightning_gossip.tools.plan.recommend import HARDLY, WIDTH, as_table, short, with_wire_dtype
+from lightning_gossip.tools.plan.recommend import MAX_TRANSFER_STEPS, WIDTH, as_table, short, with_wire_dtype
 
 WORTHWHILE = 1.05
 """Factor by which further nodes must reach the same loss sooner."""
@@ -30,7 +30,7 @@ _ROUND_TRIPS = 7
 """Further ones in other threads, about: for the round before a validation, TCP's start, and the epoch's first batch."""
 MOST_NODES = 4096
 LEAST_ROUNDS = 4
-"""With fewer rounds in the whole run, or with transfers of more than ``HARDLY`` steps, no worth is estimated."""
+"""With fewer rounds in the run, or transfers of more than ``MAX_TRANSFER_STEPS`` steps, no worth is estimated."""
 
 # What a second node adds to the first one's steps, for the same loss. From fine-tuning a GPT of 0.1 M parameters for
 # 600 steps, with two seeds, each side at its best learning rate.
@@ -118,7 +118,7 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     trained = stepping / sum(fastest / step for step in steps)
     period, rounds = between / fastest, trained / between
     speedup = Speedup(len(steps), 1e3 * slowest, between, trained + pauses, alone / (trained + pauses), None)
-    if transfer / fastest > HARDLY or rounds < LEAST_ROUNDS:
+    if transfer / fastest > MAX_TRANSFER_STEPS or rounds < LEAST_ROUNDS:
         return speedup
     equal = np.interp(math.log(period), np.log(_PERIODS), _BY_PERIOD) * (1 - _BY_OVERLAP * transfer / between)
     if has_signs:

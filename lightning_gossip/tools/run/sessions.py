@@ -24,7 +24,7 @@ TICK = 1.0
 """Seconds between two checks. Checks are counted instead of time, so that a pause of this process is no silence."""
 HEARTBEAT, SILENCE = 3, 12
 """Checks between two heartbeats, and without any received byte until a line counts as broken."""
-BRIEFLY = 3
+CHECKS_AFTER_RESET = 3
 """Checks for which a line that was reset is awaited, if the run need not wait for the node."""
 RETRY = 0.25
 """Seconds between two attempts to dial."""
@@ -186,7 +186,7 @@ class Session:
             if self._line_silence > SILENCE:
                 self._drop_line(f"it was silent for {SILENCE * TICK:g} s")
             is_overdue = not self.is_connected and self._silence * TICK > self._owner.timeout
-            if is_overdue or (self._since_reset > BRIEFLY and self.is_dispensable()):
+            if is_overdue or (self._since_reset > CHECKS_AFTER_RESET and self.is_dispensable()):
                 self.end()
 
     # -- the local connection -----------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.interface import Blame, BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link_pool import Links
-from lightning_gossip.transport.pairwise.channels import GLANCE
+from lightning_gossip.transport.pairwise.channels import BUFFER_POLL_SECONDS
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
 
@@ -97,7 +97,7 @@ class _PostedOnStream(Posted):
     def wait(self) -> Transferred:
         coordinator, done = self._blame.coordinator, self._transferred
         try:
-            if not coordinator.poll(self._is_complete, coordinator.deadline(), GLANCE):
+            if not coordinator.poll(self._is_complete, coordinator.deadline(), BUFFER_POLL_SECONDS):
                 self._blame.explain(min({*done.received, *done.sent_to}), self._blame.silence())
         except BaseException:
             self._group.abort()  # else every later wait for the whole GPU would hang

@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 SLOTS = 2
 """Snapshots in a shared buffer: while a slow partner still reads one, the next can be written."""
 
-_NAME = "lightning_gossip"
+_MEMFD_NAME = "lightning_gossip"
 _MFD_CLOEXEC = 1
 _TOKEN, _CLOCK, _HEADERS = 0, 1, 2  # indices of integers; there is a header per slot, then one integer per reader
 _HEADER_WORDS = len(Header(0, 0, 0).words())
@@ -144,7 +144,7 @@ class LocalBuffer:
 
     def __init__(self, nbytes: int, readers: int, gpu: torch.device | None = None) -> None:
         slot_bytes = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
-        descriptor = memfd_create(_NAME)
+        descriptor = memfd_create(_MEMFD_NAME)
         self.close = weakref.finalize(self, os.close, descriptor)
         """Close the descriptor: no other process can map the buffer any more; existing mappings remain."""
         os.ftruncate(descriptor, _total_bytes(slot_bytes, readers))
@@ -217,7 +217,7 @@ class RemoteBuffer:
     def open(cls, address: Address, readers: int, gpu: torch.device | None = None) -> RemoteBuffer | None:
         """Map the buffer at ``address``; None if this process cannot access it, for example from another host."""
         try:
-            if not os.readlink(address.path).startswith(f"/memfd:{_NAME}"):
+            if not os.readlink(address.path).startswith(f"/memfd:{_MEMFD_NAME}"):
                 return None
             with open(address.path, "r+b", buffering=0) as file:
                 if os.fstat(file.fileno()).st_size != _total_bytes(address.slot_bytes, readers):
