@@ -37,7 +37,7 @@ def test_the_footprints_are_the_measured_ones():
         name, arguments = SETUPS[row["setup"]]
         if name != "alone":
             scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
-            predicted = footprint.footprint(scheme.as_json(), DTYPES[row["dtype"]].itemsize)
+            predicted = footprint.footprint(scheme.family, scheme.as_json(), DTYPES[row["dtype"]].itemsize)
             assert float(row["device"]) == pytest.approx(4 + predicted.device, abs=0.05), row
             for phase in ("training", "checkpoint") if "restarts" not in arguments else ():
                 assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.2, abs=0.5), row

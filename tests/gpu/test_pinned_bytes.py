@@ -65,7 +65,7 @@ def test_only_trained_parameters_take_page_locked_memory(tmp_path, name, options
     found, trained = peaks(tmp_path, strategy := strategy_of(name, **options))
     # a process also locks the partner's two slots, which are no further memory
     mappings = 2 if name == "elastic" and not options else 1
-    expected = footprint(strategy.scheme.as_json(), 8).locked * trained
+    expected = footprint(strategy.scheme.family, strategy.scheme.as_json(), 8).locked * trained
     assert all(expected <= locked <= mappings * expected + 4 * BUFFER + 2**10 for locked in found), (found, expected)
 
 

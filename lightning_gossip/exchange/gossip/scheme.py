@@ -54,6 +54,7 @@ class PairwiseGossip(Scheme):
         ValueError: if an argument is invalid.
     """
 
+    family = "gossip"
     # also of schemes in the pickles of earlier versions
     mixing: MixingRule | None = None
     overlap = True

@@ -42,6 +42,7 @@ class PeriodicAveraging(Scheme):
         ValueError: if an argument is invalid.
     """
 
+    family = "rounds"
     prefers_gloo = True
     # also of schemes in the pickles of earlier versions
     chooses_code, overlap = False, True

@@ -157,7 +157,7 @@ def _advice(workload: Workload, training: Training, found: Sequence[Speedup]) ->
     best = best_of(found)
     if best.nodes > 1:
         code = with_wire_dtype('LocalSGDStrategy(period="auto")', workload)
-        memory = workload.memory(fragments=1, period="auto")
+        memory = workload.memory("rounds", fragments=1, period="auto")
         text = (
             f"recommended: {best.nodes} nodes with {code}. Each needs {short(memory.training / 1e6)} MB more host"
             f" memory, and up to {short(memory.checkpoint / 1e6)} MB for a checkpoint."
