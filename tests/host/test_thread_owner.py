@@ -70,16 +70,17 @@ class Failing(Linear):
 @pytest.mark.parametrize("scheme", ["pull, links", "asynchronous", "diloco, auto", "downpour, two shards"])
 def test_a_fit_leaves_no_thread_in_its_ranks(tmp_path, monkeypatch, scheme, module):
     """The fixture cannot see the threads of forked ranks."""
-    strategy, call_in_rank = strategy_of(scheme), launchers.call_in_rank
+    strategy, launcher = strategy_of(scheme), launchers.ReplicaMultiProcessingLauncher
+    run_rank = launcher._wrapping_function
 
     def checking(*args, **kwargs):
         try:
-            return call_in_rank(*args, **kwargs)
+            return run_rank(*args, **kwargs)
         finally:
             threads = [each for each in package_threads() if each.name != "metrics"]  # the logger outlives the run
             (tmp_path / f"threads_{strategy.global_rank}").write_text(" ".join(still_running(threads)))
 
-    monkeypatch.setattr(launchers, "call_in_rank", checking)  # a forked rank that fails gets no `teardown`
+    monkeypatch.setattr(launcher, "_wrapping_function", checking)  # a forked rank that fails gets no `teardown`
     options = {"logger": RankTensorBoardLogger(tmp_path), "callbacks": [GossipMonitor()], "max_epochs": 2}
     with pytest.raises(Exception, match="on purpose") if module is Failing else nullcontext():
         fit(tmp_path, module(), strategy, val=DataLoader(regression(), 4), **options)
