@@ -67,7 +67,7 @@ HABITS = {
 }
 
 
-@pytest.mark.cases("all-elastic")
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*The dirpath has changed")
 @pytest.mark.parametrize(
     ("habit", "scheme"), [*((habit, "elastic") for habit in HABITS), ("all", "downpour"), ("all", "diloco")]
