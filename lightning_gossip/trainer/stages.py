@@ -74,14 +74,17 @@ class FitStages:
         # a script's own replacement may not be called on all ranks
         self._saving = nullcontext if "save_checkpoint" in vars(trainer) else saving
 
-    def install(self, validated: Callable[[], None]) -> None:
-        """Wrap Lightning's methods until the ``fit`` ends; ``validated`` is called after each complete validation."""
+    def install(self, validated: Callable[[], None], swap_back: Callable[[], None]) -> None:
+        """Wrap Lightning's methods until the ``fit`` ends.
+
+        ``validated`` is called after each complete validation, and ``swap_back`` after an interrupted one.
+        """
         self._context.save = self._save_together
         trainer, closing = self._context.trainer, self._run.closing
-        validate = partial(self.validate, validated)
+        validate = partial(self.validate, validated, swap_back)
         methods.wrap_fit(trainer, closing, validate=validate, save=self.save, end=self.end_training)
 
-    def validate(self, validated: Callable[[], None], run: Callable[[], Any]) -> Any:
+    def validate(self, validated: Callable[[], None], swap_back: Callable[[], None], run: Callable[[], Any]) -> Any:
         """Run a validation. The hooks within ``run`` swap the consensus model in and out."""
         run = followed_by(run, validated)
         self._decisions.settle_logged_values()
@@ -92,7 +95,7 @@ class FitStages:
                 return self._passes.run(run)
             except BaseException:
                 if self._run.context is not None:
-                    self._run.context.before_exception_hooks()
+                    self._run.context.before_exception_hooks(swap_back)
                 raise
 
     def save(self, *args: Any, **kwargs: Any) -> Any:

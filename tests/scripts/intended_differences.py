@@ -178,5 +178,10 @@ INTENDED = [
         since="0.7.0",
     ),
     # 0.9.0
+    Change(
+        "even if a tensor's average is close to the consensus model",
+        lambda s: s["interruption"] == "in validation" and s["ema"] and not s.is_loop,
+        rf"(?!\+emergency checkpoint.*False)({RESUME})",
+    ),
     Change("the same rule with different rounding", lambda s: s["orthogonalize"], ".weights"),
 ]

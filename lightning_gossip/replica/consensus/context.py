@@ -108,11 +108,16 @@ class ConsensusContext:
         self.mean.forget()
         self.consensus.forget()
 
-    def before_exception_hooks(self) -> None:
-        """End the context as far as possible after a failed validation, before callbacks restore their weights."""
+    def before_exception_hooks(self, swap_back: Callable[[], None] = lambda: None) -> None:
+        """End the context as far as possible after a failed validation, before callbacks restore their weights.
+
+        Args:
+            swap_back: undoes the known swaps, which a comparison misses if a tensor is near the consensus model's.
+        """
         # An error of a failed device must not hide the cause. `after_end_hooks` tries again, and reports it.
         with suppress(RuntimeError):
             self.mean.leave()
+            swap_back()
             self.consensus.leave(final=False)
 
     @contextmanager

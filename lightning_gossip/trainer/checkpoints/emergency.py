@@ -79,6 +79,11 @@ class EmergencySaver:
         if self._swapped is not None:
             self._swapped.end_validation()
 
+    def swap_back(self) -> None:
+        """Take the averages of ``WeightAveraging`` out of the module, after an interrupted validation."""
+        if self._swapped is not None:
+            self._swapped.swap_back()
+
     def end_resumed(self) -> None:
         """Complete a ``fit`` that was interrupted after its last batch, for which Lightning has called no hook."""
         if self._make_up is not None:
@@ -132,8 +137,7 @@ class EmergencySaver:
         self._report(error)
         run, is_healthy = self._strategy.running, False
         with logging_errors("The replica could not be restored"):
-            if self._swapped is not None:
-                self._swapped.swap_back()
+            self.swap_back()
             if run.context is not None:
                 run.context.before_exception_hooks()
             is_healthy = not run.damaged_tensors()

@@ -51,6 +51,24 @@ def test_buffers_with_missing_values_train_and_are_saved(tmp_path):
         assert rank["state"]["running_mean"].isnan().tolist() == [False, True]
 
 
+class WithRoundingNoise(Normalized):
+    """Has a parameter in which the replicas differ only by rounding, as in a bias before BatchNorm."""
+
+    def __init__(self):
+        super().__init__()
+        self.still = torch.nn.Parameter(torch.tensor([1e6, 0.0]))
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch, batch_idx) + 1e-4 * (1 + self.global_rank) * self.still[1]
+
+
+@pytest.mark.long
+def test_an_average_that_partly_equals_the_consensus_model_is_swapped_back(tmp_path):
+    callbacks = EMAWeightAveraging(decay=0.5), at(STEPS, preempt, "on_validation_epoch_start")
+    run_nodes(tmp_path, "ab", fitting(*callbacks, module=WithRoundingNoise))
+    assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
+
+
 def die(trainer):
     trainer.strategy.running.membership.report_lost(trainer.global_rank, "killed")  # as a launcher would
     os.kill(os.getpid(), signal.SIGKILL)
