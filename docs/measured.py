@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
 from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
@@ -293,24 +294,26 @@ def drop_in(task: str, method: str, nodes: int) -> float:
     return 1 + fmean(gaps[0])
 
 
-def _timed_runs(**where: Any) -> list[rows.Row]:
-    return rows.find(scratch_ratios.final_points(scratch_ratios.at_tuned_lr(_file("from_scratch_two_nodes"))), where)
+def timed(method: str, link: str = "", column: str = "seconds") -> float:
+    """Return the seconds or batches until AlexNet reaches its target, as the median over seeds."""
+    return median(curves.to_target(run, column) for run in curves.curves(_file("time_to_accuracy"), method, link))
 
 
-def timed(method: str, link: str, column: str, budget: int = 30) -> float:
-    """Return a final result of AlexNet by the wall clock, as the median over seeds."""
-    return median(float(run[column]) for run in _timed_runs(method=method, link=link, budget=budget))
+def timed_speedup(method: str, link: str, against_rule: bool = False) -> float:
+    """Return how many times longer one node, without or with ``orthogonalize``, needs; the median over seeds."""
+    baseline = "alone-orthogonalized" if against_rule else "alone"
+    return median(curves.speedups(_file("time_to_accuracy"), method, link, baseline))
 
 
-def timed_speedup(method: str, link: str) -> float:
-    """Return how many times longer one node trains AlexNet for the same loss, as the median over seeds."""
-    return median(scratch_ratios.timed_speedups(_timed_runs(method=method, link=link), _timed_runs(method="alone")))
+def step_cost(line: str, task: str) -> float:
+    """Return the step time of a recommended line over DDP's."""
+    return _ratio("step_cost", line, "ddp", task=task)
 
 
-def rule_share(task: str) -> float:
-    """Return the percentage of the CPU time that ``orthogonalize=True`` takes on four nodes."""
-    runs = _rows("from_scratch", {"task": task, "nodes": 4, "method": "local-sgd", "signs": 0, "gain": 4})
-    return median(100 * float(run["rule_cpu_seconds"]) / float(run["cpu_seconds"]) for run in runs)
+def real_loss(line: str) -> float:
+    """Return the small GPT's final loss on four real ranks over DDP's, as the mean over seeds."""
+    runs = _rows("recommended_loss", {"line": line, "task": "gpt-small", "nodes": 4, "mbit": 0, "work": 1})
+    return 1 + fmean(scratch_ratios.gaps_to_ddp(runs, _file("from_scratch")))
 
 
 def sooner(setup: str, which: Any = median) -> float:
@@ -340,7 +343,7 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, rule_share, sooner, min, max,
+        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
         scaling, path_seconds, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip

@@ -66,31 +66,3 @@ def gaps_to_ddp(runs: list[Row], rows: list[Row]) -> list[float]:
     same = ({name: run[name] for name in ("task", "nodes", "work", "seed")} for run in runs)
     ddp = (find(rows, given | {"method": "ddp", "lr": 1.0, "gain": 0.0}) for given in same)
     return [mean_loss([run]) / mean_loss(other) - 1 for run, other in zip(runs, ddp, strict=True) if other]
-
-
-def final_points(rows: list[Row]) -> list[Row]:
-    """Return the last row of each run of :mod:`.two_nodes`."""
-    return [points[-1] for points in grouped(rows, "method", "link", "budget", "lr", "seed")]
-
-
-def at_tuned_lr(rows: list[Row]) -> list[Row]:
-    """Return the rows with their method's tuned learning rate, the only one that was used for further runs."""
-    finals = final_points(rows)
-
-    def chosen(method: str) -> str:
-        rates = [row["lr"] for row in find(finals, {"method": method})]
-        return max(rates, key=rates.count)
-
-    return [row for row in rows if row["lr"] == chosen(row["method"])]
-
-
-def timed_speedups(runs: list[Row], single_node: list[Row]) -> list[float]:
-    """Return how many times longer a single node with the same seed takes for the final loss of each run.
-
-    A run is left out if its loss is beyond those of the single node's runs.
-    """
-    speedups = []
-    for run in runs:
-        curve = [(float(row["loss"]), float(row["seconds"])) for row in find(single_node, {"seed": run["seed"]})]
-        speedups.append(_cost_at(float(run["loss"]), curve) / float(run["seconds"]))
-    return [speedup for speedup in speedups if math.isfinite(speedup)]

@@ -1,77 +1,131 @@
-"""One cell of "Coming from DDP" for each strategy with a Trainer on real ranks, beside the simulation's loss.
+"""The final loss of the recommended lines with a Trainer, a logger and callbacks on real ranks, beside DDP's.
 
-python -m benchmarks.from_scratch.real_ranks --results-dir logs/results  # three minutes
-python -m benchmarks.from_scratch.real_ranks --table  # print the stored results
+    python -m benchmarks.from_scratch.real_ranks --results-dir logs/results  # a minute per run
+    python -m benchmarks.from_scratch.real_ranks --table  # print the stored results
+
+DDP's loss is that of the simulation with the same seed.
 """
 
 from __future__ import annotations
 
 import tempfile
-from dataclasses import asdict
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from functools import partial
+from itertools import product
 from pathlib import Path
+from typing import Any
 
 import lightning.pytorch as pl
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
-from benchmarks.from_scratch import report
 from benchmarks.from_scratch.plan import DROP_IN, recommended
+from benchmarks.from_scratch.ratios import gaps_to_ddp, grouped
 from benchmarks.from_scratch.simulation import Case
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.wall_clock import TaskModule
-from benchmarks.shared.options import at_least, csv_file, make_parser, one_of
+from benchmarks.second_machine.nodes import Link, on_nodes, timed_fit
+from benchmarks.shared import machine
+from benchmarks.shared.namespaces import exiting
+from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.recommended import LINES
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import append, find, read
-from benchmarks.shared.tables import show, spread
+from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 
+SIMULATED = ("gossip", "downpour")
+"""The lines of the simulation's plan, which depend on the task."""
 
-def final_loss(case: Case, data_dir: Path | None) -> float:
-    """Train a recommended case on forked ranks, and return the held-out loss."""
-    task = TASKS[case.task]
+VARIANTS = LINES | {"gossip-int4": partial(LINES["gossip-between"], wire_dtype="int4")}
+SETTING = ("line", "task", "nodes", "mbit", "work")
+PADDED_STEP = 0.05
+"""Seconds of a step on a limited link, so that the bytes per step do not depend on the processor."""
+
+
+@dataclass(frozen=True)
+class RealRun:
+    """The settings of a run, which identify its row. ``--help`` describes them."""
+
+    line: str
+    task: str
+    nodes: int
+    mbit: float
+    work: float
+    seed: int
+
+    def strategy_and_lr(self, **options: Any) -> tuple[pl.strategies.Strategy, float]:
+        """Return the strategy, and the learning rate as a multiple of the task's."""
+        if self.line in VARIANTS:
+            return VARIANTS[self.line](**options), 1.0
+        _, gossip, downpour = recommended(Case(task=self.task, nodes=self.nodes))
+        options["orthogonalize"] = gossip.gain > 0
+        if self.line == "gossip":
+            return ElasticGossipStrategy(**options), gossip.lr
+        return DownpourStrategy(downpour.period, downpour.period, reduction="mean", **options), downpour.lr
+
+
+def fit(run: RealRun, data_dir: Path | None, options: dict[str, Any], seconds: float = 0.0) -> dict[str, float]:
+    """Train for one epoch without validation, with ``options`` of the Trainer."""
+    task = TASKS[run.task]
     train, held_out = task.data(data_dir)
-    pl.seed_everything(case.seed, verbose=False)
-    module = TaskModule(task, lr=case.lr)
-    needed, count = task.batches * task.batch_size, len(train.labels)
+    strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork")
+    pl.seed_everything(run.seed, verbose=False)
+    module = TaskModule(task, seconds, lr)
+    needed, count = round(task.batches * run.work) * task.batch_size, len(train.labels)
     samples = torch.cat([torch.randperm(count) for _ in range(needed // count + 1)])[:needed]
-    options = {"orthogonalize": case.gain > 0, "start_method": "fork"}
+    options = options | {"strategy": strategy, "logger": RankTensorBoardLogger(options["default_root_dir"])}
+    trainer = pl.Trainer(max_epochs=1, gradient_clip_val=task.clip, callbacks=[GossipMonitor()], **options)
+    seconds = timed_fit(trainer, module, DataLoader(TensorDataset(*train.part(samples)), task.batch_size))
+    return {"seconds": seconds, "loss": task.held_out_loss(module.network, held_out)}
+
+
+def final_loss(run: RealRun, data_dir: Path | None) -> float:
+    """Train on forked ranks, which are nodes with limited links if ``run.mbit`` is set."""
+    if run.mbit:
+        with exiting():
+            return on_nodes(partial(fit, run, data_dir), [PADDED_STEP] * run.nodes, Link(run.mbit))["loss"]
     with tempfile.TemporaryDirectory() as folder:
-        trainer = pl.Trainer(
-            strategy=DownpourStrategy(case.period, case.period, reduction="mean", **options)
-            if case.method == "downpour"
-            else ElasticGossipStrategy(**options),
-            accelerator="cpu",
-            devices=case.nodes,
-            max_epochs=1,
-            gradient_clip_val=task.clip,
-            default_root_dir=folder,
-            logger=RankTensorBoardLogger(folder),
-            callbacks=[GossipMonitor()],
-            enable_progress_bar=False,
-        )
-        trainer.fit(module, DataLoader(TensorDataset(*train.part(samples)), task.batch_size))
-    return task.held_out_loss(module.network, held_out)
+        options = {"accelerator": "cpu", "devices": run.nodes, "default_root_dir": folder, "enable_progress_bar": False}
+        return fit(run, data_dir, options)["loss"]
+
+
+def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
+    """Yield each setting with its seeds, its loss and the difference to DDP's."""
+    simulated = read(RESULTS / "from_scratch.csv")
+    for runs in grouped(rows, *SETTING):
+        losses = median_and_range([float(run["loss"]) for run in runs], ".4g")
+        gaps = median_and_range(gaps_to_ddp(runs, simulated), "+.1%")
+        yield *(runs[0][name] for name in SETTING), str(len(runs)), losses, gaps
 
 
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--task", type=one_of(DROP_IN), default="gpt-small", help="the row of the table")
+    add(
+        "--lines",
+        type=listed(one_of([*SIMULATED, *VARIANTS])),
+        default=list(SIMULATED),
+        help=f"or {', '.join(VARIANTS)}",
+    )
+    add("--task", type=one_of(DROP_IN), default="gpt-small", help="the model and its optimizer")
     add("--nodes", type=at_least(2), default=4, help="the number of ranks")
+    add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
+    add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
+    add("--seeds", type=listed(int), default=[0], help="of the initial weights and the order of the samples")
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "from_scratch_real_ranks.csv", help="existing rows are kept")
+    add("--out", type=csv_file, default=RESULTS / "recommended_loss.csv", help="existing rows are kept")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    cells = []
-    for case in recommended(Case(task=args.task, nodes=args.nodes))[1:]:
-        if not args.table and not find(read(args.out), asdict(case)):
-            append(args.out, [asdict(case) | {"loss": final_loss(case, args.data_dir)}], digits=5)
-        runs = (report.all_seeds(case, read(file)) for file in (args.out, RESULTS / "from_scratch.csv"))
-        cells.append((case.method, *(spread([float(run["loss"]) for run in each], ".4g") for each in runs)))
-    show(f"{args.task} on {args.nodes} ranks", ("strategy", "real ranks", "simulation"), cells)
+    for seed, line in () if args.table else product(args.seeds, args.lines):
+        run = RealRun(line, args.task, args.nodes, args.mbit, args.work, seed)
+        if not find(read(args.out), asdict(run)):
+            append(args.out, [asdict(run) | {"loss": final_loss(run, args.data_dir)} | machine.columns()], digits=5)
+    show("Final loss on real ranks", (*SETTING, "seeds", "loss", "vs DDP"), lines(read(args.out)))
     if not args.table:
         report_if_all_skipped(args.out)
 

@@ -1,55 +1,66 @@
-"""One run of :mod:`.two_nodes`: a ``fit`` of AlexNet for a given time, on nodes that are network namespaces."""
+"""One run of :mod:`.two_nodes`: a ``fit`` of AlexNet that this process suspends whenever it evaluates the model.
+
+The learning rate is constant, and the first node keeps a moving average of its weights. Like a decay, that removes the
+noise of the last steps. Unlike a decay, it needs no length of the run, which would predetermine the result.
+"""
 
 from __future__ import annotations
 
 import logging
-import math
 import multiprocessing
 import os
+import signal
 import tempfile
+import threading
 import time
 import warnings
-from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 import lightning.pytorch as pl
+import psutil
 import torch
+from common.tensor_data import Labelled
 from lightning.pytorch.strategies import DDPStrategy
-from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.from_scratch.simulation import LR_WARMUP
-from benchmarks.from_scratch.tasks import TASKS
+from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.ddp_hooks import power_sgd
 from benchmarks.shared.namespaces import ENVIRONMENT, Network
-from benchmarks.shared.ranks import environment, watch
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy, NotFinite, RunStopped
+from benchmarks.shared.processes import exit_on
+from benchmarks.shared.ranks import end_with_parent, environment, free_port
+from benchmarks.shared.recommended import LINES
+from benchmarks.shared.trainer import make_trainer
+from lightning_gossip import ElasticGossipStrategy, GossipStrategy, NotFinite
 
 TASK = TASKS["alexnet"]
-HELD_OUT, POINTS = 5000, 4
+WARMUP_STEPS = 100
+AVERAGE_EVERY, AVERAGE_POWER = 4, 8
+"""The average takes the weights of every fourth step, with a weight that grows as this power of the step."""
+
 TIMEOUT = timedelta(minutes=2)
 LINKS = {"loopback": "Loopback", "1000": "1 Gbit/s", "100": "100 Mbit/s"}
 
-# Two real nodes share no memory.
-_GOSSIP = {"period": 8, "delay": 3, "wire_dtype": "int4", "orthogonalize": True, "shared_memory": False}
-_DOWNPOUR = {"n_push": 16, "n_pull": 16, "reduction": "mean", "orthogonalize": True, "load_balancing": True}
+_GOSSIP = LINES["gossip-between"].keywords | {"shared_memory": False}  # two real nodes share none
 METHODS: dict[str, tuple[str, Callable[[], Any]]] = {
     "alone": ("one node", lambda: "auto"),
     "alone-orthogonalized": (
         "one node, orthogonalize=True",
         partial(ElasticGossipStrategy, period=8, orthogonalize=True),
     ),
+    "elastic": ("gossip", partial(ElasticGossipStrategy, **_GOSSIP)),
+    "downpour": ("Downpour", LINES["downpour-between"]),
     "ddp": ("DDP", partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)),
     "power-sgd": ("DDP with PowerSGD, rank 4", partial(power_sgd, 4, start=2, timeout=TIMEOUT)),
-    "elastic": ("elastic gossip", partial(ElasticGossipStrategy, **_GOSSIP)),
     "pull": ("gossiping SGD", partial(GossipStrategy, variant="pull", **_GOSSIP)),
-    "downpour": ("Downpour", partial(DownpourStrategy, **_DOWNPOUR)),
 }
 """The label of each method, and a function that returns its strategy."""
 
@@ -63,121 +74,166 @@ class TimedRun:
     Attributes:
         method: a key of ``METHODS``.
         link: a key of ``LINKS``; empty for a single node.
-        budget: seconds of training.
-        lr: the peak learning rate of SGD with a momentum of 0.9.
+        lr: the learning rate of SGD with a momentum of 0.9.
         seed: of the initial weights and the order of the samples.
     """
 
     method: str
     link: str
-    budget: float
     lr: float
     seed: int
 
+    @property
+    def nodes(self) -> int:
+        """The number of nodes."""
+        return 1 if self.method in ALONE else 2
+
 
 class Classifier(pl.LightningModule):
-    """Lets the learning rate follow the clock, and keeps a copy of the weights at regular times."""
+    """Trains a task's model with SGD, and passes it to ``after_step`` after each step."""
 
-    def __init__(self, run: TimedRun) -> None:
+    def __init__(self, task: Task, lr: float, after_step: Callable[[nn.Module], None]) -> None:
         super().__init__()
-        self.network, self.run = TASK.model(), run
-        self.points: list[dict[str, Any]] = []
-        self.created = self.began = time.monotonic()
+        self.task, self.network, self.lr, self.after_step = task, task.model(), lr, after_step
 
-    def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), self.run.lr, momentum=0.9, fused=True)
-
-    def on_train_start(self) -> None:
-        self.began = time.monotonic()
+    def configure_optimizers(self) -> Any:
+        optimizer = torch.optim.SGD(self.parameters(), self.lr, momentum=0.9, fused=True)
+        warmup = LambdaLR(optimizer, lambda step: min(1.0, (step + 1) / WARMUP_STEPS))
+        return [optimizer], [{"scheduler": warmup, "interval": "step"}]
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        progress = torch.tensor(min(1.0, (time.monotonic() - self.began) / self.run.budget))
-        if isinstance(self.trainer.strategy.model, DistributedDataParallel):  # its ranks need equal rates
-            torch.distributed.broadcast(progress, 0)
-        factor = min(progress / LR_WARMUP, 0.5 + 0.5 * torch.cos(math.pi * progress))
-        self.trainer.optimizers[0].param_groups[0]["lr"] = self.run.lr * float(factor)
-        if len(self.points) + 1 <= min(progress * POINTS, POINTS - 1):
-            self.add_point()
-        return TASK.loss(self.network, *batch)
+        return self.task.loss(self.network, *batch)
 
-    def add_point(self) -> None:
-        weights = {name: value.clone() for name, value in self.network.state_dict().items()}
-        self.points.append({"seconds": time.monotonic() - self.created, "steps": self.global_step, "weights": weights})
+    def on_train_batch_end(self, *args: Any) -> None:
+        self.after_step(self.network)
 
 
-def measure(run: TimedRun, data_dir: Path | None) -> list[dict[str, float]]:
-    """Train, and return the points of the curve. The last one is the model that ``fit`` returns.
+class Training:
+    """The ranks of a run, which only compute during :meth:`advance`. Create it with :func:`training`.
+
+    Attributes:
+        seconds: for which they have run, including the start of ``fit``.
+    """
+
+    def __init__(self, run: TimedRun, task: Task, strategy: Callable[[], Any]) -> None:
+        self.run, self.seconds = run, 0.0
+        self._task, self._strategy = task, strategy
+        self._ranks: list[BaseProcess] = []
+        self._average = task.model().eval().requires_grad_(False).share_memory()
+        self._steps = torch.zeros(run.nodes, dtype=torch.int64).share_memory_()
+        self._not_finite = torch.tensor(False).share_memory_()
+
+    @property
+    def batches(self) -> int:
+        """The batches that all nodes together have trained on."""
+        return int(self._steps.sum())
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether a replica has NaN or infinite weights."""
+        return bool(self._not_finite) or not next(self._average.parameters()).isfinite().all()
+
+    def start(self, data: Labelled, network: Network | None, folder: str) -> None:
+        """Fork the ranks."""
+        port, began = free_port(), time.monotonic()
+        for rank in range(self.run.nodes):
+            fit = partial(self._fit, rank, data, network, port, folder)
+            process = multiprocessing.get_context("fork").Process(target=fit, daemon=True)
+            process.start()
+            self._ranks.append(process)
+        self._signal(signal.SIGSTOP)
+        self.seconds += time.monotonic() - began
+
+    def advance(self, batches: float, seconds: float) -> None:
+        """Train until the run has reached either total, or has diverged.
+
+        Raises:
+            RuntimeError: if a rank failed.
+        """
+        self._signal(signal.SIGCONT)
+        began = time.monotonic() - self.seconds
+        while self.batches < batches and time.monotonic() - began < seconds and not self.has_diverged:
+            for rank, process in enumerate(self._ranks):
+                if process.exitcode is not None and not self.has_diverged:
+                    raise RuntimeError(f"rank {rank} of {self.run} ended with exit code {process.exitcode}")
+            time.sleep(0.1 if batches - self.batches > 4 else 0.003)  # each look takes time from a rank
+        self._signal(signal.SIGSTOP)
+        self.seconds = time.monotonic() - began
+
+    def accuracy(self, data: Labelled) -> float:
+        """Return the accuracy of the first node's moving average."""
+        with ThreadPoolExecutor(2) as pool:  # torch's own threads would not survive the next fork
+            logits = torch.cat(list(pool.map(self._average, data[0].split(125))))
+        return (logits.argmax(1) == data.labels).double().mean().item()
+
+    def end(self) -> None:
+        """Kill the ranks and Downpour's server."""
+        self._signal(signal.SIGKILL)
+        for process in self._ranks:
+            process.join(TIMEOUT.total_seconds())
+
+    def _signal(self, number: int) -> None:
+        for rank in (psutil.Process(process.pid) for process in self._ranks if process.is_alive()):
+            for process in (rank, *rank.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    process.send_signal(number)
+
+    def _fit(self, rank: int, data: Labelled, network: Network | None, port: int, folder: str) -> None:
+        if network is not None:
+            network.enter(rank)
+            os.environ |= ENVIRONMENT
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[rank % len(cores)]})  # Downpour's server inherits the core of the first node
+        threading.Thread(target=end_with_parent, daemon=True).start()
+        torch.set_flush_denormal(True)
+        warnings.simplefilter("ignore")
+        logging.disable(logging.INFO)
+        if self.run.nodes > 1:
+            os.environ |= environment(rank, self.run.nodes, 1, network.address(0) if network else "127.0.0.1", port)
+            os.environ["TORCHELASTIC_RUN_ID"] = "two-nodes"
+        pl.seed_everything(self.run.seed, verbose=False)
+        trainer = make_trainer(
+            strategy=self._strategy(),
+            devices=1,
+            num_nodes=self.run.nodes,
+            max_epochs=-1,
+            use_distributed_sampler=True,
+            default_root_dir=folder,
+        )
+        module = Classifier(self._task, self.run.lr, partial(self._after_step, rank))
+        try:
+            trainer.fit(module, DataLoader(TensorDataset(*data), self._task.batch_size, shuffle=True))
+        except NotFinite:  # a result of tuning, as a NaN is under DDP
+            self._not_finite.fill_(True)
+
+    @torch.no_grad()
+    def _after_step(self, rank: int, network: nn.Module) -> None:
+        taken, remainder = divmod(int(self._steps[rank]), AVERAGE_EVERY)
+        if rank == 0 and remainder == 0:
+            for average, parameter in zip(self._average.parameters(), network.parameters(), strict=True):
+                average.lerp_(parameter, (AVERAGE_POWER + 1) / (taken + AVERAGE_POWER + 1))
+        self._steps[rank] += 1
+
+
+@contextmanager
+def training(
+    run: TimedRun, data: Labelled, task: Task = TASK, strategy: Callable[[], Any] | None = None
+) -> Iterator[Training]:
+    """Start a run, in network namespaces if its link is limited, and end it afterwards.
+
+    ``strategy`` is needed for a method that is not in ``METHODS``.
 
     Raises:
-        RuntimeError: if a rank failed.
         NetworkUnavailable: if namespaces cannot be created.
     """
     torch.set_num_threads(1)
-    TASK.data(data_dir)  # once, for all forks
-    fork, nodes = multiprocessing.get_context("fork"), 1 if run.method in ALONE else 2
-    with tempfile.TemporaryDirectory() as name:
-        files = [Path(name, f"{rank}.pt") for rank in range(nodes)]
-        with Network(2) as network:
-            network.set_rate(float(run.link) if run.link.isdigit() else 0)
-            ranks = [
-                fork.Process(target=_rank, args=(run, data_dir, network, k, files), daemon=True) for k in range(nodes)
-            ]
-            for process in ranks:
-                process.start()
-            watch(lambda: [process.exitcode for process in ranks], run.budget + TIMEOUT.total_seconds())
-        with ProcessPoolExecutor(2, fork) as pool:
-            return list(pool.map(partial(_evaluate, files, data_dir), range(POINTS), timeout=600))
-
-
-def _rank(run: TimedRun, data_dir: Path | None, network: Network, rank: int, files: list[Path]) -> None:
-    place = 0 if run.link == "loopback" else rank
-    network.enter(place)
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[rank % len(cores)]})  # Downpour's server inherits the core of the first node
-    torch.set_flush_denormal(True)
-    warnings.simplefilter("ignore")
-    logging.disable(logging.INFO)
-    if len(files) > 1:
-        os.environ |= ENVIRONMENT | environment(rank, len(files), 1, network.address(0), 29500)
-        os.environ["TORCHELASTIC_RUN_ID"] = "two-nodes"
-    pl.seed_everything(run.seed, verbose=False)
-    loader = DataLoader(TensorDataset(*TASK.data(data_dir)[0]), TASK.batch_size, shuffle=True)
-    trainer = pl.Trainer(
-        accelerator="cpu",
-        devices=1,
-        num_nodes=len(files),
-        strategy=METHODS[run.method][1](),
-        max_epochs=-1,
-        max_time=timedelta(seconds=run.budget),
-        default_root_dir=files[rank].parent,
-        logger=False,
-        enable_checkpointing=False,
-        enable_progress_bar=False,
-        enable_model_summary=False,
-    )
-    module = Classifier(run)
-    try:
-        trainer.fit(module, loader)
-    except (NotFinite, RunStopped):  # a result of tuning, as a NaN is under DDP
-        for parameter in module.parameters():
-            parameter.detach().fill_(math.nan)
-    while len(module.points) < POINTS:
-        module.add_point()
-    torch.save(module.points, files[rank])
-
-
-@torch.no_grad()
-def _evaluate(files: list[Path], data_dir: Path | None, index: int) -> dict[str, float]:
-    """Evaluate the mean of the replicas at one point. Its time is that of the later rank."""
-    points = [torch.load(file, weights_only=True)[index] for file in files]
-    model = TASK.model().eval()
-    model.load_state_dict({name: sum(p["weights"][name] for p in points) / len(points) for name in model.state_dict()})
-    images, labels = (tensor[:: len(tensor) // HELD_OUT] for tensor in TASK.data(data_dir)[1])
-    logits = torch.cat([model(batch) for batch in images.split(250)])
-    return {
-        "point": index + 1,
-        "seconds": max(point["seconds"] for point in points),
-        "steps": sum(point["steps"] for point in points),
-        "loss": TASK.criterion(logits, labels).nan_to_num(math.inf, math.inf).item(),
-        "accuracy": (logits.argmax(1) == labels).float().mean().item(),
-    }
+    with ExitStack() as stack:
+        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, exit_on))
+        folder, network = stack.enter_context(tempfile.TemporaryDirectory()), None
+        if run.link.isdigit():
+            network = stack.enter_context(Network(2))
+            network.set_rate(float(run.link))
+        ranks = Training(run, task, strategy or METHODS[run.method][1])
+        stack.callback(ranks.end)
+        ranks.start(data, network, folder)
+        yield ranks

@@ -97,12 +97,6 @@ def test_recommended_lines_are_compared_with_ddp_of_the_same_seed():
     )
 
 
-def test_a_timed_speedup_interpolates_the_single_node_with_the_same_seed():
-    alone = [{"loss": loss, "seconds": s, "seed": seed} for loss, s, seed in ["320", "180", "291"]]
-    runs = [{"loss": loss, "seconds": "2", "seed": "0"} for loss in ("2", "0.5")]
-    assert ratios.timed_speedups(runs, alone) == pytest.approx([2])
-
-
 def test_ddp_is_one_node_with_the_batches_of_all():
     ddp = Simulation(TINY, Case(task="tiny", method="ddp", nodes=2)).run()
     alone = Simulation(replace(TINY, batch_size=16, batches=35), Case(task="tiny", method="ddp", nodes=1)).run()

@@ -1,0 +1,51 @@
+"""The search for each method's learning rate in :mod:`.two_nodes`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+
+import torch
+
+from benchmarks.from_scratch.timed_runs import ALONE, TASK, TimedRun, training
+from benchmarks.shared import machine
+from benchmarks.shared.rows import append, find, read
+
+SEED, FIRST_LR, BATCHES = 100, 0.02, 1600
+TIME_LIMIT = 3600.0
+TUNED_WITH = {"pull": "elastic"}
+"""Between two ranks, these compute the same."""
+
+
+def best_lr(score: Callable[[float], float], lr: float = FIRST_LR) -> float:
+    """Halve or double ``lr`` until neither gives a higher score."""
+    for factor in (0.5, 2):
+        while score(lr) < score(factor * lr):
+            lr *= factor
+    return lr
+
+
+def tuned_lr(method: str, file: Path, data_dir: Path | None) -> float:
+    """Return the learning rate with the best accuracy after ``BATCHES`` batches; add missing trials to ``file``."""
+
+    def accuracy(lr: float) -> float:
+        run = TimedRun(TUNED_WITH.get(method, method), "" if method in ALONE else "loopback", lr, SEED)
+        if not find(read(file), asdict(run)):
+            print(f"Tuning {method}: learning rate {lr:g}", flush=True)
+            append(file, [asdict(run) | trial(run, data_dir) | machine.columns()])
+        return float(find(read(file), asdict(run))[0]["accuracy"])
+
+    return best_lr(accuracy)
+
+
+def trial(run: TimedRun, data_dir: Path | None) -> dict[str, float]:
+    """Train, and evaluate on the test images with odd indices. The timed runs use the others."""
+    train, test = TASK.data(data_dir)
+    with training(run, train) as ranks:
+        ranks.advance(BATCHES, TIME_LIMIT)
+        if ranks.has_diverged:
+            return {"batches": ranks.batches, "accuracy": 0.0}
+        if ranks.batches < BATCHES:
+            raise RuntimeError(f"{run} did not train on {BATCHES} batches within {TIME_LIMIT:.0f} s")
+        return {"batches": ranks.batches, "accuracy": ranks.accuracy(test.part(torch.arange(1, len(test.labels), 2)))}
