@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from importlib.metadata import version
 from pathlib import Path
 
 import torch
+
+from lightning_gossip import __version__
 
 
 def cores() -> int:
@@ -22,7 +23,7 @@ def cpu() -> str:
 
 def columns() -> dict[str, str]:
     """Return the columns that say with which versions and on which processor a row was measured."""
-    return {"version": version("lightning-gossip"), "torch": torch.__version__, "cpu": cpu()}
+    return {"version": __version__, "torch": torch.__version__, "cpu": cpu()}
 
 
 def in_words() -> str:

@@ -169,9 +169,13 @@ class Session:
 
     def _next_header(self) -> Header:
         header = self._link.receive_header(self._timeout)
-        limits: dict[int, int] = dict.fromkeys((Message.PUSH, Message.PUSH_PULL), header.step)
-        limits |= dict.fromkeys((Message.INITIALISE, Message.LOAD), 1)
-        extras = range(limits.get(EXACT.get(header.kind, header.kind), 0) + 1)
+        match EXACT.get(header.kind, header.kind):
+            case Message.PUSH | Message.PUSH_PULL:
+                extras = range(header.step + 1)  # the steps that it contains
+            case Message.INITIALISE | Message.LOAD:
+                extras = range(2)
+            case _:
+                extras = range(1)
         require(header.step >= 0 and header.number >= 0 and header.extra in extras, f"invalid request {header}")
         return header
 
