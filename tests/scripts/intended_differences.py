@@ -181,7 +181,7 @@ INTENDED = [
     Change(
         "even if a tensor's average is close to the consensus model",
         lambda s: s["interruption"] == "in validation" and s["ema"] and not s.is_loop,
-        rf"(?!\+emergency checkpoint.*False)({RESUME})",
+        r"-emergency checkpoint is last: False|\+emergency checkpoint is last: True|-warning: Resuming from",
     ),
     Change("the same rule with different rounding", lambda s: s["orthogonalize"], ".weights"),
 ]
