@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import multiprocessing
 import re
 import shutil
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -32,12 +34,27 @@ from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.asynchronous.scheme import AsynchronousGossip
 from lightning_gossip.tools.event_files import read_run
 
-RUNS = sorted(path.relative_to(STORED) for path in STORED.glob("*/*"))
+ARCHIVES = {
+    path.stem.removeprefix("runs_"): zipfile.ZipFile(io.BytesIO(path.read_bytes()))  # a fork shares no file position
+    for path in STORED.glob("runs_*.zip")
+}
+RUNS = sorted({Path(version, name.split("/")[0]) for version, files in ARCHIVES.items() for name in files.namelist()})
 BY_CLOCK = [run for run in RUNS if EXAMPLES[run.name].by_clock]
 REPEATABLE = [run for run in RUNS if run not in BY_CLOCK]
 KEY = "lightning_gossip"
 VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
+
+
+def unpack(run, folder):
+    """Extract a stored run below ``folder``, and return its folder."""
+    files = ARCHIVES[run.parent.name]
+    files.extractall(folder / run.parent, [name for name in files.namelist() if name.startswith(f"{run.name}/")])
+    return folder / run
+
+
+def stored_end(run):
+    return torch.load(io.BytesIO(ARCHIVES[run.parent.name].read(f"{run.name}/end.pt")), weights_only=True)
 
 
 def exchanges_within_steps():
@@ -64,7 +81,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 
     If the clock starts the rounds, no two runs end alike: each rank must then start with all tensors that it saved.
     """
-    before = shutil.copytree(STORED / run, tmp_path / "before")
+    before = unpack(run, tmp_path / "before")
     with exchanges_within_steps():
         ranks = fit(tmp_path, run.name, before / "middle.ckpt")
     # checked now, because the ranks of a later fit with load balancing cannot wait for each other in every step
@@ -76,7 +93,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
         begun = {name: saved["state_dict"][name] if value is None else value for name, value in own}
         equal(run, seen["begun"], begun)
     if run in BY_CLOCK:
-        for seen, held in zip(ranks, torch.load(STORED / run / "saved.pt", weights_only=True), strict=True):
+        for seen, held in zip(ranks, torch.load(before / "saved.pt", weights_only=True), strict=True):
             equal(run, {place: seen["resumed"][place] for place in held}, held)
         equal(run, ranks[0]["consensus"], ranks[1]["consensus"])
         return  # the entries and tags depend on where the last round was
@@ -108,7 +125,7 @@ def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: P
 @pytest.mark.forks
 def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) -> None:
     run = Path("0.3.0/diloco")
-    fit(tmp_path, run.name, shutil.copytree(STORED / run, tmp_path / "before") / "middle.ckpt")
+    fit(tmp_path, run.name, unpack(run, tmp_path / "before") / "middle.ckpt")
     check_end(run, fit(tmp_path, run.name, tmp_path / "1.ckpt"))
 
 
@@ -116,9 +133,9 @@ def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) 
 @pytest.mark.cases("0.2.0/elastic_gossip")
 @pytest.mark.parametrize("run", [run for run in REPEATABLE if EXAMPLES[run.name].by_step], ids=Path.as_posix)
 def test_resumed_replicas_end_as_the_stored_replicas(run: Path, tmp_path: Path) -> None:
-    before = shutil.copytree(STORED / run, tmp_path / "before")
+    before = unpack(run, tmp_path / "before")
     ranks = fit(tmp_path, run.name, before / "middle.ckpt", evaluate="replica")
-    end = torch.load(STORED / run / "end.pt", weights_only=True)
+    end = stored_end(run)
     for seen, replica in zip(ranks, end["replicas"], strict=True):
         equal(run, seen["replica"], replica)
 
@@ -164,7 +181,7 @@ def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tm
 
 
 def check_end(run: Path, ranks: list[dict[str, dict[str, Tensor]]]) -> None:
-    end = torch.load(STORED / run / "end.pt", weights_only=True)
+    end = stored_end(run)
     for seen in ranks:
         equal(run, seen["consensus"], end["consensus"])
 
@@ -214,7 +231,8 @@ def test_lost_entries_are_reported() -> None:
 
 
 def test_the_report_reads_run_folders(tmp_path: Path) -> None:
-    folders = sorted(map(str, STORED.glob("*/gossip")))
+    runs = [unpack(run, tmp_path / "stored") for run in RUNS]
+    folders = [str(run) for run in runs if run.name == "gossip"]
     assert main(["report", *folders, "--out", str(tmp_path)]) == 0
     for _, row in pd.read_csv(tmp_path / "summary.csv").iterrows():
         assert (row["strategy"], row["evaluated"], row["ranks"], row["updates"]) == (
@@ -225,7 +243,7 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
         )
         assert row["val_loss"] == pytest.approx(VAL_LOSS)
         assert row["bytes_sent_per_rank"] == 160
-    assert all(len(read_run(STORED / run / "version_0").ranks) == RANKS for run in RUNS)
+    assert all(len(read_run(run / "version_0").ranks) == RANKS for run in runs)
 
 
 @pytest.mark.forks

@@ -1,15 +1,15 @@
 """Train every example, and store the results: ``python tests/compatibility/write_examples.py [EXAMPLE …]``.
 
-For each example, ``stored/<version>/<example>/`` gets a checkpoint from the middle of the training with its replica
+For each example, ``stored/runs_<version>.zip`` gets a checkpoint from the middle of the training with its replica
 files, the run's folder, and the final models. The tests resume from there with the current code. Run this program for
 each release, with that release's package. It imports no other file of this repository, so that an older package can be
-put first on ``PYTHONPATH``. The variable ``VERSION`` names the folder for a commit between two releases.
+put first on ``PYTHONPATH``. The variable ``VERSION`` names the archive for a commit between two releases.
 
 The numbers are multiples of powers of two, few enough that no sum is ever rounded. So a training ends with the same
 bits on every processor. If ranks run at different speeds, this holds for the mean of their models. With
 ``period="auto"`` the clock decides the end, so ``saved.pt`` has what each rank held when it saved.
 
-| folder in ``stored/`` | format of |
+| version | format of |
 | --- | --- |
 | ``0.1.0`` | a851ebe |
 | ``0.2.0`` | 1683b8c |
@@ -225,9 +225,8 @@ def fit(folder: Path, name: str, ckpt_path: Path | None = None, **options: Any) 
     return [torch.load(folder / f"rank_{rank}.pt", weights_only=True) for rank in range(RANKS)]
 
 
-def store(name: str) -> None:
+def store(name: str, target: Path) -> None:
     """Train an example and keep its first checkpoint, its end and its run folder, without the names of this host."""
-    target = STORED / os.environ.get("VERSION", package.__version__) / name
     shutil.rmtree(target, ignore_errors=True)
     with TemporaryDirectory() as temporary:
         folder = Path(temporary)
@@ -259,5 +258,10 @@ def is_exact(value: Tensor) -> bool:
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:] or [name for name in EXAMPLES if name != "diloco"]:  # that needs the defaults of 0.3.0
-        store(each)
+    archive = STORED / f"runs_{os.environ.get('VERSION', package.__version__)}.zip"
+    with TemporaryDirectory() as kept:
+        if archive.exists():
+            shutil.unpack_archive(archive, kept)
+        for each in sys.argv[1:] or [name for name in EXAMPLES if name != "diloco"]:  # that needs the defaults of 0.3.0
+            store(each, Path(kept, each))
+        shutil.make_archive(str(archive.with_suffix("")), "zip", kept)
