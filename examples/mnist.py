@@ -18,6 +18,8 @@ from common import command_line, data_shards, image_data, models, tensor_data, t
 from lightning.pytorch.strategies import DDPStrategy, Strategy
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, DistributedSampler
+from torchmetrics.functional.classification import multiclass_accuracy
 
 from lightning_gossip import (
     DiLoCoStrategy,
@@ -71,7 +73,7 @@ class Classifier(pl.LightningModule):
     def _evaluate(self, batch: tuple[Tensor, Tensor], stage: str) -> None:
         inputs, labels = batch
         logits = self.network(inputs)
-        accuracy = (logits.argmax(dim=1) == labels).float().mean()
+        accuracy = multiclass_accuracy(logits, labels, logits.shape[1], average="micro")  # of this rank only
         metrics = {f"{stage}_loss": cross_entropy(logits, labels), f"{stage}_accuracy": accuracy}
         self.log_dict(metrics, prog_bar=stage == "val", batch_size=len(labels))
 
@@ -97,15 +99,22 @@ class MNIST(pl.LightningDataModule):
             train, test = image_data.read(self.source, self.args.data_dir)  # uint8 tensors in memory
             self.sets = image_data.hold_out(train, test, self.args)
 
-    def train_dataloader(self) -> Any:  # this rank's shard, in batches of --batch-size divided by the number of ranks
-        # Like DataLoader(TensorDataset(inputs, labels), sampler=shard, drop_last=True), but it indexes whole batches.
-        return tensor_data.shard_loader(self.sets.train, self.args, self.trainer)
+    def train_dataloader(self) -> DataLoader:
+        dataset = tensor_data.BatchedDataset(*self.sets.train)
+        shard = tensor_data.shard_options(self.sets.train, self.args, self.trainer)  # this rank's sampler, batch size
+        return DataLoader(dataset, **shard, drop_last=True, collate_fn=dataset.collate)
 
-    def val_dataloader(self) -> Any:  # every rank evaluates its own replica on the whole set
-        return tensor_data.TensorLoader(self.sets.validation, batch_size=256)
+    def val_dataloader(self) -> DataLoader:
+        return self._unsharded(self.sets.validation)
 
-    def test_dataloader(self) -> Any:
-        return tensor_data.TensorLoader(self.sets.test, batch_size=256)
+    def test_dataloader(self) -> DataLoader:
+        return self._unsharded(self.sets.test)
+
+    def _unsharded(self, samples: tensor_data.Labelled) -> DataLoader:
+        dataset = tensor_data.BatchedDataset(*samples)
+        # Every rank evaluates its own replica on all samples. Lightning may shard any other sampler.
+        sampler = DistributedSampler(dataset, num_replicas=1, rank=0, shuffle=False)
+        return DataLoader(dataset, batch_size=256, sampler=sampler, collate_fn=dataset.collate)
 
 
 def make_strategy(args: argparse.Namespace) -> Strategy | str:

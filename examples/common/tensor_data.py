@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import lightning.pytorch as pl
 import torch
 from torch import Tensor
-from torch.utils.data import Sampler, SequentialSampler
+from torch.utils.data import Sampler, SequentialSampler, TensorDataset
 
 from common.data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 
@@ -36,6 +36,22 @@ class Sets(NamedTuple):
     test: Labelled
 
 
+class BatchedDataset(TensorDataset):
+    """Inputs and labels that a ``DataLoader`` indexes once per batch, which is faster than stacking single samples.
+
+    Pass :meth:`collate` as the loader's ``collate_fn``.
+    """
+
+    def __getitems__(self, indices: list[int]) -> list[Tensor]:
+        index = torch.tensor(indices)
+        return [tensor.index_select(0, index) for tensor in self.tensors]
+
+    @staticmethod
+    def collate(batch: list[Tensor]) -> Labelled:
+        """Name the tensors of a batch, which are already stacked."""
+        return Labelled(*batch)
+
+
 class TensorLoader:
     """Batches of ``data`` by a sampler, or in order; Lightning accepts it like a ``DataLoader``.
 
@@ -54,9 +70,7 @@ class TensorLoader:
         self.batch_sampler = None  # Lightning checks whether it shuffles
         self.in_order = sampler is None
         if len(self) == 0:
-            raise ValueError(
-                f"{len(self.sampler)} samples a worker are less than its batch of {batch_size}: lower --batch-size"  # type: ignore[arg-type]
-            )
+            raise _too_few(len(self.sampler), batch_size)  # type: ignore[arg-type]
 
     def __len__(self) -> int:
         samples = len(self.sampler)  # type: ignore[arg-type]
@@ -73,19 +87,38 @@ class TensorLoader:
             yield self.data.part(indices)
 
 
-def shard_loader(train: Labelled, args: argparse.Namespace, trainer: pl.Trainer | None) -> Any:
-    """Return a loader of this rank's training batches.
+def _too_few(samples: int, batch_size: int) -> ValueError:
+    return ValueError(f"{samples} samples a worker are less than its batch of {batch_size}: lower --batch-size")
+
+
+def shard_options(train: Labelled, args: argparse.Namespace, trainer: pl.Trainer | None) -> dict[str, Any]:
+    """Return this rank's ``batch_size`` for a ``DataLoader``, and its ``sampler`` or ``shuffle``.
 
     Args:
         train: the complete training set.
         args: the options ``batch_size`` (over all ranks), ``data_shares``, ``non_iid`` and ``seed``.
         trainer: knows this rank, and which others are alive; None for a single process.
+
+    Raises:
+        ValueError: if the rank's samples do not fill a batch.
     """
     share, shares, workers = place_of(trainer)
-    if args.data_shares == "dealt":
-        return balanced_loader(len(train.labels), args.batch_size // workers, train.part)
-    sampler = make_sampler(args.data_shares, train.labels, share, shares, args.seed, args.non_iid)
-    return TensorLoader(train, args.batch_size // workers, sampler)
+    options: dict[str, Any] = {"batch_size": args.batch_size // workers}
+    if args.data_shares == "dealt":  # load balancing needs the sampler that Lightning adds
+        options["shuffle"] = True
+    else:
+        options["sampler"] = make_sampler(args.data_shares, train.labels, share, shares, args.seed, args.non_iid)
+    if (samples := len(options.get("sampler", train.labels))) < options["batch_size"]:
+        raise _too_few(samples, options["batch_size"])
+    return options
+
+
+def shard_loader(train: Labelled, args: argparse.Namespace, trainer: pl.Trainer | None) -> Any:
+    """Return a loader of this rank's training batches. See :func:`shard_options` for the arguments."""
+    options = shard_options(train, args, trainer)
+    if "sampler" in options:
+        return TensorLoader(train, **options)
+    return balanced_loader(len(train.labels), options["batch_size"], train.part)
 
 
 class TensorData(pl.LightningDataModule):

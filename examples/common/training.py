@@ -199,6 +199,7 @@ def shared_options(args: argparse.Namespace, costs: Costs | None = None, epoch_l
     """
     warnings.filterwarnings("ignore", message=".*isinstance\\(treespec, LeafSpec\\)")  # of Lightning's own calls
     warnings.filterwarnings("ignore", message=".*sync_dist=True")  # each replica's metrics are its own
+    warnings.filterwarnings("ignore", message=".*does not have many workers")  # the data is in memory
     on_terminal = sys.stderr.isatty()
     callbacks: list[Callback] = [costs or Costs(args.strategy)]
     if on_terminal:

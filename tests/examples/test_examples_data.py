@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import gzip
+import importlib
 import re
 import sys
 from pathlib import Path
@@ -17,7 +18,7 @@ sys.path.insert(0, str(EXAMPLES))
 
 from common import data_shards, image_data, training
 from common.image_data import SOURCES, DataNotFoundError, ImageData
-from common.tensor_data import Labelled, TensorLoader
+from common.tensor_data import Labelled, Sets, TensorLoader, shard_loader
 
 LABELS = torch.arange(1000) % 10
 
@@ -99,6 +100,26 @@ def test_batches_contain_the_samples_of_the_sampler() -> None:
     whole = TensorLoader(data, 300)
     assert [len(b.labels) for b in whole] == [300, 300, 300, 100]
     assert len(whole) == 4
+
+
+@pytest.mark.parametrize("scheme", data_shards.DATA_SHARDS)
+@pytest.mark.parametrize("name", ["Iris", "MNIST", "CIFAR10"])
+def test_the_scripts_dataloaders_yield_the_batches_of_the_benchmarks(name, scheme):
+    args = argparse.Namespace(batch_size=150, data_shares=scheme, non_iid=None, seed=5)
+    data, samples = getattr(importlib.import_module(name.lower()), name)(args), Labelled(torch.rand(1000, 2), LABELS)
+    data.sets = Sets(samples, samples.part(torch.arange(300)), samples.part(torch.arange(300, 900)))
+    data.trainer = argparse.Namespace(strategy=None, global_rank=1, world_size=3)
+
+    def batches(*loaders):
+        torch.manual_seed(0)
+        return list(map(list, loaders))
+
+    expected = batches(shard_loader(samples, args, data.trainer), *(TensorLoader(part, 256) for part in data.sets[1:]))
+    loaded = batches(data.train_dataloader(), data.val_dataloader(), data.test_dataloader())
+    torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
+    args.batch_size = 3003
+    with pytest.raises(ValueError, match="lower --batch-size"):
+        data.train_dataloader()
 
 
 def test_the_on_demand_loader_has_only_complete_batches() -> None:
