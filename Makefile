@@ -8,6 +8,7 @@ PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/
 # nproc would print OMP_NUM_THREADS. macOS has only getconf, which also counts cores that a container may not use.
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
 IN_ORDER = -n $(WORKERS) --maxprocesses 4 --dist loadgroup
+SPLIT = $(if $(PART),--splitting-algorithm least_duration --group $(subst /, --splits ,$(PART)))
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
@@ -29,7 +30,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis benchmark test test-quick test-long test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
+.PHONY: help demo demo-faults thesis benchmark test test-quick test-long coverage test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -53,8 +54,15 @@ test: $(INSTALLED) ## run the standard test suite
 test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on 2 cores)
-	$(BIN)/python -m pytest --long $(IN_ORDER)
+test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on 2 cores) [PART=2/4 ARGS=…]
+	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
+
+coverage: $(INSTALLED) ## measure what the standard tests reach, also in their ranks and servers [ARGS=--long]
+	$(BIN)/coverage erase
+	$(BIN)/coverage run -m pytest $(IN_ORDER) $(ARGS)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage report
+	$(BIN)/coverage html
 
 test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between RELEASES and the checkout
 	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW)) $(if $(ONLY),--only $(ONLY))
@@ -137,4 +145,4 @@ $(DEMO) $(THESIS) $(INSTALLED): pyproject.toml
 	touch $@ $(DEMO) $(if $(filter dev,$(EXTRA)),$(THESIS))
 
 clean: ## remove the virtual environments, build output and caches
-	rm -rf $(VENV) $(OLDEST) $(NEWEST) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(OLDEST) $(NEWEST) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache
