@@ -1,12 +1,14 @@
 """What every codec must do. A new one joins by an entry in `ALL`."""
 
 import math
-import random
+from unittest import mock
 
 import pytest
 import torch
 from helpers.extensions import Halves, TopK
 from helpers.on_device import device, on_device
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.compression.codec import check_codec
@@ -18,14 +20,14 @@ ALL = CODECS | {f"signs of {m}": codec_at(m) for m in SIGN_LEVELS} | {"top-k": T
 every_codec = pytest.mark.parametrize("codec", ALL.values(), ids=ALL)
 
 
-def drawn(codec, seed, dtype):
+def drawn(codec, seed, dtype, rows=50, scale=1.0, sparsity=0.5):
     """Return tensors with lengths around a block and a frame, with scattered zeros and runs of them."""
-    draw, generator = random.Random(seed), torch.Generator().manual_seed(seed)
-    shapes = [(), (0, 3), (codec.block_size - 1,), (codec.frame_size + 1,), (draw.randrange(2, 99), 67), (3, 5, 7)]
+    generator = torch.Generator().manual_seed(seed)
+    shapes = [(), (0, 3), (codec.block_size - 1,), (codec.frame_size + 1,), (rows, 67), (3, 5, 7)]
     tensors = {}
     for number, shape in enumerate(shapes):
-        values = torch.randn(shape, generator=generator) * 10 ** draw.uniform(-3, 2)
-        values[torch.rand(shape, generator=generator) < draw.choice([0.1, 0.5, 0.9])] = 0
+        values = torch.randn(shape, generator=generator) * scale / 10 ** (number % 3)
+        values[torch.rand(shape, generator=generator) < sparsity] = 0
         values.view(-1)[100:700] = 0
         tensors[str(number)] = (values.T if len(shape) == 2 else values).to(dtype)
     return tensors | {"zeros": torch.zeros(300, dtype=dtype)}
@@ -39,18 +41,31 @@ def packed(tensors, codec):
 
 
 @every_codec
-@pytest.mark.parametrize(("seed", "dtype"), list(enumerate([torch.float32, torch.bfloat16, torch.float64])))
-def test_zeros_stay_and_the_residual_is_smaller_in_chunks_of_any_size(codec, seed, dtype, monkeypatch):
-    tensors = drawn(codec, seed, dtype)
+@settings(max_examples=1 + settings().max_examples // 10)  # each has thousands of values
+@given(
+    inputs=st.fixed_dictionaries(
+        {
+            "seed": st.integers(0, 2**32),
+            "dtype": st.sampled_from([torch.float32, torch.bfloat16, torch.float64]),
+            "rows": st.integers(2, 99),
+            "scale": st.floats(0.1, 100),
+            "sparsity": st.floats(0, 0.95),
+        }
+    )
+)
+@example(inputs={"seed": 1, "dtype": torch.bfloat16})
+@example(inputs={"seed": 2, "dtype": torch.float64})
+def test_zeros_stay_and_the_residual_is_smaller_in_chunks_of_any_size(codec, inputs):
+    tensors, dtype = drawn(codec, **inputs), inputs["dtype"]
     buffer = packed(tensors, codec)
     for name, decoded in buffer.opened().views.items():
         exact, decoded = tensors[name].double(), decoded.double()
         assert not decoded[exact == 0].any()
         assert (exact - decoded).norm() < exact.norm() or not exact.any()
         assert torch.equal(decoded, codec.round_trip(tensors[name]).double() if codec.applies_to(dtype) else exact)
-    monkeypatch.setattr(chunks, "CPU_CHUNK", 2**11)
-    assert torch.equal(packed(tensors, codec).storage, buffer.storage)
-    torch.testing.assert_close(tensors, drawn(codec, seed, dtype), rtol=0, atol=0)
+    with mock.patch.object(chunks, "CPU_CHUNK", 2**11):
+        assert torch.equal(packed(tensors, codec).storage, buffer.storage)
+    torch.testing.assert_close(tensors, drawn(codec, **inputs), rtol=0, atol=0)
 
 
 @every_codec

@@ -19,6 +19,7 @@ ON_LINUX = sys.platform == "linux"
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="also run what is marked `long`")
     parser.addoption("--soak", action="store_true", help="run what --long leaves out, in the order of $SEED")
+    parser.addoption("--examples", type=int, default=50, help="number of inputs of each property-based test")
     parser.addoption("--minutes", type=float, help="skip the cases that have not begun after this time")
 
 

@@ -1,14 +1,33 @@
 """The weights of Downpour's mean."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from lightning_gossip.rules.push_shares import PushShares
 
+PUSHES = st.lists(st.tuples(st.integers(0, 4), st.integers(0, 1000), st.sets(st.integers(0, 4))), min_size=1)
+"""The worker of each push, its steps, and other active workers."""
 
-@pytest.mark.parametrize("workers", [1, 2, 5])
-def test_workers_that_push_in_turns_have_equal_shares_from_the_start(workers):
+
+@given(st.integers(1, 20), st.integers(1, 1000))
+def test_workers_that_push_in_turns_have_equal_shares_from_the_start(workers, steps):
     shares, everybody = PushShares(workers), range(workers)
-    assert {shares.add(push % workers, everybody) for push in range(100)} == {1 / workers}
+    assert {shares.add(push % workers, everybody, steps) for push in range(200)} == {1 / workers}
+
+
+@given(PUSHES)
+def test_a_weight_lies_between_the_mean_and_the_sum(pushes):
+    shares = PushShares(5)
+    for worker, steps, others in pushes * 10:
+        assert 1 / len(active := others | {worker}) <= shares.add(worker, active, steps) <= 1
+
+
+@given(PUSHES, st.integers(2, 50))
+def test_weights_depend_only_on_the_ratios_of_the_steps(pushes, factor):
+    shares, scaled = PushShares(5), PushShares(5)
+    for worker, steps, _ in pushes * 10:
+        assert shares.add(worker, range(5), steps + 1) == scaled.add(worker, range(5), factor * (steps + 1))
 
 
 def test_workers_of_unequal_speeds_have_the_same_weight():

@@ -7,8 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from lightning_gossip.rules.topologies import SELECTORS, Schedule, WeightedPeers, peer_probabilities, stability_limit
+
+SEEDS, STEPS = st.integers(0, 2**63 - 1), st.integers(1, 2**40)
 
 
 def rounds(schedule: Schedule, world_size: int, count: int) -> np.ndarray:
@@ -17,19 +21,16 @@ def rounds(schedule: Schedule, world_size: int, count: int) -> np.ndarray:
 
 
 @pytest.mark.parametrize("peers", SELECTORS)
-@pytest.mark.parametrize("world_size", [2, 3, 4, 5, 8, 17])
-def test_choices_are_other_ranks(peers: str, world_size: int) -> None:
-    choices = rounds(Schedule(peers, probability=0.8), world_size, 200)
-    assert choices.min() >= -1
-    assert choices.max() < world_size
+@given(world_size=st.integers(2, 70), probability=st.floats(0.01, 1), seed=SEEDS, step=STEPS)
+def test_choices_are_other_ranks(peers, world_size, probability, seed, step):
+    choices = Schedule(peers, probability, seed=seed).choices(step, world_size)
+    assert -1 <= choices.min() <= choices.max() < world_size
     assert (choices != np.arange(world_size)).all()
-    if peers in ("matching", "ring", "exponential"):
-        for row in choices:
-            paired = np.flatnonzero(row >= 0)
-            assert (row[row[paired]] == paired).all(), "pairs choose each other"
-    full = rounds(Schedule(peers), world_size, 50)
-    idle = (full < 0).sum(axis=1)
-    assert (idle == (world_size % 2 if peers in ("matching", "ring", "exponential") else 0)).all()
+    if in_pairs := peers in ("matching", "ring", "exponential"):
+        paired = np.flatnonzero(choices >= 0)
+        assert (choices[choices[paired]] == paired).all(), "pairs choose each other"
+    idle = Schedule(peers, seed=seed).choices(step, world_size) < 0
+    assert idle.sum() == (world_size % 2 if in_pairs else 0)
 
 
 @pytest.mark.slow
@@ -106,14 +107,16 @@ def test_a_large_penalty_chooses_the_nearest(penalty: float) -> None:
         assert (probabilities.argmax(axis=1) == direct_probabilities(seed, n, 1.0).argmax(axis=1)).all()
 
 
+@given(st.sampled_from(list(SELECTORS)), SEEDS, st.lists(st.tuples(STEPS, st.integers(2, 9)), min_size=2, max_size=5))
+def test_choices_do_not_depend_on_earlier_calls(peers, seed, calls):
+    used = Schedule(peers, 0.7, seed=seed)
+    for call in calls:
+        np.testing.assert_array_equal(used.choices(*call), Schedule(peers, 0.7, seed=seed).choices(*call))
+
+
 @pytest.mark.parametrize("peers", SELECTORS)
-def test_choices_depend_only_on_the_seed_and_the_step(peers: str) -> None:
-    unbroken = rounds(Schedule(peers, 0.7, seed=9), 4, 40)
-    other = Schedule(peers, 0.7, seed=9)
-    for step in (40, 17, 1, 23):  # any order: the schedule has no state
-        np.testing.assert_array_equal(other.choices(step, 4), unbroken[step - 1])
-    if peers in ("matching", "uniform", "weighted"):
-        assert (rounds(Schedule(peers, 0.7, seed=10), 4, 40) != unbroken).any()
+def test_choices_depend_on_the_seed(peers):
+    assert (rounds(Schedule(peers, 0.7, seed=9), 4, 40) != rounds(Schedule(peers, 0.7, seed=10), 4, 40)).any()
 
 
 @pytest.mark.parametrize("peers", SELECTORS)
