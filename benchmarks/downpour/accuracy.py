@@ -33,7 +33,6 @@ import torch
 from common.image_data import DataNotFoundError
 from common.tensor_data import Sets
 
-import lightning_gossip
 from benchmarks import RESULTS, ROOT
 from benchmarks.downpour.experiments import EXPERIMENTS, Experiment
 from benchmarks.downpour.plots import draw
@@ -196,8 +195,7 @@ def run(args: argparse.Namespace, out: Path, curves: Path) -> None:
             if points:
                 append(curves, [given | point for point in points])
                 result |= {key: float(points[-1][key]) for key in ("seconds", "cpu_seconds", "staleness")}
-            machine = {"cores": cores(), "version": lightning_gossip.__version__}
-            append(out, [given | result | machine], digits=6)
+            append(out, [given | result | {"cores": cores()}], digits=6)
             shutil.rmtree(folder, ignore_errors=True)  # there is none without checkpoints
     print_summary(read(out), [name for name in Setting.__annotations__ if name != "seed"])
 

@@ -27,7 +27,6 @@ from benchmarks.from_scratch.simulation import Case
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.wall_clock import TaskModule
 from benchmarks.second_machine.nodes import Link, on_nodes, timed_fit
-from benchmarks.shared import machine
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.recommended import LINES
@@ -124,7 +123,7 @@ def main() -> None:
     for seed, line in () if args.table else product(args.seeds, args.lines):
         run = RealRun(line, args.task, args.nodes, args.mbit, args.work, seed)
         if not find(read(args.out), asdict(run)):
-            append(args.out, [asdict(run) | {"loss": final_loss(run, args.data_dir)} | machine.columns()], digits=5)
+            append(args.out, [asdict(run) | {"loss": final_loss(run, args.data_dir)}], digits=5)
     show("Final loss on real ranks", (*SETTING, "seeds", "loss", "vs DDP"), lines(read(args.out)))
     if not args.table:
         report_if_all_skipped(args.out)

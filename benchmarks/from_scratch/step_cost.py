@@ -20,7 +20,6 @@ from common.command_line import Nobody
 from benchmarks import RESULTS
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.timed_runs import METHODS, TIMEOUT, TimedRun, training
-from benchmarks.shared import machine
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.quartiles import ratios
 from benchmarks.shared.recommended import LINES
@@ -55,7 +54,7 @@ def measure(name: str, rounds: int, data_dir: Path | None) -> Iterator[dict[str,
                 batches, seconds = fit.batches, fit.seconds
                 fit.advance(batches + 2 * STEPS, seconds + TIMEOUT.total_seconds())
                 step_ms = 2000 * (fit.seconds - seconds) / (fit.batches - batches)
-                yield {"task": name, "setup": setup, "round": round_, "step_ms": step_ms} | machine.columns()
+                yield {"task": name, "setup": setup, "round": round_, "step_ms": step_ms}
 
 
 def against_ddp(rows: list[Row], task: str, setup: str) -> str:

@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 
 from benchmarks.from_scratch.timed_runs import ALONE, TASK, TimedRun, training
-from benchmarks.shared import machine
 from benchmarks.shared.rows import append, find, read
 
 SEED, FIRST_LR, BATCHES = 100, 0.02, 1600
@@ -33,7 +32,7 @@ def tuned_lr(method: str, file: Path, data_dir: Path | None) -> float:
         run = TimedRun(TUNED_WITH.get(method, method), "" if method in ALONE else "loopback", lr, SEED)
         if not find(read(file), asdict(run)):
             print(f"Tuning {method}: learning rate {lr:g}", flush=True)
-            append(file, [asdict(run) | trial(run, data_dir) | machine.columns()])
+            append(file, [asdict(run) | trial(run, data_dir)])
         return float(find(read(file), asdict(run))[0]["accuracy"])
 
     return best_lr(accuracy)

@@ -24,7 +24,6 @@ from benchmarks import RESULTS
 from benchmarks.from_scratch import tuning
 from benchmarks.from_scratch.curves import TARGET, curves, is_slower, speedups, to_target
 from benchmarks.from_scratch.timed_runs import ALONE, LINKS, METHODS, TASK, TimedRun, training
-from benchmarks.shared import machine
 from benchmarks.shared.namespaces import check_requirements, exiting
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure, panels
@@ -124,7 +123,7 @@ def main(arguments: list[str] | None = None) -> None:
             run = TimedRun(method, link, lr, seed)
             alone = find(read(args.out), {"method": "alone", "seed": seed}) if method in BASELINES else []
             points = measure(run, alone, args.seconds, args.data_dir)
-            append(args.out, [asdict(run) | point | machine.columns() for point in points], digits=5)
+            append(args.out, [asdict(run) | point for point in points], digits=5)
     show(f"Time to {TARGET:.0%} accuracy", HEAD, lines(read(args.out)))
     draw({args.out.with_suffix(".png"): lambda: figure(read(args.out))}, dpi=150)
     if not args.table:

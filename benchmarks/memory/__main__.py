@@ -25,7 +25,7 @@ from benchmarks.memory.training import PHASES, Layers, peaks
 from benchmarks.shared import mock_gpu
 from benchmarks.shared.options import at_least, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.rows import append, find, read, without_origin
 from benchmarks.shared.tables import show
 
 FILE = "memory.csv"
@@ -81,7 +81,7 @@ def main() -> None:
     for key in ({"setup": setup, "dtype": dtype} for setup in args.setups for dtype in args.dtypes):
         if not args.table and not find(read(args.out / FILE), key):
             append(args.out / FILE, [key | measure(key["setup"], DTYPES[key["dtype"]], args.layers)], digits=3)
-    if rows := read(args.out / FILE):
+    if rows := list(map(without_origin, read(args.out / FILE))):
         show("bytes for each trained byte", list(rows[0]), [list(row.values()) for row in rows])
     if not args.table:
         report_if_all_skipped(args.out)

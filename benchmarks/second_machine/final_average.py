@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.rows import append, find, read, without_origin
 from benchmarks.shared.tables import show
 from lightning_gossip.compression.select import SIGN_LEVELS, codec_at
 
@@ -124,7 +124,7 @@ def main() -> None:
             if not find(read(args.out), case := {"task": name, "steps": args.steps, "m": m}):
                 append(args.out, [case | row for row in measure(name, m, args.steps)])
     columns = ("task", "steps", "m", "final m (0: int4)", "loss", "exact mean", "gap, %")
-    show("the final average", columns, [tuple(row.values()) for row in read(args.out)])
+    show("the final average", columns, [tuple(without_origin(row).values()) for row in read(args.out)])
     if not args.table:
         report_if_all_skipped(args.out)
 

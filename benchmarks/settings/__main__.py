@@ -35,7 +35,7 @@ from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.replicas import Task, train
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rounds import Run
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.rows import Row, append, find, read, without_origin
 from benchmarks.shared.tables import show, spread
 from lightning_gossip.rules.outer import OuterStep
 
@@ -85,7 +85,7 @@ def table(rows: list[Row], real: list[Row]) -> None:
         lowest[_equal(row)] = min(float(row["loss"]), lowest.get(_equal(row), math.inf))
     groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
-        settings = tuple(value for key, value in row.items() if key not in ("seed", "loss", "accuracy"))
+        settings = tuple(value for key, value in without_origin(row).items() if key not in ("seed", "loss", "accuracy"))
         groups.setdefault(settings, []).append(row)
     shown = []
     for some in sorted(groups.values(), key=lambda some: (some[0]["model"], *(float(some[0][key]) for key in NUMBERS))):

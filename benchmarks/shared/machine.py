@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import platform
 from pathlib import Path
 
 import torch
 
 from lightning_gossip import __version__
+
+COLUMNS = ("version", "torch", "cpu")
 
 
 def cores() -> int:
@@ -17,13 +20,14 @@ def cores() -> int:
 
 def cpu() -> str:
     """Return the processor's name."""
-    lines = Path("/proc/cpuinfo").read_text().splitlines()
-    return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "unknown CPU")
+    lines = file.read_text().splitlines() if (file := Path("/proc/cpuinfo")).exists() else []
+    names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+    return next(names, platform.machine())
 
 
 def columns() -> dict[str, str]:
     """Return the columns that say with which versions and on which processor a row was measured."""
-    return {"version": __version__, "torch": torch.__version__, "cpu": cpu()}
+    return dict(zip(COLUMNS, (__version__, torch.__version__, cpu()), strict=True))
 
 
 def in_words() -> str:

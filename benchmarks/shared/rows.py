@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.shared import machine
+
 Row = dict[str, str]
 
 
@@ -20,20 +22,31 @@ def read(path: Path) -> list[Row]:
     return list(csv.DictReader(_lines(path))) if path.exists() else []
 
 
+def without_origin(row: Row) -> Row:
+    """Return a row without the columns that :func:`append` adds."""
+    return {name: value for name, value in row.items() if name not in machine.COLUMNS}
+
+
 def append(path: Path, rows: Sequence[Mapping[str, Any]], digits: int = 4) -> None:
     """Append ``rows``, which all have the same columns; floats have ``digits`` significant digits.
+
+    Each row also gets the package's version, torch's and the CPU. These stay empty in earlier rows that lack them.
 
     Raises:
         ValueError: if the file has other columns.
     """
+    origin = machine.columns()
+    rows = [{**row, **origin} for row in rows]
     columns = list(rows[0])
-    path.parent.mkdir(parents=True, exist_ok=True)
     if not path.exists():
         write(path, columns, rows, digits)
         return
-    there = next(csv.reader(_lines(path)), None)
-    if there != columns:
+    there = next(csv.reader(_lines(path)), [])
+    if [*there, *(name for name in origin if name not in there)] != columns:
         raise ValueError(f"{path} has the columns {there}, not {columns}: move it away, or name another file")
+    if there != columns:
+        comment = "\n# ".join(line[1:].strip() for line in path.read_text().splitlines() if line.startswith("#"))
+        write(path, columns, read(path), comment=comment or None)
     with path.open("a", newline="") as file:
         _write(file, columns, rows, digits)
 

@@ -20,7 +20,6 @@ from typing import Any
 
 from common.language_model import SIZES
 
-import lightning_gossip
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import fork_ranks
@@ -102,7 +101,7 @@ def run(row: Row, choice: Choice, setting: Setting, out: Path) -> None:
         if find(read(out / "text.csv"), key):
             return  # this run was only needed for its weights
         append(out / "text_curves.csv", [key | as_columns(point) for point in points], digits=6)
-        append(out / "text.csv", [key | figures | {"version": lightning_gossip.__version__}], digits=6)
+        append(out / "text.csv", [key | figures], digits=6)
         print(f"{row.id}, seed {setting.seed}: loss {figures['loss']:.4f}, {figures['seconds']:.0f} s", flush=True)
 
     setting.data().prepare_data()

@@ -16,6 +16,7 @@ import pandas as pd
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 
 from benchmarks import RESULTS
+from benchmarks.shared import machine
 from benchmarks.shared.rows import read, write
 from lightning_gossip.tools.event_files import read_run
 
@@ -86,7 +87,7 @@ def add(folder: Path, experiment: str, row: Line, curve: Sequence[Line]) -> None
     rows_file, curves_file = _files(folder, experiment)
     for file, columns, lines in (
         (curves_file, CURVE_COLUMNS, curve),
-        (rows_file, COLUMNS, [row]),
+        (rows_file, [*COLUMNS, "torch", "cpu"], [{**machine.columns(), **row}]),
     ):  # the row is written last
         write(file, columns, [*(line for line in read(file) if _key(line) != _key(row)), *lines])
 

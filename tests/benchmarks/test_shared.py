@@ -9,12 +9,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
 from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
+from benchmarks.shared.machine import cpu
 from benchmarks.shared.options import at_least, csv_file, listed, one_of
 from benchmarks.shared.ranks import environment, watch
-from benchmarks.shared.rows import append, find, read, rounds_missing, write
+from benchmarks.shared.rows import append, find, read, rounds_missing, without_origin, write
+from lightning_gossip import __version__
 
 pytestmark = pytest.mark.processes
 
@@ -37,9 +40,12 @@ def test_rows_are_read_as_they_were_written(tmp_path: Path) -> None:
     assert read(file) == []
     append(file, [{"setup": "a, b", "round": 0, "ms": 1.23456}])
     append(file, [{"setup": "c", "round": 1, "ms": None}], digits=2)
-    assert read(file) == [{"setup": "a, b", "round": "0", "ms": "1.235"}, {"setup": "c", "round": "1", "ms": ""}]
+    assert list(map(without_origin, read(file))) == [
+        {"setup": "a, b", "round": "0", "ms": "1.235"},
+        {"setup": "c", "round": "1", "ms": ""},
+    ]
     assert find(read(file), {"setup": "a, b", "ms": 1.235}) == read(file)[:1]
-    with pytest.raises(ValueError, match=r"has the columns \['setup', 'round', 'ms'\], not \['other'\]"):
+    with pytest.raises(ValueError, match=r"has the columns \['setup', 'round', 'ms', .*\], not \['other', "):
         append(file, [{"other": 1}])
 
 
@@ -49,8 +55,8 @@ def test_a_file_is_written_atomically_and_its_comment_is_skipped(tmp_path: Path)
     assert read(file) == [{"x": "0.30000000000000004"}]
     write(file, ["x"], [{"x": 2.0}], digits=3, comment="two cores")
     append(file, [{"x": 3.0}])
-    assert file.read_text() == "# two cores\nx\n2\n3\n"
-    assert read(file) == [{"x": "2"}, {"x": "3"}]
+    assert file.read_text().startswith("# two cores\nx,version,torch,cpu\n2,,,\n3,")
+    assert read(file)[1:] == [{"x": "3", "version": __version__, "torch": torch.__version__, "cpu": cpu()}]
     assert [path.name for path in tmp_path.iterdir()] == ["rows.csv"]
 
 
