@@ -34,7 +34,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = (
     ROOT / "README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
-    *(ROOT / "benchmarks" / name / "README.md" for name in ("from_scratch", "scaling", "second_machine")),
+    *(page for page in sorted(ROOT.glob("benchmarks/*/README.md")) if page.parent.name not in ("downpour", "thesis")),
 )
 
 _CLAIM = re.compile(r"(?P<number>\d[\d,]*(?:\.\d+)?)<!-- (?P<source>[^>]+?) -->")
