@@ -294,15 +294,15 @@ def drop_in(task: str, method: str, nodes: int) -> float:
     return 1 + fmean(gaps[0])
 
 
-def timed(method: str, link: str = "", column: str = "seconds") -> float:
-    """Return the seconds or batches until AlexNet reaches its target, as the median over seeds."""
-    return median(curves.to_target(run, column) for run in curves.curves(_file("time_to_accuracy"), method, link))
+def timed(method: str, link: str = "", column: str = "seconds", pick: Any = median) -> float:
+    """Return the seconds or batches until AlexNet reaches its target, by default the median over seeds."""
+    return pick(curves.to_target(run, column) for run in curves.curves(_file("time_to_accuracy"), method, link))
 
 
-def timed_speedup(method: str, link: str, against_rule: bool = False) -> float:
-    """Return how many times longer one node, without or with ``orthogonalize``, needs; the median over seeds."""
+def timed_speedup(method: str, link: str, against_rule: bool = False, pick: Any = median) -> float:
+    """Return how many times longer one node, without or with ``orthogonalize``, needs; by default the median."""
     baseline = "alone-orthogonalized" if against_rule else "alone"
-    return median(curves.speedups(_file("time_to_accuracy"), method, link, baseline))
+    return pick(curves.speedups(_file("time_to_accuracy"), method, link, baseline))
 
 
 def step_cost(line: str, task: str) -> float:
