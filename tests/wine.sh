@@ -43,7 +43,8 @@ if [ ! -e "$folder/installed" ]; then
   wheels --no-deps torch==2.14.1 torchvision==0.29.1 torchmetrics {,pytorch-}'lightning>=2.6.0,!=2.6.2,!=2.6.3'
   wheels filelock sympy networkx jinja2 'fsspec[http]' lightning-utilities pyyaml tqdm colorama tzdata setuptools \
     tensorboard psutil cryptography numpy scikit-learn rich charset-normalizer \
-    matplotlib pandas plotly tbparse 'jsonargparse[signatures]<5' pytest pytest-timeout pytest-xdist
+    matplotlib pandas plotly tbparse 'jsonargparse[signatures]<5' pytest pytest-timeout pytest-xdist \
+    'hypothesis<6.140' # newer versions may have a Rust library, which Wine 8 cannot load
   touch "$folder/installed"
 fi >&2
 PYTHONPATH=Z:$PWD windows "$folder/venv/Scripts/python.exe" "$@"
