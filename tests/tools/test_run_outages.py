@@ -166,11 +166,11 @@ def inject_faults(folder, proxy, commands, outages):
         if not request.exists():
             break
         if outages is not None:
-            proxy.outage = outages.get(point)
+            proxy.outage, seconds = outages.get(point, (None, 0))
             (proxy.forget if proxy.outage == "silence" else proxy.reset)()
         request.unlink()
         if proxy.outage:
-            time.sleep(60)
+            time.sleep(seconds)
             proxy.outage = None
     assert [command.wait() for command in commands] == [0, 0]
     assert point >= 22
@@ -188,18 +188,26 @@ def train(run, name, strategy, outages=None):
     return [torch.load(folder / f"result_{rank}.pt") for rank in range(2)]
 
 
-OUTAGES = {6: "reset", 15: "silence"}
+OUTAGES = {6: ("reset", 2 * sessions.CHECKS_AFTER_RESET), 15: ("silence", sessions.SILENCE + sessions.HEARTBEAT)}
+"""The kind and the seconds of each outage: long enough for the launchers to give up the connection."""
+
+OF_A_MINUTE = {point: (kind, 60) for point, (kind, _) in OUTAGES.items()}
+each_length = pytest.mark.parametrize(
+    "outages", [pytest.param(OUTAGES, id="short"), pytest.param(OF_A_MINUTE, id="minute", marks=pytest.mark.soak)]
+)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("strategy", ["ElasticGossipStrategy(period=2)", "LocalSGDStrategy(period=2)"])
-def test_twenty_resets_and_two_outages_of_a_minute_change_no_bit(run, strategy):
-    torch.testing.assert_close(train(run, "cut", strategy, OUTAGES), train(run, "whole", strategy), rtol=0, atol=0)
+@each_length
+def test_twenty_resets_and_two_outages_change_no_bit(run, strategy, outages):
+    torch.testing.assert_close(train(run, "cut", strategy, outages), train(run, "whole", strategy), rtol=0, atol=0)
 
 
 @pytest.mark.long
-def test_downpour_finishes_under_the_same_faults(run):
-    first, second = train(run, "cut", "DownpourStrategy(n_push=1, n_pull=1, dealt=False)", OUTAGES)
+@each_length
+def test_downpour_finishes_under_the_same_faults(run, outages):
+    first, second = train(run, "cut", "DownpourStrategy(n_push=1, n_pull=1, dealt=False)", outages)
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert first[1] < 0.5  # from 1.3
 
