@@ -61,6 +61,9 @@ class WithRoundingNoise(Normalized):
     def training_step(self, batch, batch_idx):
         return super().training_step(batch, batch_idx) + 1e-4 * (1 + self.global_rank) * self.still[1]
 
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05, momentum=0.9)  # weight decay would move `still`
+
 
 @pytest.mark.long
 def test_an_average_that_partly_equals_the_consensus_model_is_swapped_back(tmp_path):
