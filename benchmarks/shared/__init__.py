@@ -1,8 +1,8 @@
 """Code shared by several benchmarks; it depends on none of them.
 
-Reading order: ``options`` (command lines), ``node``, ``rows`` (CSV files of results), ``quartiles``, ``tables`` and
-``plots`` (summaries of results); ``workloads`` (models and data) and ``trainer``; ``processes``, ``ranks`` and
-``namespaces`` (starting ranks), ``side_by_side`` (alternating blocks of steps), ``plain_loop`` and ``ddp_hooks`` (other
-set-ups to compare with) and ``meters`` (measurements besides time); ``outer_replay`` (outer steps by hand, which tests
-use too).
+* Command lines and results: ``options``, ``results_dir``, ``rows``, ``quartiles``, ``tables`` and ``plots``.
+* What is trained: ``models``, ``workloads`` and ``trainer``.
+* Where it is trained: ``ranks`` starts processes, optionally in ``namespaces``. ``simulation`` needs only one process.
+* Speeds: ``side_by_side`` alternates blocks of steps, ``plain_loop`` and ``ddp_hooks`` are baselines, and ``meters``
+  measures everything but time.
 """

@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from helpers.outer_reference import AllReduced, Gossip
 from helpers.outer_replay import OUTER_STEPS, InnerOptimizer
 from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
-from benchmarks.shared.outer_replay import AllReduced, Gossip
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica import trained
 from lightning_gossip.rules.mixing import ElasticMixing

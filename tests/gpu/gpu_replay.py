@@ -11,11 +11,11 @@ from typing import Any, Protocol
 import lightning.pytorch as pl
 import numpy as np
 import torch
+from helpers.outer_reference import AllReduced, Gossip, Model, exactly
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, IterableDataset
 
-from benchmarks.shared.outer_replay import AllReduced, Gossip, Model, exactly
 from lightning_gossip import DiLoCoStrategy, LocalSGDStrategy
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.strategies.base import ReplicaStrategy

@@ -1,4 +1,4 @@
-"""Replay outer steps (``benchmarks/shared/outer_replay.py``) with numpy optimizers and any gradient function."""
+"""Replay outer steps (``tests/helpers/outer_reference.py``) with numpy optimizers and any gradient function."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from benchmarks.shared.outer_replay import AllReduced, Gossip, Model
+from helpers.outer_reference import AllReduced, Gossip, Model
 from lightning_gossip.rules.outer import OuterStep
 
 OUTER_STEPS = {"LocalSGD": OuterStep(1.0, 0.0), "DiLoCo": OuterStep(0.7, 0.9)}

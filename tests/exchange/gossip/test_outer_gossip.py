@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 import torch
 from helpers import threaded_ranks as ranks_module
+from helpers.outer_reference import exactly
 from helpers.outer_replay import OPTIMIZERS, replay_gossip, to_bfloat16
 from helpers.quantization_replay import around, to_blocks
 from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
-from benchmarks.shared.outer_replay import exactly
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.rules.mixing import ElasticMixing

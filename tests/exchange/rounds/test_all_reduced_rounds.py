@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from helpers.outer_reference import exactly
 from helpers.outer_replay import OPTIMIZERS, OUTER_STEPS, replay_all_reduce, to_bfloat16
 from helpers.quantization_replay import to_blocks
 from helpers.threaded_ranks import Rank, run_ranks
 from torch import Tensor, nn
 
-from benchmarks.shared.outer_replay import exactly
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
