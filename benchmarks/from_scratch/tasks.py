@@ -14,21 +14,17 @@ from cifar10 import alexnet
 from common import image_data
 from common.tensor_data import Labelled
 from torch import Tensor, nn
-from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, scaled_dot_product_attention
+from torch.nn.functional import avg_pool2d, mse_loss
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
-CONTEXT, VOCABULARY, HEADS = 32, 128, 4
+from benchmarks.shared.models import CONTEXT, FACTORS, ITEMS, USERS, VOCABULARY, Factorization, gpt, resnet
+from benchmarks.shared.workloads import loss as classification_loss
+
 HELD_OUT_SEQUENCES = 1500
 PRETRAINED = "EleutherAI/pythia-14m"
-USERS, ITEMS, FACTORS = 2000, 1000, 8
 
 Data = tuple[Labelled, Labelled]
 """The training set and the held-out set."""
-
-
-def classification_loss(logits: Tensor, labels: Tensor) -> Tensor:
-    """Return the mean cross entropy per image or token."""
-    return cross_entropy(logits.flatten(0, -2), labels.flatten())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,64 +115,6 @@ class Pretrained(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         return self.network(inputs, use_cache=False).logits
-
-
-class Factorization(nn.Module):
-    """Predicts a rating from the embeddings of a user and an item. A batch uses few of their rows."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.users, self.items = nn.Embedding(USERS, 2 * FACTORS), nn.Embedding(ITEMS, 2 * FACTORS)
-        for embedding in (self.users, self.items):
-            nn.init.normal_(embedding.weight, std=0.1)
-
-    def forward(self, pairs: Tensor) -> Tensor:
-        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)
-
-
-class Residual(nn.Sequential):
-    """Layers with a skip connection."""
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return inputs + super().forward(inputs)
-
-
-class CausalAttention(nn.Module):
-    """Attention over concatenated queries, keys and values."""
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        query, key, value = inputs.unflatten(2, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
-        return scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2)
-
-
-class PositionEmbedding(nn.Embedding):
-    """Adds a learned vector to each position."""
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return inputs + self.weight
-
-
-def resnet() -> nn.Module:
-    """Return four convolutions with BatchNorm, the last with a skip connection."""
-
-    def unit(inputs: int, outputs: int, stride: int = 1) -> list[nn.Module]:
-        return [nn.Conv2d(inputs, outputs, 3, stride, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU()]
-
-    features = [*unit(3, 16), *unit(16, 32, stride=2), *unit(32, 64, stride=2), Residual(*unit(64, 64))]
-    return nn.Sequential(*features, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
-
-
-def gpt(width: int, depth: int) -> nn.Module:
-    """Return a pre-norm transformer that predicts the next byte."""
-    layers: list[nn.Module] = [nn.Embedding(VOCABULARY, width), PositionEmbedding(CONTEXT, width)]
-    for embedding in layers:
-        nn.init.normal_(embedding.weight, std=0.1)
-    for _ in range(depth):
-        layers += [
-            Residual(nn.LayerNorm(width), nn.Linear(width, 3 * width), CausalAttention(), nn.Linear(width, width)),
-            Residual(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)),
-        ]
-    return nn.Sequential(*layers, nn.LayerNorm(width), nn.Linear(width, VOCABULARY))
 
 
 _text_task = partial(

@@ -17,6 +17,7 @@ from common.models import preact_resnet18
 from benchmarks.gpu.ranks import TIMEOUT
 from benchmarks.gpu.rows import SPEED
 from benchmarks.shared import rows
+from benchmarks.shared.models import Transformer
 from benchmarks.shared.quartiles import ratios
 from benchmarks.shared.side_by_side import (
     LightningSetup,
@@ -26,7 +27,7 @@ from benchmarks.shared.side_by_side import (
     Values,
     run_rank,
 )
-from benchmarks.shared.workloads import Task, Transformer, nesterov
+from benchmarks.shared.workloads import Task, nesterov
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy
 
 PERIOD = 8

@@ -21,6 +21,7 @@ from transformers import PrinterCallback, Trainer, TrainingArguments
 from benchmarks import RESULTS
 from benchmarks.second_machine.nodes import Link, on_nodes
 from benchmarks.shared import rows
+from benchmarks.shared.models import square_layers
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
@@ -37,7 +38,7 @@ class Layers(nn.Module):
 
     def __init__(self, seconds: float) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))
+        self.layers = square_layers(LAYERS, WIDTH)
         self.seconds, self.batches = seconds, 0
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:

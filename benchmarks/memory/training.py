@@ -12,12 +12,13 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 import torch._dynamo  # else each fork would import it for its optimizer
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import DataLoader
 
 import lightning_gossip
 from benchmarks.shared import mock_gpu
 from benchmarks.shared.meters import peak_gb
+from benchmarks.shared.models import square_layers
 from benchmarks.shared.trainer import make_trainer, quieten
 from lightning_gossip.exchange.rounds.exchange import Rounds
 
@@ -30,7 +31,7 @@ class Layers(pl.LightningModule):
 
     def __init__(self, layers: int, width: int, dtype: torch.dtype) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(nn.Linear(width, width, bias=False, dtype=dtype) for _ in range(layers))
+        self.layers = square_layers(layers, width, bias=False, dtype=dtype)
 
     def training_step(self, batch: Tensor) -> Tensor:
         strategy = self.trainer.strategy

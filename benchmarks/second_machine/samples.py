@@ -26,12 +26,13 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 from benchmarks import RESULTS
 from benchmarks.second_machine.nodes import Link, bytes_sent, on_nodes, timed_fit
 from benchmarks.second_machine.ratios import faster
+from benchmarks.shared.models import square_layers
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
@@ -123,7 +124,7 @@ class Layers(pl.LightningModule):
 
     def __init__(self, layers: int, sync_dist: bool, seconds: float) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(layers))
+        self.layers = square_layers(layers, WIDTH)
         self.sync_dist, self.seconds, self.rounds = sync_dist, seconds, 0
         self.trained: list[int] = []  # a counter in `training_step` would make every rank take every step
         self.spent, self.sent = dict.fromkeys(PHASES, 0.0), dict.fromkeys(PHASES, 0)

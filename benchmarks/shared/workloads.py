@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
 
 import lightning.pytorch as pl
 import torch
-from common.language_model import Block
-from mnist import mlp
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
+
+from benchmarks.shared.models import Transformer, convnet, perceptron
 
 Batch = tuple[Tensor, Tensor]
 
@@ -47,52 +46,6 @@ def loss(logits: Tensor, labels: Tensor) -> Tensor:
 def nesterov(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
     """Return SGD with Nesterov momentum in torch's default implementation, one parameter after another."""
     return torch.optim.SGD(parameters, lr=1e-3, momentum=0.9, nesterov=True)
-
-
-def perceptron() -> nn.Module:
-    """Return the example's MNIST network, the thesis', on flat inputs and without dropout: 2.9 million parameters.
-
-    A speed benchmark needs neither scaled pixels nor dropout's random numbers.
-    """
-    return nn.Sequential(*(layer for layer in mlp() if isinstance(layer, (nn.Linear, nn.ReLU))))
-
-
-def convnet() -> nn.Module:
-    """Return four 3×3 convolutions with BatchNorm for images of 32×32: 0.4 million parameters, 14 tensors."""
-    widths = (3, 32, 64, 128, 256)
-    layers: list[nn.Module] = []
-    for a, b in pairwise(widths):
-        layers += [nn.Conv2d(a, b, 3, padding=1, bias=False), nn.BatchNorm2d(b), nn.ReLU(), nn.MaxPool2d(2)]
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(256 * 4, 10), nn.Unflatten(1, (10,)))
-
-
-class Transformer(nn.Module):
-    """A GPT-like network, by default of 9.7 million parameters in 149 tensors: pre-norm blocks, causal attention.
-
-    Args:
-        vocabulary: number of tokens.
-        context: tokens a sequence.
-        width: of the residual stream.
-        depth: number of blocks.
-        heads: of each attention.
-    """
-
-    def __init__(
-        self, vocabulary: int = 512, context: int = 32, width: int = 256, depth: int = 12, heads: int = 8
-    ) -> None:
-        super().__init__()
-        self.tokens = nn.Embedding(vocabulary, width)
-        self.positions = nn.Parameter(torch.zeros(context, width))
-        self.blocks = nn.ModuleList(Block(width, heads) for _ in range(depth))
-        self.norm = nn.LayerNorm(width)
-        self.head = nn.Linear(width, vocabulary, bias=False)
-
-    def forward(self, tokens: Tensor) -> Tensor:
-        """Return the logits of the next token at each position; shape ``(batch, length, vocabulary)``."""
-        x = self.tokens(tokens) + self.positions[: tokens.shape[1]]
-        for block in self.blocks:
-            x = block(x)
-        return self.head(self.norm(x))
 
 
 @dataclass(frozen=True)

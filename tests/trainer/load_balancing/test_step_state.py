@@ -481,7 +481,8 @@ def test_a_hook_of_torch_that_counts_gets_equal_steps(kind):
 
 
 def test_the_examples_and_benchmarks_keep_load_balancing(monkeypatch):
-    from benchmarks.shared.workloads import Model, convnet, nesterov
+    from benchmarks.shared.models import convnet
+    from benchmarks.shared.workloads import Model, nesterov
 
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "examples")
     from common.language_model import GPT, SIZES, TokenPredictor
