@@ -22,13 +22,13 @@ from common.language_model import cosine
 from common.tensor_data import TensorLoader
 
 from benchmarks import RESULTS
-from benchmarks.finetune.text import Text
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.ranks import fork_ranks
-from benchmarks.shared.replicas import endless
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
+from benchmarks.text.pretrained import FineTuning
+from benchmarks.text.simulated import endless
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
@@ -40,7 +40,7 @@ RATES = {"pretrained": 2e-4, "random": 1e-3}
 PERIOD, VALIDATIONS, BATCH = 15, 3, 2
 
 
-def train(task: Text, case: dict[str, Any], out: Path) -> None:
+def train(task: FineTuning, case: dict[str, Any], out: Path) -> None:
     """Train one rank; rank 0 writes a row for each validation."""
     dist.init_process_group("gloo")
     torch.set_num_threads(1)
@@ -71,7 +71,7 @@ def train(task: Text, case: dict[str, Any], out: Path) -> None:
 
 
 @torch.no_grad()
-def validate(task: Text, network: torch.nn.Module, replicas: Any) -> dict[str, Any]:
+def validate(task: FineTuning, network: torch.nn.Module, replicas: Any) -> dict[str, Any]:
     """Return both losses on rank 0, and the size of the rounded consensus model in models of float32."""
 
     def loss() -> float | None:
@@ -113,7 +113,7 @@ def main() -> None:
         parser.error(f"unknown start or scheme: {', '.join(sorted(unknown))}")
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
     torch.set_num_threads(1)  # a process with threads cannot fork
-    task = Text(args.model, lora=0)
+    task = FineTuning(args.model, lora=0)
     for values in itertools.product(args.starts, args.schemes, args.ranks, args.seeds):
         case = {"model": args.model, "steps": args.steps}
         case |= dict(zip(("start", "scheme", "ranks", "seed"), values, strict=True))

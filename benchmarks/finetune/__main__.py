@@ -12,25 +12,23 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import math
-import multiprocessing
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser
-from benchmarks.shared.replicas import train
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rounds import Run
-from benchmarks.shared.rows import Row, append, find, read
-from benchmarks.shared.tables import show, spread
+from benchmarks.shared.rows import Row, find, read
+from benchmarks.shared.tables import show
+from benchmarks.text.simulated import Job, Run, against_ddp, train_all
 from lightning_gossip.rules.outer import OuterStep
 
 FILE = "finetune.csv"
 SHOWN = ("model", "lora", "steps", "ranks", "scheme", "wire", "delay", "warmup", "momentum", "lr")
+SAME = ("task", "model", "lora", "steps", "seed")
+"""Columns in which a run must agree with DDP's for a comparison."""
 SCHEMES = {
     "ddp": "",
     "alone": "",
@@ -72,7 +70,7 @@ def run_of(row: dict[str, Any]) -> Run:
     )
 
 
-def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
+def jobs(args: argparse.Namespace) -> Iterator[Job]:
     """Yield the runs that the options describe, each after the columns that identify it."""
     options = args.seeds, args.ranks, args.momenta, args.lrs, args.schemes
     for seed, ranks, momentum, lr, name in itertools.product(*options):
@@ -86,34 +84,19 @@ def jobs(args: argparse.Namespace) -> Iterator[tuple[dict[str, Any], Run]]:
 
 def table(rows: list[Row]) -> None:
     """Print the mean loss over seeds, and relative to DDP's lowest with the same seed."""
-    lowest: dict[tuple[str, ...], float] = {}
-    for row in rows:
-        if row["scheme"] == "ddp":
-            lowest[_equal(row)] = min(float(row["loss"]), lowest.get(_equal(row), math.inf))
+    ddp = find(rows, {"scheme": "ddp"})
     groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         key = tuple(row[name] for name in SHOWN)
         groups.setdefault(key, []).append(row)
     shown = []
     for key, some in sorted(groups.items(), key=lambda group: (*group[0][:-1], float(group[0][-1]))):
-        gaps = [100 * (float(row["loss"]) / lowest[_equal(row)] - 1) for row in some if _equal(row) in lowest]
-        loss = f"{fmean(float(row['loss']) for row in some):.4f}"
-        shown.append([*key, str(len(some)), loss, spread(gaps, "+.1f", " %")])
+        shown.append([*key, *against_ddp(some, ddp, SAME)])
     head = (*SHOWN, "seeds", "loss", "to DDP's")
     show("fine-tuning, all replicas in one process", head, shown)
 
 
-def _equal(row: Row) -> tuple[str, ...]:
-    """Return the columns in which a run must agree with DDP's for a comparison."""
-    return tuple(row[key] for key in ("task", "model", "lora", "steps", "seed"))
-
-
-def _compute(job: tuple[dict[str, Any], Run]) -> tuple[dict[str, Any], dict[str, float | None]]:
-    return job[0], train(job[1], task)
-
-
 def main() -> None:
-    global task  # forked processes share its memory
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--model", default="distilbert/distilgpt2", help="a causal language model of Hugging Face")
@@ -136,13 +119,9 @@ def main() -> None:
     existing = read(file)
     missing = {str(job): job for job in jobs(args) if not find(existing, job[0])}
     if missing and not args.table:
-        from benchmarks.finetune.text import Text  # its libraries take seconds to import
+        from benchmarks.text.pretrained import FineTuning  # its libraries take seconds to import
 
-        task = Text(args.model, args.lora)
-        with multiprocessing.get_context("fork").Pool(args.processes) as pool:
-            for columns, measured in pool.imap_unordered(_compute, missing.values()):
-                append(file, [columns | measured], digits=6)
-                print(*columns.values(), f"{measured['loss']:.4f}", flush=True)
+        train_all(missing.values(), FineTuning(args.model, args.lora), file, args.processes)
     table(read(file))
     if not args.table:
         report_if_all_skipped(args.out)

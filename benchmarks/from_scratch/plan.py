@@ -17,7 +17,7 @@ SIZES, SEEDS = (2, 4, 8), (0, 1, 2)
 
 def with_rule(case: Case) -> Case:
     """Return the case with the gain of ``orthogonalize=True``."""
-    return replace(case, gain=round(default_gain(case.nodes, case.outer_step.momentum), 2))
+    return replace(case, gain=round(default_gain(case.nodes, case.as_method().outer.momentum), 2))
 
 
 def recommended(case: Case) -> tuple[Case, Case, Case]:

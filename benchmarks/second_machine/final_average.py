@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import ConstantLR
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read, without_origin
+from benchmarks.shared.simulation import Batch, Method, Replica, Simulator
 from benchmarks.shared.tables import show
 from lightning_gossip.compression.select import SIGN_LEVELS, codec_at
 
@@ -65,17 +68,6 @@ class BatchNorm:
 TASKS = {"embeddings": Embeddings, "batchnorm": BatchNorm}
 
 
-@torch.no_grad()
-def sync(shared: nn.Module, replicas: list[nn.Module], level: int) -> None:
-    """Make one round with error feedback."""
-    for start, *weights in zip(*(model.parameters() for model in (shared, *replicas)), strict=True):
-        sent = [codec_at(level).round_trip(weight - start) for weight in weights]
-        mean = sum(sent) / len(sent)
-        start += mean
-        for weight, own in zip(weights, sent, strict=True):
-            weight += mean - own
-
-
 def averaged(shared: nn.Module, replicas: list[nn.Module], level: int | None) -> nn.Module:
     """Return the consensus model at a compression level; for None, the exact mean."""
     result = copy.deepcopy(shared).eval()
@@ -91,22 +83,26 @@ def measure(name: str, m: int, steps: int) -> Iterator[dict[str, Any]]:
     """Train, and yield the held-out loss of each final average, with its gap to the exact mean in percent."""
     torch.manual_seed(0)
     task = TASKS[name]()
-    held_out, replicas = task.batch(HELD_OUT), [copy.deepcopy(task.model) for _ in range(2)]
-    optimizers = list(map(task.optimizer, replicas))
+    held_out = task.batch(HELD_OUT)
 
-    def loss(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
-        return nn.functional.cross_entropy(model(inputs), labels)
+    def loss(model: nn.Module, batch: Batch) -> Tensor:
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
-    for step in range(steps):
-        if step % PERIOD == 0:
-            sync(task.model, replicas, m)
-        for replica, optimizer in zip(replicas, optimizers, strict=True):
-            loss(replica, *task.batch(BATCH)).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-    exact = loss(averaged(task.model, replicas, None), *held_out).item()
+    def make_replica() -> Replica:
+        model = copy.deepcopy(task.model)
+        return Replica(model, partial(loss, model), [ConstantLR(task.optimizer(model), factor=1.0)])
+
+    rounds = range(PERIOD, steps, PERIOD)  # none after the last step
+    simulator = Simulator(
+        make_replica, Method(exchange="rounds", nodes=2, steps=rounds, overlap=False, codec=codec_at(m))
+    )
+    simulator.train([task.batch(BATCH), task.batch(BATCH)] for _ in range(steps))
+    replicas, shared = [node.model for node in simulator.nodes], simulator.nodes[0].views(simulator.exchange.weights)
+    for parameter, values in zip(task.model.parameters(), shared.values(), strict=True):
+        parameter.data = values
+    exact = loss(averaged(task.model, replicas, None), held_out).item()
     for level in (0, *(each for each in SIGN_LEVELS if each <= m)):
-        found = loss(averaged(task.model, replicas, level), *held_out).item()
+        found = loss(averaged(task.model, replicas, level), held_out).item()
         yield {"final": level, "loss": found, "exact": exact, "gap": 100 * (found / exact - 1)}
 
 

@@ -26,7 +26,6 @@ from torch.utils.data import DataLoader, TensorDataset
 from transformers import AutoTokenizer
 
 from benchmarks import RESULTS
-from benchmarks.finetune.text import keep_tokens
 from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.second_machine.ratios import alone, best, sooner
 from benchmarks.shared.namespaces import exiting
@@ -36,6 +35,7 @@ from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
+from benchmarks.text.pretrained import keep_tokens
 
 FILE = RESULTS / "second_machine_loss.csv"
 PAIRS = {"far-auto:50": (1, 50), "far-auto:200": (1, 200), "far:50": (1, 50), "far:200": (1, 200)}

@@ -19,9 +19,6 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import math
-import multiprocessing
-import os
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -30,18 +27,19 @@ from statistics import fmean
 from common.image_data import DataNotFoundError
 
 from benchmarks import RESULTS
-from benchmarks.settings.tasks import TASKS, Text
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
-from benchmarks.shared.replicas import Task, train
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rounds import Run
-from benchmarks.shared.rows import Row, append, find, read, without_origin
-from benchmarks.shared.tables import show, spread
+from benchmarks.shared.rows import Row, find, read, without_origin
+from benchmarks.shared.tables import show
+from benchmarks.text.simulated import Run, against_ddp, train_all
+from benchmarks.text.tasks import TASKS, Text
 from lightning_gossip.rules.outer import OuterStep
 
 FILE = "settings.csv"
 NUMBERS = ("ranks", "steps", "period", "outer_lr", "outer_momentum", "outer_warmup", "momentum", "lr")
 """Columns by which the table is sorted."""
+SAME = ("model", "optimizer", "steps", "seed", "after", "final_lr")
+"""Columns in which a run must agree with DDP's for a comparison."""
 
 
 def _outer(text: str) -> tuple[float, float, int]:
@@ -79,10 +77,8 @@ def table(rows: list[Row], real: list[Row]) -> None:
         rows: of this benchmark.
         real: of ``benchmarks.text``; its runs with DDP are the same as with all replicas in one process.
     """
-    lowest: dict[tuple[str, ...], float] = {}
     ddp = [row | {"optimizer": "adamw", "final_lr": str(Text.final_lr)} for row in real if row["id"] == "ddp"]
-    for row in [*ddp, *(row for row in rows if row["period"] == "1")]:
-        lowest[_equal(row)] = min(float(row["loss"]), lowest.get(_equal(row), math.inf))
+    ddp += find(rows, {"period": 1})
     groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         settings = tuple(value for key, value in without_origin(row).items() if key not in ("seed", "loss", "accuracy"))
@@ -96,29 +92,18 @@ def table(rows: list[Row], real: list[Row]) -> None:
         scheme += "" if of["delay"] == "0" else f", delay {of['delay']}"
         scheme += "" if int(of["after"]) == TASKS[of["model"]].after else f", after {of['after']} updates of DDP"
         scheme += "" if float(of["final_lr"]) == TASKS[of["model"]].final_lr else f", lr falls to {of['final_lr']}"
-        losses = [float(row["loss"]) for row in some]
-        gaps = [100 * (float(row["loss"]) / lowest[_equal(row)] - 1) for row in some if _equal(row) in lowest]
         accuracies = [100 * float(row["accuracy"]) for row in some if row["accuracy"]]
         outer = f"{of['outer_lr']}:{of['outer_momentum']}"
         outer += "" if of["outer_warmup"] == "0" else f":{of['outer_warmup']}"
         shown.append([
             f"{of['model']}, {scheme}", of["ranks"], of["steps"], of["period"], outer,
-            of["optimizer"], of["lr"], of["momentum"], str(len(some)), f"{fmean(losses):.4f}",
-            spread(gaps, "+.1f", " %"), f"{fmean(accuracies):.1f}" if accuracies else "",
+            of["optimizer"], of["lr"], of["momentum"], *against_ddp(some, ddp, SAME),
+            f"{fmean(accuracies):.1f}" if accuracies else "",
         ])  # fmt: skip
     head = (
         "scheme", "ranks", "steps", "period", "outer", "optimizer", "lr", "momentum", "seeds", "loss", "to DDP's", "%",
     )  # fmt: skip
     show("all replicas in one process", head, shown)
-
-
-def _equal(row: Row) -> tuple[str, ...]:
-    """Return the columns in which a run must agree with DDP's for a comparison."""
-    return tuple(row[key] for key in ("model", "optimizer", "steps", "seed", "after", "final_lr"))
-
-
-def _compute(job: tuple[Run, Task]) -> tuple[Run, dict[str, float | None]]:
-    return job[0], train(*job)
 
 
 def main() -> None:
@@ -167,11 +152,7 @@ def main() -> None:
         except DataNotFoundError as error:
             parser.error(str(error))
         existing = read(file)
-        jobs = [(run, task) for run in runs(args) if not find(existing, asdict(run))]
-        with multiprocessing.get_context("fork").Pool(os.cpu_count()) as pool:
-            for run, measured in pool.imap_unordered(_compute, jobs):
-                append(file, [asdict(run) | measured], digits=6)
-                print(run, f"{measured['loss']:.4f}", flush=True)
+        train_all([(asdict(run), run) for run in runs(args) if not find(existing, asdict(run))], task, file)
     table(read(file), read(args.out / "text.csv"))
     if not args.table:
         report_if_all_skipped(args.out)

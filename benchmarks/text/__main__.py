@@ -16,21 +16,16 @@ import itertools
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from common.language_model import SIZES
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
-from benchmarks.shared.ranks import fork_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.rows import find, read
 from benchmarks.text.report import against_diloco, load, table, tried
 from benchmarks.text.schemes import OUTER, PAIRWISE, ROWS, Choice, Row, chosen
-from benchmarks.text.training import EVERY, Point, Setting, as_columns, train
-
-MINUTES = 60.0
-"""Time limit of a run."""
+from benchmarks.text.training import EVERY, Setting, run
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -84,28 +79,6 @@ def choice_of(row: Row, args: argparse.Namespace) -> Choice:
     outer = {"outer_lr": args.outer_lr, "outer_momentum": args.outer_momentum} if row.scheme in OUTER else {}
     peers = args.peers if row.scheme in PAIRWISE else None
     return chosen(row.scheme, args.model, args.after, lr=args.lr, momentum=args.momentum, peers=peers, **outer)
-
-
-def make_weights(setting: Setting, out: Path) -> None:
-    """Train the initial weights of a setting with DDP if they are missing."""
-    if setting.after and not setting.before.weights(first := chosen("ddp", setting.model, after=0)).exists():
-        run(ROWS["ddp"], first, setting.before, out)
-
-
-def run(row: Row, choice: Choice, setting: Setting, out: Path) -> None:
-    """Train a row, and append it and its curve. If its initial weights are missing, first train the run for them."""
-    key = setting.key(row, choice)
-    make_weights(setting, out)
-
-    def report(figures: dict[str, Any], points: list[Point]) -> None:
-        if find(read(out / "text.csv"), key):
-            return  # this run was only needed for its weights
-        append(out / "text_curves.csv", [key | as_columns(point) for point in points], digits=6)
-        append(out / "text.csv", [key | figures], digits=6)
-        print(f"{row.id}, seed {setting.seed}: loss {figures['loss']:.4f}, {figures['seconds']:.0f} s", flush=True)
-
-    setting.data().prepare_data()
-    fork_ranks(row.ranks, lambda: train(row, choice, setting, report), 60 * MINUTES)
 
 
 def main() -> None:

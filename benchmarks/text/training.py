@@ -22,10 +22,14 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.trainer import make_trainer, quieten
 from benchmarks.text import links
-from benchmarks.text.schemes import Choice, Row, chosen
+from benchmarks.text.schemes import ROWS, Choice, Row, chosen
 
+MINUTES = 60.0
+"""Time limit of a run."""
 EVERY = 50
 """Updates between two measurements of the consensus model; the replicas are measured when training ends."""
 WINDOWS = 256
@@ -206,6 +210,28 @@ def train(row: Row, choice: Choice, setting: Setting, report: Callable[[dict[str
             torch.save(model.network.state_dict(), temporary := kept.with_suffix(f".{os.getpid()}"))
             os.replace(temporary, kept)
     dist.barrier()
+
+
+def make_weights(setting: Setting, out: Path) -> None:
+    """Train the initial weights of a setting with DDP if they are missing."""
+    if setting.after and not setting.before.weights(first := chosen("ddp", setting.model, after=0)).exists():
+        run(ROWS["ddp"], first, setting.before, out)
+
+
+def run(row: Row, choice: Choice, setting: Setting, out: Path) -> None:
+    """Train a row, and append it and its curve. If its initial weights are missing, first train the run for them."""
+    key = setting.key(row, choice)
+    make_weights(setting, out)
+
+    def report(figures: dict[str, Any], points: list[Point]) -> None:
+        if find(read(out / "text.csv"), key):
+            return  # this run was only needed for its weights
+        append(out / "text_curves.csv", [key | as_columns(point) for point in points], digits=6)
+        append(out / "text.csv", [key | figures], digits=6)
+        print(f"{row.id}, seed {setting.seed}: loss {figures['loss']:.4f}, {figures['seconds']:.0f} s", flush=True)
+
+    setting.data().prepare_data()
+    fork_ranks(row.ranks, lambda: train(row, choice, setting, report), 60 * MINUTES)
 
 
 def as_columns(point: Point) -> dict[str, Any]:

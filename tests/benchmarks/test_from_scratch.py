@@ -49,7 +49,7 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
     simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, gain=gain, **settings)), HashStore()
 
     def train(rank):
-        module = copy.deepcopy(simulation.nodes[rank].model)
+        module = copy.deepcopy(simulation.simulator.nodes[rank].model)
         optimizer = torch.optim.SGD(module.parameters())
         with loop(module, store=store, rank=rank, world_size=2, min_replicas=2, orthogonalize=gain or False) as run:
             for step, samples in enumerate(simulation.batches[:, rank], 1):
@@ -63,7 +63,7 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
     with ThreadPoolExecutor(2) as pool:
         real = list(pool.map(train, range(2), timeout=2 * LIMIT))
     simulation.run()
-    torch.testing.assert_close([node.model.state_dict() for node in simulation.nodes], real)
+    torch.testing.assert_close([node.model.state_dict() for node in simulation.simulator.nodes], real)
 
 
 def test_the_simulated_server_loses_no_update():
@@ -75,7 +75,7 @@ def test_the_simulated_server_loses_no_update():
     constant = replace(TINY, model=lambda: nn.Linear(4, 4).double(), criterion=lambda output, _: -output.mean(0).sum())
     for method, factor, tolerance in (("downpour-sum", 2, 1e-12), ("downpour", 1, 0.1)):
         simulation = Simulation(constant, Case(task="tiny", method=method, nodes=2, period=4))
-        bias = simulation.nodes[1].model.bias
+        bias = simulation.simulator.nodes[1].model.bias
         before = bias.detach().clone()
         simulation.run()
         expected = factor * sum(TINY.lr * simulation.lr_factor(step) for step in range(1, 36))

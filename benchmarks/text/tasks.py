@@ -19,11 +19,10 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import LambdaLR
 
-from benchmarks.shared.replicas import Batch, Replica, Task, endless
-from benchmarks.shared.rounds import Run
-from benchmarks.text.__main__ import make_weights
+from benchmarks.shared.simulation import Batch, Replica
 from benchmarks.text.schemes import chosen
-from benchmarks.text.training import WINDOWS, Setting, measured_windows, summed_loss
+from benchmarks.text.simulated import Run, Task, endless
+from benchmarks.text.training import WINDOWS, Setting, make_weights, measured_windows, summed_loss
 
 
 class Compared(Task):
@@ -70,17 +69,16 @@ class Text(Compared):
             model.network.load_state_dict(torch.load(weights))
         model._trainer = SimpleNamespace(estimated_stepping_batches=run.steps)
         configured = model.configure_optimizers()
-        optimizers, schedules = [configured["optimizer"]], [configured["lr_scheduler"]["scheduler"]]
+        schedules = [configured["lr_scheduler"]["scheduler"]]
         if run.optimizer == "muon":
             matrices = [p for p in model.network.blocks.parameters() if p.dim() == 2]
-            for group in optimizers[0].param_groups:
+            for group in configured["optimizer"].param_groups:
                 group["params"] = [p for p in group["params"] if all(p is not matrix for matrix in matrices)]
             muon = torch.optim.Muon(
                 matrices, run.lr, weight_decay=0.1, momentum=run.momentum, adjust_lr_fn="match_rms_adamw"
             )
-            optimizers.append(muon)
             schedules.append(LambdaLR(muon, schedules[0].lr_lambdas[0]))
-        return Replica(model.network, model._loss, optimizers, schedules)
+        return Replica(model.network, model._loss, schedules)
 
     def batches(self, run: Run, rank: int) -> Iterator[Batch]:
         """See :meth:`Task.batches`."""
@@ -114,9 +112,7 @@ class Images(Compared):
         network = alexnet()
         optimizer = torch.optim.SGD(network.parameters(), run.lr, run.momentum, nesterov=run.momentum > 0, fused=True)
         schedule = LambdaLR(optimizer, lambda step: cosine(step / run.steps, run.final_lr))
-        return Replica(
-            network, lambda batch: cross_entropy(network(crop_and_flip(batch[0])), batch[1]), [optimizer], [schedule]
-        )
+        return Replica(network, lambda batch: cross_entropy(network(crop_and_flip(batch[0])), batch[1]), [schedule])
 
     def batches(self, run: Run, rank: int) -> Iterator[Batch]:
         """See :meth:`Task.batches`."""

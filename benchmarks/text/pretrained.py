@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 
 import torch
+from common.data_shards import make_sampler
+from common.language_model import cosine
 from common.pretrained import load, with_adapters
 from common.tensor_data import Labelled, TensorLoader
 from common.token_data import windows
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
 from transformers import AutoTokenizer
 
-from benchmarks.finetune.tasks import FineTuning
-from benchmarks.shared.replicas import Batch
+from benchmarks.shared.simulation import Batch, Replica
 from benchmarks.shared.workloads import loss
+from benchmarks.text.simulated import Run, Task, endless
 
 CONTEXT = 32
 """Tokens that a window predicts."""
@@ -21,12 +25,14 @@ BATCH = 4
 """Windows per update."""
 TEXT_BYTES = 2**18
 """Size of the text: enough that 400 updates use no window twice."""
+WARMUP = 0.05
+"""Part of the updates in which the learning rate rises."""
 MEASURED = 128
 """Windows of held-out text: the same for all runs."""
 
 
-class Text(FineTuning):
-    """Trains adapters (LoRA) or all weights.
+class FineTuning(Task):
+    """Trains adapters (LoRA) or all weights with AdamW, without weight decay.
 
     The model keeps only the tokens that occur in the text, because the others would cost half of the time.
 
@@ -38,21 +44,38 @@ class Text(FineTuning):
     def __init__(self, model: str, lora: int) -> None:
         sets = windows(AutoTokenizer.from_pretrained(model), CONTEXT, None, TEXT_BYTES, MEASURED)
         used = torch.cat([part for labelled in sets for part in labelled]).unique()
-        train, self._test = (
+        self._train, self._test = (
             Labelled(*(torch.searchsorted(used, part.contiguous()) for part in labelled)) for labelled in sets
         )
-        super().__init__(train, BATCH)
         self._lora = lora
         self._model = load(model)
         keep_tokens(self._model, used)
 
     def network(self) -> nn.Module:
-        """See :meth:`FineTuning.network`."""
+        """Return a copy of the pretrained network; new weights are random."""
         return with_adapters(copy.deepcopy(self._model), self._lora)
 
     def loss(self, network: nn.Module, batch: Batch) -> Tensor:
-        """See :meth:`FineTuning.loss`; in nats a token."""
+        """Return the mean loss of a batch, in nats per token."""
         return loss(network(input_ids=batch[0], use_cache=False).logits, batch[1])
+
+    def replica(self, run: Run) -> Replica:
+        """See :meth:`Task.replica`."""
+        torch.manual_seed(run.seed)
+        network = self.network()
+        trained = [parameter for parameter in network.parameters() if parameter.requires_grad]
+        optimizer = torch.optim.AdamW(trained, run.lr, betas=(run.momentum, 0.95), weight_decay=0.0, fused=True)
+        warm = max(1, round(WARMUP * run.steps))
+
+        def factor(step: int) -> float:
+            return (step + 1) / warm if step < warm else cosine((step - warm) / (run.steps - warm), run.final_lr)
+
+        return Replica(network, lambda batch: self.loss(network, batch), [LambdaLR(optimizer, factor)])
+
+    def batches(self, run: Run, rank: int) -> Iterator[Batch]:
+        """See :meth:`Task.batches`."""
+        sampler = make_sampler("fixed", self._train.labels, rank, run.ranks, run.seed)
+        return endless(TensorLoader(self._train, BATCH // run.ranks, sampler), sampler)
 
     def measure(self, network: nn.Module) -> dict[str, float | None]:
         """See :meth:`Task.measure`."""
