@@ -1,9 +1,8 @@
 """The benchmarks, one folder each: ``python -m benchmarks.NAME`` from the repository's root; see ``README.md``.
 
-Shared code is in :mod:`benchmarks.shared`, result rows and plots are in ``results/``. A benchmark imports from its own
-folder, from ``shared``, and from the examples, as in ``from common.models import …`` or ``from mnist import mlp``.
-There are two exceptions: ``scale`` uses the schemes of ``network``, because it compares its model with those results,
-and ``text`` uses the all-reduce time of ``scale``.
+Shared code is in :mod:`benchmarks.shared`, result rows and plots are in ``results/``. A benchmark may import
+from the examples, as in ``from common.models import …`` or ``from mnist import mlp``.
+``settings`` and ``finetune`` are further commands of the suite in ``text``.
 """
 
 from __future__ import annotations

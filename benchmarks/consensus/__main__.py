@@ -23,7 +23,7 @@ from common.tensor_data import TensorLoader
 
 from benchmarks import RESULTS
 from benchmarks.shared.options import at_least, listed, make_parser
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
@@ -118,7 +118,7 @@ def main() -> None:
         case = {"model": args.model, "steps": args.steps}
         case |= dict(zip(("start", "scheme", "ranks", "seed"), values, strict=True))
         if not find(read(args.out), case):
-            fork_ranks(case["ranks"], partial(train, task, case, args.out), seconds=1800)
+            run_ranks(case["ranks"], partial(train, task, case, args.out), seconds=1800)
     names, shown = ("start", "scheme", "ranks", "seed", "step"), []
     for row in read(args.out):
         exact, rounded, models = (float(row[name]) for name in ("exact", "rounded", "models"))

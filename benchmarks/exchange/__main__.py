@@ -40,7 +40,7 @@ from benchmarks.shared import machine
 from benchmarks.shared.meters import InterfaceMeter, MemoryMeter, PartsMeter
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.plain_loop import PlainSetup
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read, rounds_missing
 from benchmarks.shared.side_by_side import LightningSetup, Plan, Setup, Values, run_rank
@@ -172,7 +172,7 @@ def measure(model: str, ranks: int, setups: dict[str, Setup], rounds: Iterable[i
 
     args.out.parent.mkdir(parents=True, exist_ok=True)
     args.out.with_name(f"{args.out.stem}_machine.txt").write_text(f"{machine.in_words()}\n")
-    fork_ranks(ranks, rank, seconds=2 * args.seconds + 600, own_store=any("members" in name for name in setups))
+    run_ranks(ranks, rank, seconds=2 * args.seconds + 600, own_store=any("members" in name for name in setups))
 
 
 def main() -> None:

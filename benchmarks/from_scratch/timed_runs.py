@@ -7,11 +7,9 @@ noise of the last steps. Unlike a decay, it needs no length of the run, which wo
 from __future__ import annotations
 
 import logging
-import multiprocessing
 import os
 import signal
 import tempfile
-import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
@@ -20,7 +18,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from multiprocessing.process import BaseProcess
 from typing import Any
 
 import lightning.pytorch as pl
@@ -34,9 +31,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.ddp_hooks import power_sgd
-from benchmarks.shared.namespaces import ENVIRONMENT, Network
-from benchmarks.shared.processes import exit_on
-from benchmarks.shared.ranks import end_with_parent, environment, free_port
+from benchmarks.shared.namespaces import Network
+from benchmarks.shared.ranks import Ranks
 from benchmarks.shared.recommended import LINES
 from benchmarks.shared.trainer import make_trainer
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy, NotFinite
@@ -115,10 +111,10 @@ class Training:
         seconds: for which they have run, including the start of ``fit``.
     """
 
-    def __init__(self, run: TimedRun, task: Task, strategy: Callable[[], Any]) -> None:
+    def __init__(self, run: TimedRun, task: Task, strategy: Callable[[], Any], ranks: Ranks) -> None:
         self.run, self.seconds = run, 0.0
         self._task, self._strategy = task, strategy
-        self._ranks: list[BaseProcess] = []
+        self._ranks = ranks
         self._average = task.model().eval().requires_grad_(False).share_memory()
         self._steps = torch.zeros(run.nodes, dtype=torch.int64).share_memory_()
         self._not_finite = torch.tensor(False).share_memory_()
@@ -133,14 +129,11 @@ class Training:
         """Whether a replica has NaN or infinite weights."""
         return bool(self._not_finite) or not next(self._average.parameters()).isfinite().all()
 
-    def start(self, data: Labelled, network: Network | None, folder: str) -> None:
+    def start(self, data: Labelled, folder: str) -> None:
         """Fork the ranks."""
-        port, began = free_port(), time.monotonic()
+        began = time.monotonic()
         for rank in range(self.run.nodes):
-            fit = partial(self._fit, rank, data, network, port, folder)
-            process = multiprocessing.get_context("fork").Process(target=fit, daemon=True)
-            process.start()
-            self._ranks.append(process)
+            self._ranks.start(rank, partial(self._fit, rank, data, folder))
         self._signal(signal.SIGSTOP)
         self.seconds += time.monotonic() - began
 
@@ -153,9 +146,9 @@ class Training:
         self._signal(signal.SIGCONT)
         began = time.monotonic() - self.seconds
         while self.batches < batches and time.monotonic() - began < seconds and not self.has_diverged:
-            for rank, process in enumerate(self._ranks):
-                if process.exitcode is not None and not self.has_diverged:
-                    raise RuntimeError(f"rank {rank} of {self.run} ended with exit code {process.exitcode}")
+            for rank, code in enumerate(self._ranks.exit_codes()):
+                if code is not None and not self.has_diverged:
+                    raise RuntimeError(f"rank {rank} of {self.run} ended with exit code {code}")
             time.sleep(0.1 if batches - self.batches > 4 else 0.003)  # each look takes time from a rank
         self._signal(signal.SIGSTOP)
         self.seconds = time.monotonic() - began
@@ -166,31 +159,17 @@ class Training:
             logits = torch.cat(list(pool.map(self._average, data[0].split(125))))
         return (logits.argmax(1) == data.labels).double().mean().item()
 
-    def end(self) -> None:
-        """Kill the ranks and Downpour's server."""
-        self._signal(signal.SIGKILL)
-        for process in self._ranks:
-            process.join(TIMEOUT.total_seconds())
-
     def _signal(self, number: int) -> None:
-        for rank in (psutil.Process(process.pid) for process in self._ranks if process.is_alive()):
-            for process in (rank, *rank.children(recursive=True)):
-                with suppress(psutil.NoSuchProcess):
-                    process.send_signal(number)
+        for process in self._ranks.descendants():
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
 
-    def _fit(self, rank: int, data: Labelled, network: Network | None, port: int, folder: str) -> None:
-        if network is not None:
-            network.enter(rank)
-            os.environ |= ENVIRONMENT
+    def _fit(self, rank: int, data: Labelled, folder: str) -> None:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[rank % len(cores)]})  # Downpour's server inherits the core of the first node
-        threading.Thread(target=end_with_parent, daemon=True).start()
         torch.set_flush_denormal(True)
         warnings.simplefilter("ignore")
         logging.disable(logging.INFO)
-        if self.run.nodes > 1:
-            os.environ |= environment(rank, self.run.nodes, 1, network.address(0) if network else "127.0.0.1", port)
-            os.environ["TORCHELASTIC_RUN_ID"] = "two-nodes"
         pl.seed_everything(self.run.seed, verbose=False)
         trainer = make_trainer(
             strategy=self._strategy(),
@@ -228,12 +207,11 @@ def training(
     """
     torch.set_num_threads(1)
     with ExitStack() as stack:
-        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, exit_on))
         folder, network = stack.enter_context(tempfile.TemporaryDirectory()), None
         if run.link.isdigit():
             network = stack.enter_context(Network(2))
             network.set_rate(float(run.link))
-        ranks = Training(run, task, strategy or METHODS[run.method][1])
-        stack.callback(ranks.end)
-        ranks.start(data, network, folder)
-        yield ranks
+        ranks = stack.enter_context(Ranks(run.nodes, run.nodes, network, {"TORCHELASTIC_RUN_ID": "two-nodes"}))
+        started = Training(run, task, strategy or METHODS[run.method][1], ranks)
+        started.start(data, folder)
+        yield started

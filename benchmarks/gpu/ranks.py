@@ -12,7 +12,7 @@ import lightning.pytorch as pl
 import torch
 from lightning.fabric.plugins.environments import TorchElasticEnvironment
 
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.trainer import make_trainer as make_quiet_trainer
 from benchmarks.shared.trainer import quieten
 
@@ -24,11 +24,10 @@ def share_device(world_size: int, function: Callable[[], None], seconds: float) 
 
     The calling process must not have used CUDA, or the forked ones cannot use it.
     """
-    fork_ranks(world_size, partial(_run, function), seconds)
+    run_ranks(world_size, partial(_run, function), seconds, nodes=world_size)
 
 
 def _run(function: Callable[[], None]) -> None:
-    os.environ |= {"GROUP_RANK": os.environ["RANK"], "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
     quieten()
     torch.set_num_threads(1)
     torch.set_float32_matmul_precision("high")

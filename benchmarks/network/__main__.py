@@ -30,7 +30,6 @@ times the step time.
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 import time
 from collections.abc import Sequence
@@ -39,16 +38,14 @@ from pathlib import Path
 from benchmarks import RESULTS, ROOT
 from benchmarks.network import report, torchft_loop
 from benchmarks.network.schemes import FILES, TORCHFT
-from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
+from benchmarks.shared.namespaces import Network, exiting
 from benchmarks.shared.options import make_parser
-from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import find, read, rounds_missing
 
 RANKS = 4
 RATES = (200.0, 1000.0, 50.0)
-PORT = 29500
-"""Port of rank 0, which is alone in its namespace."""
 STALL_FACTOR = 3.0
 """Duration of a stalled step, relative to a usual one."""
 
@@ -66,16 +63,8 @@ def measure(kind: str, rate: float, factor: float, rounds: Sequence[int], out: P
     per_node = 2 if kind == "machines" else 1
     with Network(RANKS // per_node) as network:
         network.set_rate(rate)
-        ranks = [
-            network.start(
-                rank // per_node,
-                [sys.executable, "-m", "benchmarks.network.rank", str(out), *options],
-                os.environ | environment(rank, RANKS, per_node, network.address(0), PORT) | ENVIRONMENT,
-                cwd=ROOT,
-            )
-            for rank in range(RANKS)
-        ]
-        watch(lambda: [process.poll() for process in ranks], 2 * seconds + 600)
+        command = [sys.executable, "-m", "benchmarks.network.rank", str(out), *options]
+        run_ranks(RANKS, command, 2 * seconds + 600, network=network, cwd=ROOT)
 
 
 def positive(text: str) -> float:

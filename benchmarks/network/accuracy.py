@@ -26,7 +26,7 @@ from mnist import Classifier, mlp
 from benchmarks import RESULTS
 from benchmarks.network.schemes import ACCURACY, ACCURACY_FILE, GOSSIP, make_strategy
 from benchmarks.shared.options import make_parser
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.trainer import make_trainer
@@ -111,7 +111,7 @@ def main() -> None:
         parser.error(str(error))
     for setup in args.setups:
         if not find(read(args.out), {"setup": setup}):
-            fork_ranks(RANKS, partial(train, setup, args.data_dir, args.out), LIMIT)
+            run_ranks(RANKS, partial(train, setup, args.data_dir, args.out), LIMIT)
     report_if_all_skipped(args.out)
 
 

@@ -27,11 +27,11 @@ from typing import Any
 from common.image_data import SOURCES, DataNotFoundError, prepare
 
 from benchmarks import RESULTS, ROOT
-from benchmarks.network.__main__ import PORT, RANKS, positive
+from benchmarks.network.__main__ import RANKS, positive
 from benchmarks.network.whole_setups import NAMES
-from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
+from benchmarks.shared.namespaces import Network, exiting
 from benchmarks.shared.options import at_least, make_parser
-from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
@@ -56,16 +56,7 @@ def measure(options: dict[str, Any], rate: float, data_dir: Path | None) -> dict
             command += [f"--{name.replace('_', '-')}", f"{value}"]
         if data_dir is not None:
             command += ["--data-dir", str(data_dir.resolve())]
-        ranks = [
-            network.start(
-                rank,
-                command,
-                os.environ | environment(rank, RANKS, 1, network.address(0), PORT) | ENVIRONMENT,
-                cwd=ROOT,
-            )
-            for rank in range(RANKS)
-        ]
-        watch(lambda: [process.poll() for process in ranks], LIMIT)
+        run_ranks(RANKS, command, LIMIT, network=network, cwd=ROOT)
         result: dict[str, Any] = json.loads(out.read_text())
         return result
 

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import os
-import socket
-import tempfile
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -21,6 +16,7 @@ from common.tensor_data import Labelled
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR
 
+from benchmarks.shared.ranks import run_ranks
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
 BATCH_SIZE, LR, MOMENTUM, HIDDEN = 32, 0.2, 0.9, 64
@@ -55,10 +51,9 @@ class Case:
 def train(case: Case, train_set: Labelled, test_set: Labelled) -> dict[str, float | None]:
     """Return test accuracies in percent, and the megabytes that a rank has sent in its steps."""
     torch.optim.SGD([torch.zeros(1)])  # imports much of torch, which each fork would otherwise repeat
-    with tempfile.TemporaryDirectory() as folder, socket.create_server(("127.0.0.1", 0)) as listener:
-        arguments = case, train_set, test_set, Path(folder), listener
-        torch.multiprocessing.start_processes(_rank, arguments, case.ranks, start_method="fork")
-        ranks = [json.loads(file.read_text()) for file in Path(folder).glob("*.json")]
+    job = partial(_rank, case, train_set, test_set)
+    # rank 0's store would listen on all interfaces
+    ranks = run_ranks(case.ranks, job, 3600, own_store=True, variables={"GLOO_SOCKET_IFNAME": "lo"})
     return {
         "consensus": ranks[0]["consensus"],
         "worst": min(rank["replica"] for rank in ranks),
@@ -67,22 +62,16 @@ def train(case: Case, train_set: Labelled, test_set: Labelled) -> dict[str, floa
     }
 
 
-def _rank(
-    rank: int, case: Case, train_set: Labelled, test_set: Labelled, folder: Path, listener: socket.socket
-) -> None:
+def _rank(case: Case, train_set: Labelled, test_set: Labelled) -> dict[str, Any]:
     model = make_model(case, train_set)
     optimizer, scheduler = make_optimizer(case, list(model.parameters()))
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    # torch's own socket would listen on all interfaces
-    serves = {"is_master": True, "master_listen_fd": os.dup(listener.fileno())} if rank == 0 else {}
-    store = dist.TCPStore(*listener.getsockname(), wait_for_workers=False, **serves)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=case.ranks, timeout=timedelta(minutes=10))
+    dist.init_process_group("gloo", timeout=timedelta(minutes=10))
     with ExitStack() as closing:
         closing.callback(dist.destroy_process_group)
         make = SETUPS[case.setup]
         replicas = None if make is None else closing.enter_context(make(model, overlap=False))
         forward = nn.parallel.DistributedDataParallel(model) if case.setup == "ddp" else model
-        for batch in batches_of(rank, case, train_set.labels):
+        for batch in batches_of(dist.get_rank(), case, train_set.labels):
             inputs, labels = train_set.part(batch)
             with nullcontext() if replicas is None else replicas.step():
                 optimizer.zero_grad()
@@ -97,7 +86,7 @@ def _rank(
             per_step = 2 * (case.ranks - 1) / case.ranks * sum(p.nbytes for p in model.parameters())
             result |= {"consensus": result["replica"], "bytes": case.steps * per_step}
         dist.barrier()
-    (folder / f"{rank}.json").write_text(json.dumps(result))
+    return result
 
 
 def make_model(case: Case, data: Labelled) -> nn.Module:

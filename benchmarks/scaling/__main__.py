@@ -30,10 +30,11 @@ import torch
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.scaling import report
-from benchmarks.scaling.cluster import PORT, Cluster
+from benchmarks.scaling.cluster import Cluster
 from benchmarks.scaling.node import PHASES, STRATEGIES, Case, fit, warm_up
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.ranks import PORT
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from lightning_gossip.__main__ import main as command_line
@@ -68,17 +69,20 @@ def train(case: Case, folder: Path, checkpoint: str | None = None) -> list[dict[
     """Run ``case`` in ``folder``, and return the measurements of all nodes."""
     with Cluster(case.nodes, folder) as cluster:
         if case.path == "open":
-            cluster.start_store()
-            nodes = [cluster.start_rank(node, partial(fit, case, checkpoint)) for node in range(case.nodes)]
+            cluster.jobs.start_store()
+            nodes = [cluster.jobs.start(node, partial(fit, case, checkpoint)) for node in range(case.nodes)]
         else:
             words = [*["--direct"] * (case.path == "direct"), "-m", fit.__module__, json.dumps(asdict(case))]
             first = ["--nnodes", str(case.nodes), "--host", cluster.address(0)]
             variables = {
                 "LIGHTNING_GOSSIP_JOIN": f"{secrets.token_hex(16)}@{cluster.address(0)}:{PORT}",
-                "PYTHONPATH": ROOT,
+                "PYTHONPATH": str(ROOT),
             }
             commands = [["run", *first * (node == 0), *words] for node in range(case.nodes)]
-            nodes = [cluster.fork(node, partial(command_line, each), **variables) for node, each in enumerate(commands)]
+            nodes = [
+                cluster.jobs.start_on(node, partial(command_line, each), **variables)
+                for node, each in enumerate(commands)
+            ]
         cluster.finish(nodes)
     return [json.loads((folder / f"result_{node}").read_text()) for node in range(case.nodes)]
 

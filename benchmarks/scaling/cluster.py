@@ -8,12 +8,10 @@ from __future__ import annotations
 import ctypes
 import heapq
 import itertools
-import multiprocessing
 import os
 import select
 import socket
 import struct
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -24,11 +22,10 @@ from pathlib import Path
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from benchmarks.shared import namespaces
-from lightning_gossip.__main__ import main as command_line
+from benchmarks.shared.ranks import Ranks
 from lightning_gossip.host import process_id
 
 UP_MBIT, DOWN_MBIT, ROUND_TRIP, QUEUE = 20, 100, 0.04, 0.1
-PORT = 29500
 OPEN_FILES = 1024
 """The usual soft limit on Linux."""
 
@@ -37,13 +34,18 @@ _OWN_HOST_NAME = 0x04000000
 
 
 class Cluster(namespaces.Network):
-    """``nodes`` nodes, each with its own host name, and its own directory and log in ``folder``."""
+    """``nodes`` nodes, each with its own host name, and its own directory and log in ``folder``.
+
+    Attributes:
+        jobs: starts the processes on them.
+    """
 
     def __init__(self, nodes: int, folder: Path) -> None:
         super().__init__(nodes)
         self.folder = folder
         self._ends: list[int] = []
-        self._forks: list[BaseProcess] = []
+        variables = {"GROUP_WORLD_SIZE": str(nodes), "TORCHELASTIC_RUN_ID": "scaling"}
+        self.jobs = Ranks(nodes, network=self, variables=variables)
 
     def _make(self) -> None:
         import fcntl
@@ -59,7 +61,7 @@ class Cluster(namespaces.Network):
                 tc qdisc add dev {device} root tbf rate {UP_MBIT}mbit burst 16kb latency {1000 * QUEUE:g}ms
             """
             self.run(node, script)
-        self.fork(0, partial(_route, self._ends))
+        self.jobs.start_on(0, partial(_route, self._ends))
         self._close_ends()
 
     def _close_ends(self) -> None:
@@ -68,50 +70,26 @@ class Cluster(namespaces.Network):
 
     def close(self) -> None:
         self._close_ends()
-        for process in self._forks:
-            process.kill()
+        self.jobs.close()
         super().close()
-        for process in self._forks:
-            process.join(10)
 
-    def fork(self, node: int, job: Callable[[], int | None], **variables: object) -> BaseProcess:
-        """Run ``job`` on a node, with further environment variables; its result is the exit code."""
+    def enter(self, rank: int) -> None:
+        """Make this fork a process of a node."""
+        import resource
 
-        def become() -> None:
-            import resource
-
-            self.enter(node)
-            (self.folder / str(node)).mkdir(exist_ok=True)
-            os.chdir(self.folder / str(node))
-            with open("log", "a") as log:
-                os.dup2(log.fileno(), 1)
-                os.dup2(log.fileno(), 2)
-            if ctypes.CDLL(None, use_errno=True).unshare(_OWN_HOST_NAME):
-                raise OSError(ctypes.get_errno(), "cannot give the node its own host name")
-            socket.sethostname(f"node{node}")
-            hide_other_nodes()
-            resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-            os.environ.update(namespaces.ENVIRONMENT, RES_OPTIONS="attempts:0")
-            os.environ.update({name: str(value) for name, value in variables.items()})
-            rank_zero_only.rank = node
-            sys.exit(job())
-
-        self._forks.append(process := multiprocessing.get_context("fork").Process(target=become))
-        process.start()
-        return process
-
-    def start_store(self) -> BaseProcess:
-        """Start the run's store on node 0, in a process of its own as under torchrun."""
-        store = self.fork(0, partial(command_line, ["store", "--host", self.address(0), "--port", str(PORT)]))
-        self.until(lambda: f":{PORT}" in self.run(0, "ss -ltn"), 60, [store])
-        return store
-
-    def start_rank(self, node: int, job: Callable[[], None]) -> BaseProcess:
-        """Run ``job`` as the only rank of a node, with torchrun's variables."""
-        variables = {"RANK": node, "GROUP_RANK": node, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
-        variables |= {"WORLD_SIZE": self.ranks, "GROUP_WORLD_SIZE": self.ranks, "MASTER_PORT": PORT}
-        store = {"MASTER_ADDR": self.address(0), "TORCHELASTIC_RUN_ID": "scaling", "TORCHELASTIC_USE_AGENT_STORE": True}
-        return self.fork(node, job, **variables, **store)
+        super().enter(rank)
+        (self.folder / str(rank)).mkdir(exist_ok=True)
+        os.chdir(self.folder / str(rank))
+        with open("log", "a") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        if ctypes.CDLL(None, use_errno=True).unshare(_OWN_HOST_NAME):
+            raise OSError(ctypes.get_errno(), "cannot give the node its own host name")
+        socket.sethostname(f"node{rank}")
+        hide_other_nodes()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        os.environ["RES_OPTIONS"] = "attempts:0"
+        rank_zero_only.rank = rank
 
     def until(self, condition: Callable[[], object], seconds: float, processes: Sequence[BaseProcess]) -> None:
         """Wait for ``condition``, and raise ``RuntimeError`` if one of ``processes``, which are by node, fails."""

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -84,6 +85,7 @@ class Meter:
     def __init__(self) -> None:
         self.totals: Counter[str] = Counter()
         self._inherited = psutil.Process().num_fds()  # two pipes for each earlier fork
+        self._other_threads = threading.active_count() - 1  # a fork has one that watches its parent
         self._phase, self._since = "", {"seconds": 0.0}
 
     def enter(self, phase: str) -> None:
@@ -91,7 +93,8 @@ class Meter:
         now = {"seconds": time.monotonic(), "cpu": time.process_time(), "mb": sent / 1e6}
         if self._phase:
             self.totals.update({f"{self._phase}_{name}": now[name] - self._since[name] for name in now})
-        for name, count in (("threads", process.num_threads()), ("files", process.num_fds() - self._inherited)):
+        threads = process.num_threads() - self._other_threads
+        for name, count in (("threads", threads), ("files", process.num_fds() - self._inherited)):
             self.totals[name] = max(self.totals[name], count)
         self._phase, self._since = phase, now
 

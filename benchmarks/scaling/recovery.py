@@ -80,13 +80,13 @@ def fit(nodes: int, train_set: Labelled, test_set: Labelled) -> None:
 def measure(nodes: int, killed: int, data: tuple[Labelled, Labelled]) -> dict[str, Any]:
     job, victims = partial(fit, nodes, *data), range(nodes - killed, nodes)
     with tempfile.TemporaryDirectory() as folder, Cluster(nodes, Path(folder)) as cluster:
-        cluster.start_store()
-        ranks = [cluster.start_rank(node, job) for node in range(nodes)]
+        cluster.jobs.start_store()
+        ranks = [cluster.jobs.start(node, job) for node in range(nodes)]
         cluster.until(Path(folder, f"at_1_{len(data[0].labels) // nodes // BATCH_SIZE // 2}").exists, 600, ranks)
         for node in reversed(victims):
             ranks.pop(node).kill()
         cluster.until(Path(folder, "at_2_0").exists, 600, ranks)
-        cluster.finish(ranks + [cluster.start_rank(node, job) for node in victims])
+        cluster.finish(ranks + [cluster.jobs.start(node, job) for node in victims])
         return json.loads(Path(folder, "result").read_text())
 
 

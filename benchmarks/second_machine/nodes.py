@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import logging
-import multiprocessing
 import os
 import tempfile
 import threading
@@ -12,7 +10,7 @@ import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +18,9 @@ import lightning.pytorch as pl
 import psutil
 import torch
 
-from benchmarks.shared.namespaces import ENVIRONMENT, INTERFACE, Network
-from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.namespaces import INTERFACE, Network
+from benchmarks.shared.ranks import run_ranks
 from lightning_gossip import LocalSGDStrategy
-from lightning_gossip.coordination.store.server import VARIABLE, listen
 
 Fit = Callable[[dict[str, Any], float], dict[str, Any]]
 """Trains one rank, given arguments of the Trainer and the rank's seconds a step; returns values for a row."""
@@ -93,7 +90,6 @@ def on_nodes(
         RuntimeError: if a rank failed.
         NetworkUnavailable: if namespaces cannot be created.
     """
-    fork = multiprocessing.get_context("fork")
     arguments = {"period": "auto", "wire_dtype": "int4", "min_replicas": 1 if elastic else None, **(strategy or {})}
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
         network.set_rate(link.mbit, link.burst)
@@ -102,47 +98,29 @@ def on_nodes(
                 network.delay(rank, link.round_trip_ms / 4, link.loss)
         elif link.round_trip_ms or link.loss:
             network.delay(1, link.round_trip_ms / 2, link.loss)
-        if arguments["min_replicas"]:
-            listens = fork.Event()
-            fork.Process(target=_store, args=(network, listens.set), daemon=True).start()  # ends with the network
-            if not listens.wait(30):
-                raise RuntimeError("the store did not start within 30 s")
-        folders = [Path(name) / str(rank) for rank in range(len(steps))]
-        ranks = [fork.Process(target=_rank, args=(fit, network, steps, path, arguments)) for path in folders]
-        for process in ranks:
-            process.start()
-        fall = threading.Timer(falls_after or 0, network.set_rate, [link.mbit / (4 if falls_after else 1), link.burst])
+        job, nodes = partial(_rank, fit, steps, Path(name), arguments), len(steps)
+        options = {"nodes": nodes, "network": network, "variables": {"TORCHELASTIC_RUN_ID": "second-machine"}}
+        fall = threading.Timer(falls_after or threading.TIMEOUT_MAX, network.set_rate, [link.mbit / 4, link.burst])
         fall.start()
         try:
-            watch(lambda: [process.exitcode for process in ranks], 3600)
+            results = run_ranks(nodes, job, 3600, own_store=bool(arguments["min_replicas"]), **options)
         finally:
             fall.cancel()
             fall.join()
-        results = [json.loads((folder / "result.json").read_text()) for folder in folders]
     total = {"batches": sum(result["batches"] for result in results)} if "batches" in results[0] else {}
     return results[0] | total | {"seconds": max(result["seconds"] for result in results)}
 
 
-def _store(network: Network, on_listening: Callable[[], None]) -> None:
-    network.enter(0)
-    _held = listen(network.address(0), 29500, timedelta(minutes=5))
-    on_listening()
-    time.sleep(3600)
-
-
-def _rank(fit: Fit, network: Network, steps: Sequence[float], folder: Path, arguments: Mapping[str, Any]) -> None:
-    rank, machines = int(folder.name), len(steps)
-    network.enter(rank)
-    folder.mkdir()
+def _rank(fit: Fit, steps: Sequence[float], root: Path, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    rank, machines = int(os.environ["RANK"]), len(steps)
+    (folder := root / str(rank)).mkdir()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
     options = {"accelerator": "cpu", "devices": 1, "num_nodes": machines, "default_root_dir": folder}
     options |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     if machines > 1:
-        os.environ |= ENVIRONMENT | environment(rank, machines, 1, network.address(0), 29500)
-        os.environ |= {"TORCHELASTIC_RUN_ID": "second-machine"} | (
-            {VARIABLE: "True"} if arguments["min_replicas"] else {}
-        )
         options["strategy"] = LocalSGDStrategy(**arguments)
-    (folder / "result.json").write_text(json.dumps(fit(options, steps[rank])))
+    else:
+        del os.environ["LOCAL_RANK"]  # Hugging Face's Trainer would set up a process group for the single node
+    return fit(options, steps[rank])

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.trainer import make_trainer, quieten
 from benchmarks.text import links
@@ -231,7 +231,7 @@ def run(row: Row, choice: Choice, setting: Setting, out: Path) -> None:
         print(f"{row.id}, seed {setting.seed}: loss {figures['loss']:.4f}, {figures['seconds']:.0f} s", flush=True)
 
     setting.data().prepare_data()
-    fork_ranks(row.ranks, lambda: train(row, choice, setting, report), 60 * MINUTES)
+    run_ranks(row.ranks, lambda: train(row, choice, setting, report), 60 * MINUTES)
 
 
 def as_columns(point: Point) -> dict[str, Any]:

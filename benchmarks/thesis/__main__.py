@@ -16,6 +16,7 @@ import fcntl
 import json
 import shlex
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +30,7 @@ from benchmarks import EXAMPLES, RESULTS, ROOT
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.processes import exit_on
 from benchmarks.shared.processes import run as run_command
-from benchmarks.shared.ranks import run_as_nodes
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.thesis import results as thesis_results
 from benchmarks.thesis.checks import check
@@ -107,11 +108,14 @@ def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namesp
     with output.open("ab", buffering=0) as stream:
         stream.write(f"{shlex.join(line)}\n".encode())
         if arguments.share_device:
-            code = run_as_nodes(line, row.workers, stream, arguments.timeout)
-        else:
-            code = run_command(line, stream, poll=progress.follow(row.id, output))
-    if code != 0:
-        raise RowFailed(f"{run_id(key)} ended with exit code {code}; its output is in {output}")
+            options = {"nodes": row.workers, "variables": {"TORCHELASTIC_RUN_ID": "as-nodes"}}
+            streams = {"stdout": stream, "stderr": subprocess.STDOUT, "stdin": subprocess.DEVNULL}
+            try:
+                run_ranks(row.workers, line, arguments.timeout, **options, **streams)
+            except RuntimeError as error:
+                raise RowFailed(f"{run_id(key)}: {error}; its output is in {output}") from None
+        elif code := run_command(line, stream, poll=progress.follow(row.id, output)):
+            raise RowFailed(f"{run_id(key)} ended with exit code {code}; its output is in {output}")
     summary = json.loads(summary_file(work_dir, key).read_text())
     result = as_line(row, key, summary)
     thesis_results.add(

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
-from helpers.waiting import LIMIT
+from helpers.waiting import LIMIT, until
 
 from benchmarks import ROOT
 from benchmarks.shared.machine import cpu
 from benchmarks.shared.options import at_least, csv_file, listed, one_of
-from benchmarks.shared.ranks import environment, watch
+from benchmarks.shared.ranks import Ranks, environment, run_ranks, watch
 from benchmarks.shared.rows import append, find, read, rounds_missing, without_origin, write
 from lightning_gossip import __version__
 
@@ -23,7 +25,7 @@ pytestmark = pytest.mark.processes
 
 FORK = """
 import os, sys, time
-from benchmarks.shared.ranks import fork_ranks
+from benchmarks.shared.ranks import run_ranks
 def rank():
     with open(f"{sys.argv[1]}/{os.environ['RANK']}", "w") as file:
         print(os.environ["LOCAL_RANK"], os.environ["WORLD_SIZE"], os.environ["MASTER_ADDR"], file=file)
@@ -31,7 +33,7 @@ def rank():
         sys.exit(3)
     if sys.argv[2] == "hang":
         time.sleep(600)
-fork_ranks(2, rank, seconds=3.0)
+run_ranks(2, rank, seconds=3.0)
 """
 
 
@@ -45,7 +47,8 @@ def test_rows_are_read_as_they_were_written(tmp_path: Path) -> None:
         {"setup": "c", "round": "1", "ms": ""},
     ]
     assert find(read(file), {"setup": "a, b", "ms": 1.235}) == read(file)[:1]
-    with pytest.raises(ValueError, match=r"has the columns \['setup', 'round', 'ms', .*\], not \['other', "):
+    origin = "'version', 'torch', 'cpu'"
+    with pytest.raises(ValueError, match=rf"columns \['setup', 'round', 'ms', {origin}\], not \['other', {origin}\]"):
         append(file, [{"other": 1}])
 
 
@@ -102,6 +105,23 @@ def test_errors_name_forked_ranks_that_fail_or_hang(tmp_path: Path, how: str, me
 def test_forked_ranks_end_without_an_error(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", FORK, str(tmp_path), "end"], cwd=ROOT, check=True, timeout=LIMIT)
     assert len(list(tmp_path.iterdir())) == 2
+
+
+@pytest.mark.linux
+def test_functions_and_commands_get_their_places(tmp_path: Path) -> None:
+    places = run_ranks(4, lambda: os.environ["GROUP_RANK"] + os.environ["LOCAL_RANK"], LIMIT, nodes=2)
+    run_ranks(4, ["sh", "-c", "touch $GROUP_RANK$LOCAL_RANK"], LIMIT, nodes=2, cwd=tmp_path)
+    assert places == sorted(path.name for path in tmp_path.iterdir()) == ["00", "01", "10", "11"]
+
+
+@pytest.mark.linux
+def test_closing_ends_the_store_and_the_children_of_ranks() -> None:
+    with Ranks(1) as ranks:
+        ranks.start_store()
+        ranks.start(0, ["sh", "-c", "sleep 600 & wait"])
+        until(lambda: len(ranks.descendants()) == 3)
+        started = {process.pid for process in ranks.descendants()}
+    until(lambda: not started & {p.pid for p in psutil.process_iter(["status"]) if p.info["status"] != "zombie"})
 
 
 def test_other_ranks_get_time_to_end_after_a_failure() -> None:
