@@ -24,7 +24,7 @@ from lightning.pytorch.strategies import DDPStrategy, Strategy
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.optim.lr_scheduler import MultiStepLR, ReduceLROnPlateau
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 from torchmetrics.functional.classification import multiclass_accuracy
 
 from lightning_gossip import (
@@ -126,16 +126,10 @@ class CIFAR10(pl.LightningDataModule):
         return DataLoader(dataset, **shard, drop_last=True, collate_fn=dataset.collate)
 
     def val_dataloader(self) -> DataLoader:
-        return self._unsharded(self.sets.validation)
+        return tensor_data.unsharded_loader(self.sets.validation)
 
     def test_dataloader(self) -> DataLoader:
-        return self._unsharded(self.sets.test)
-
-    def _unsharded(self, samples: tensor_data.Labelled) -> DataLoader:
-        dataset = tensor_data.BatchedDataset(*samples)
-        # Every rank evaluates its own replica on all samples. Lightning may shard any other sampler.
-        sampler = DistributedSampler(dataset, num_replicas=1, rank=0, shuffle=False)
-        return DataLoader(dataset, batch_size=256, sampler=sampler, collate_fn=dataset.collate)
+        return tensor_data.unsharded_loader(self.sets.test)
 
 
 def make_strategy(args: argparse.Namespace) -> Strategy | str:

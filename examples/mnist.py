@@ -18,7 +18,7 @@ from common import command_line, data_shards, image_data, models, tensor_data, t
 from lightning.pytorch.strategies import DDPStrategy, Strategy
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 from torchmetrics.functional.classification import multiclass_accuracy
 
 from lightning_gossip import (
@@ -105,16 +105,10 @@ class MNIST(pl.LightningDataModule):
         return DataLoader(dataset, **shard, drop_last=True, collate_fn=dataset.collate)
 
     def val_dataloader(self) -> DataLoader:
-        return self._unsharded(self.sets.validation)
+        return tensor_data.unsharded_loader(self.sets.validation)
 
     def test_dataloader(self) -> DataLoader:
-        return self._unsharded(self.sets.test)
-
-    def _unsharded(self, samples: tensor_data.Labelled) -> DataLoader:
-        dataset = tensor_data.BatchedDataset(*samples)
-        # Every rank evaluates its own replica on all samples. Lightning may shard any other sampler.
-        sampler = DistributedSampler(dataset, num_replicas=1, rank=0, shuffle=False)
-        return DataLoader(dataset, batch_size=256, sampler=sampler, collate_fn=dataset.collate)
+        return tensor_data.unsharded_loader(self.sets.test)
 
 
 def make_strategy(args: argparse.Namespace) -> Strategy | str:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import lightning.pytorch as pl
 import torch
 from torch import Tensor
-from torch.utils.data import Sampler, SequentialSampler, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, Sampler, SequentialSampler, TensorDataset
 
 from common.data_shards import IndexSampler, balanced_loader, make_sampler, place_of
 
@@ -50,6 +50,13 @@ class BatchedDataset(TensorDataset):
     def collate(batch: list[Tensor]) -> Labelled:
         """Name the tensors of a batch, which are already stacked."""
         return Labelled(*batch)
+
+
+def unsharded_loader(samples: Labelled) -> DataLoader[Any]:
+    """Return a loader with which every rank evaluates its own replica on all samples."""
+    dataset = BatchedDataset(*samples)
+    sampler = DistributedSampler(dataset, num_replicas=1, rank=0, shuffle=False)  # Lightning may shard any other
+    return DataLoader(dataset, EVALUATION_BATCH, sampler=sampler, collate_fn=dataset.collate)
 
 
 class TensorLoader:
