@@ -294,9 +294,9 @@ def drop_in(task: str, method: str, nodes: int) -> float:
     return 1 + fmean(gaps[0])
 
 
-def timed(method: str, link: str = "", column: str = "seconds", pick: Any = median) -> float:
-    """Return the seconds or batches until AlexNet reaches its target, by default the median over seeds."""
-    return pick(curves.to_target(run, column) for run in curves.curves(_file("time_to_accuracy"), method, link))
+def timed(method: str, link: str = "", pick: Any = median) -> float:
+    """Return the seconds until AlexNet reaches its target, by default the median over seeds."""
+    return pick(curves.to_target(run) for run in curves.curves(_file("time_to_accuracy"), method, link))
 
 
 def timed_speedup(method: str, link: str, against_rule: bool = False, pick: Any = median) -> float:
