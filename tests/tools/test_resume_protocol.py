@@ -1,8 +1,8 @@
 """The resumable stream, without sockets."""
 
-import random
-
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from lightning_gossip.tools.run.resume_protocol import ACK, DATA, HEADER, RESUME, ProtocolError, StreamState
 
@@ -10,8 +10,8 @@ WINDOW, CHUNK = 100, 40
 
 
 class End:
-    def __init__(self, rng):
-        self.state, self.data = StreamState(WINDOW), rng.randbytes(rng.choice([0, 1, 50, 700]))
+    def __init__(self, data):
+        self.state, self.data = StreamState(WINDOW), data
         self.unsent, self.got, self.wire = self.data, b"", b""
 
     def act(self, rng, other):
@@ -33,21 +33,22 @@ class End:
         assert state.received - state.acknowledged <= WINDOW
 
 
-def test_cuts_at_any_byte_deliver_each_byte_once_and_in_order():
-    for seed in range(300):
-        rng = random.Random(seed)
-        ends, cuts = [End(rng), End(rng)], rng.choice([0.005, 0.05, 0.15])
-        for step in range(100_000):
-            if not step or rng.random() < cuts:
-                for end in ends:
-                    for _ in range(rng.choice([1, 1, 2])):  # the other end does not see every attempt
-                        end.state.connect()
-                    end.wire = b""
-            one, other = rng.sample(ends, 2)
-            one.act(rng, other)
-            if all(end.state.is_delivered for end in ends):
-                break
-        assert [(end.got, len(end.state._kept)) for end in ends] == [(end.data, 0) for end in ends[::-1]], seed
+@pytest.mark.parametrize("cuts", [0.005, 0.05, 0.15])
+# A delivery takes thousands of moves and needs a fair order, so hypothesis draws only their seed.
+@given(sizes=st.tuples(*[st.integers(0, 7 * WINDOW)] * 2), rng=st.randoms(use_true_random=True))
+def test_cuts_at_any_byte_deliver_each_byte_once_and_in_order(cuts, sizes, rng):
+    ends = [End(rng.randbytes(size)) for size in sizes]
+    for step in range(100_000):
+        if not step or rng.random() < cuts:
+            for end in ends:
+                for _ in range(rng.choice([1, 1, 2])):  # the other end does not see every attempt
+                    end.state.connect()
+                end.wire = b""
+        one, other = rng.sample(ends, 2)
+        one.act(rng, other)
+        if all(end.state.is_delivered for end in ends):
+            break
+    assert [(end.got, len(end.state._kept)) for end in ends] == [(end.data, 0) for end in ends[::-1]]
 
 
 @pytest.mark.parametrize(
