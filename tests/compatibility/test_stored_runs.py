@@ -168,7 +168,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 @pytest.mark.cases("28c5d22")
 @pytest.mark.forks
 @pytest.mark.parametrize(
-    "version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e"]
+    "version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e", "0.9.0"]
 )
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
@@ -289,10 +289,16 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
 
 
 @pytest.mark.forks
-@pytest.mark.cases("gossip", "mean_orthogonalize")
-@pytest.mark.parametrize("case", write_update_rules.CASES)
-def test_stored_runs_with_orthogonalize_or_the_mean_resume(case, tmp_path):
-    shutil.unpack_archive(STORED / "update_rules_70a2a8e.zip", tmp_path)
+@pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4")
+@pytest.mark.parametrize(
+    ("version", "case"),
+    [
+        *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
+        *(("0.9.0", case) for case in write_update_rules.CASES),
+    ],
+)
+def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_path):
+    shutil.unpack_archive(STORED / f"update_rules_{version}.zip", tmp_path)
     ranks = write_update_rules.fit(tmp_path, case, ckpt_path=tmp_path / case / "saved.ckpt")
     before = write_update_rules.loss(load(tmp_path / case / "saved.ckpt")[0]["state_dict"])
     for rank, stored in zip(ranks, torch.load(tmp_path / case / "ranks.pt", weights_only=True), strict=True):

@@ -27,6 +27,7 @@ CASES = {
     "local_sgd": partial(LocalSGDStrategy, orthogonalize=True, period=4),
     "mean": MEAN,
     "mean_bfloat16": MEAN,
+    "mean_int4": partial(MEAN, wire_dtype="int4"),
     "mean_orthogonalize": partial(MEAN, orthogonalize=True),
 }
 DATA = forked_fit.regression(2 * 4 * 37)  # an epoch ends between two applications of the rule
