@@ -47,7 +47,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--data-dir", type=Path, help="MNIST, as for examples/mnist.py; downloaded if left out")
     add("--out", type=csv_file, default=RESULTS / "non_iid.csv", help="existing rows are kept")
     add_results_dir(parser)
-    add("--real", action="store_true", help="fork the ranks instead of simulating them; about ten times as slow")
+    add("--real", action="store_true", help="fork the ranks instead of simulating them, which is slower")
     add("--table", action="store_true", help="print existing results without training")
     args = parser.parse_args(arguments)
     if args.ranks % 2:
