@@ -1,5 +1,6 @@
 """What a new user sees of the Makefile."""
 
+import os
 import re
 import shlex
 import shutil
@@ -13,8 +14,9 @@ pytestmark = [pytest.mark.linux, pytest.mark.skipif(not shutil.which("make"), re
 
 
 def make(*arguments):
+    environment = {"PATH": os.environ["PATH"]}  # a `make` that runs these tests passes on its own variables
     return subprocess.run(
-        ["make", *arguments], cwd=ROOT, capture_output=True, text=True, check=True, timeout=LIMIT
+        ["make", *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, check=True, timeout=LIMIT
     ).stdout
 
 
@@ -44,6 +46,7 @@ def test_a_target_installs_only_what_it_needs(target, extra):
         (["RESULTS_DIR=a b", "DATA_DIR=c d", "ARGS=--seeds 3"], ["a b", "--data-dir", "c d", "--seeds", "3"]),
     ],
 )
-def test_the_benchmark_gets_its_options(variables, options):
+def test_the_benchmark_gets_its_options(monkeypatch, variables, options):
+    monkeypatch.setenv("MAKEFLAGS", "ARGS=--long")  # as under `make coverage ARGS=--long`
     [given] = re.findall(r"-m benchmarks.from_scratch.two_nodes(.*)", make("--dry-run", "benchmark", *variables))
     assert shlex.split(given) == ["--results-dir", *options]
