@@ -316,6 +316,11 @@ def real_loss(line: str) -> float:
     return 1 + fmean(scratch_ratios.gaps_to_ddp(runs, _file("from_scratch")))
 
 
+def gan_distance(line: str, pick: Any = median) -> float:
+    """Return the small GAN's final distance from its data, as the median or another ``pick`` of the seeds."""
+    return float(pick(float(row["distance"]) for row in _rows("gan", {"line": line})))
+
+
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
@@ -343,8 +348,8 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
-        scaling, path_seconds, non_iid, published, curve_mean, at_98,
+        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, gan_distance,
+        sooner, min, max, scaling, path_seconds, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip
 

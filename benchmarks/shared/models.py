@@ -124,3 +124,10 @@ def gpt(width: int, depth: int) -> nn.Module:
             Residual(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)),
         ]
     return nn.Sequential(*layers, nn.LayerNorm(width), nn.Linear(width, VOCABULARY))
+
+
+def leaky_mlp(inputs: int, outputs: int) -> nn.Sequential:
+    """Return the generator or the discriminator of a small GAN."""
+    return nn.Sequential(
+        nn.Linear(inputs, 64), nn.LeakyReLU(0.2), nn.Linear(64, 64), nn.LeakyReLU(0.2), nn.Linear(64, outputs)
+    )
