@@ -93,18 +93,18 @@ def value(file: str, column: str, **where: Any) -> float:
     return float(found[0][column])
 
 
-def middle(file: str, column: str, **where: Any) -> float:
-    """Return the median of a column over the rows that match ``where``."""
+def middle(file: str, column: str, pick: Any = median, **where: Any) -> float:
+    """Return the median, or another ``pick``, of a column over the rows that match ``where``."""
     found = _rows(file, where)
     if not found:
         raise ValueError(f"no row of {file}.csv matches {where}")
-    return median(float(row[column]) for row in found)
+    return pick([float(row[column]) for row in found])
 
 
 def scaling(column: str, nodes: int = 64, suite: str = "times", pick: Any = median, **where: Any) -> float:
     """Return a column of the scaling benchmark, by default the median for gossip without ``min_replicas``."""
     where = {"strategy": "gossip", "elastic": False, "nodes": nodes, "suite": suite} | where
-    return pick([float(row[column]) for row in _rows("scaling", where)])
+    return middle("scaling", column, pick, **where)
 
 
 def path_seconds(path: str, pick: Any = median) -> float:
@@ -316,11 +316,6 @@ def real_loss(line: str) -> float:
     return 1 + fmean(scratch_ratios.gaps_to_ddp(runs, _file("from_scratch")))
 
 
-def gan_distance(line: str, pick: Any = median) -> float:
-    """Return the small GAN's final distance from its data, as the median or another ``pick`` of the seeds."""
-    return float(pick(float(row["distance"]) for row in _rows("gan", {"line": line})))
-
-
 def sooner(setup: str, which: Any = median) -> float:
     """Return how many times sooner than one machine two reach the same loss."""
     return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
@@ -348,8 +343,8 @@ FUNCTIONS = {
     for function in (
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, gan_distance,
-        sooner, min, max, scaling, path_seconds, non_iid, published, curve_mean, at_98,
+        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
+        scaling, path_seconds, non_iid, published, curve_mean, at_98,
     )
 }  # fmt: skip
 
