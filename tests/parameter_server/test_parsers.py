@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from helpers.json_values import JSON
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -16,12 +17,6 @@ from lightning_gossip.parameter_server.protocol import DTYPES, REDUCTIONS, Messa
 from lightning_gossip.transport.header import Header, LinkError
 
 HEADERS = st.builds(Header, *[st.integers(-(2**63), 2**63 - 1)] * 6)
-WORDS = st.sampled_from(["", "lr", "float32", "mean", "int4", "torch.optim.SGD", "é"])
-JSON = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | WORDS,
-    lambda values: st.lists(values, max_size=3) | st.dictionaries(WORDS, values, max_size=3),
-    max_leaves=4,
-)
 
 
 @st.composite
