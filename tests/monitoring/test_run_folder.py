@@ -7,8 +7,10 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from helpers.waiting import TIMEOUT
 from torch.distributed import HashStore
 
+from lightning_gossip.coordination.store.server import listen
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.monitoring.pairing import LoggerId
 from lightning_gossip.monitoring.run_folder import GroupStore
@@ -25,6 +27,17 @@ def test_loggers_with_other_lines_and_arguments_are_paired_by_their_order() -> N
     with pytest.warns(UserWarning, match="by their order"):
         found = run_folder.fetch(GroupStore(store, 1, 2), LoggerId(1, "else", ("else/0",)), timedelta(seconds=0.1))
     assert found == folder
+
+
+def test_ranks_meet_in_torchruns_store_before_they_have_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    agent = listen("127.0.0.1", 0, TIMEOUT)
+    for name, value in {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": agent.port, "RANK": 1, "WORLD_SIZE": 2}.items():
+        monkeypatch.setenv(name, str(value))
+    monkeypatch.setattr(run_folder.attempts, "prefix", lambda: "attempt/0/")
+    logger, folder = LoggerId(1, "a", ("a/0",)), run_folder.RunFolder("logs", "", 3, "")
+    run_folder.publish(GroupStore(agent, 0, 2), logger, folder)
+    assert run_folder.fetch(run_folder.group_store(), logger) == folder
+    run_folder._agent_store.cache_clear()
 
 
 def test_a_rank_that_is_ahead_waits_for_the_logger_of_its_own_lines() -> None:

@@ -5,6 +5,7 @@ import shutil
 import signal
 import threading
 import time
+from unittest.mock import Mock
 
 import lightning.pytorch as pl
 import numpy as np
@@ -16,7 +17,7 @@ from helpers.logged_curves import scalars
 from helpers.ports import free_port
 from helpers.waiting import LIMIT, TIMEOUT, until
 from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
-from torch.distributed import HashStore
+from torch.distributed import DistNetworkError, HashStore
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
@@ -106,6 +107,25 @@ def test_a_silent_store_blocks_neither_logging_nor_the_end(writer, monkeypatch, 
     running.finish()
     answers.set()
     assert "did not reach rank 0" in caplog.text
+
+
+@pytest.mark.parametrize("error", [OSError("No space left on device"), DistNetworkError("Broken pipe")], ids=str)
+def test_an_error_ends_only_the_shipping(error, caplog):
+    endpoint = Mock(finish=Mock(side_effect=error))
+    with caplog.at_level("DEBUG", shipping.log.name):
+        Shipping(endpoint, HashStore, "metrics").finish()
+        until(lambda: endpoint.close.called)
+    [level] = [record.levelname for record in caplog.records if str(error) in record.message]
+    assert level == ("WARNING" if isinstance(error, OSError) else "DEBUG"), "the run itself reports a lost store"
+
+
+def test_a_subclass_with_its_own_writer_is_warned_about(as_process, tmp_path):
+    class Custom(RankTensorBoardLogger):
+        experiment = Mock()
+
+    strategy = Mock(world_size=2, num_processes=1, **{"running.membership.place.rank": 1})
+    with pytest.warns(UserWarning, match="Custom has its own writer, so its scalars stay on this node"):
+        Custom(tmp_path)._start_shipping(strategy)
 
 
 class LogsRank(Linear):
