@@ -10,8 +10,8 @@ from lightning_gossip.parameter_server.server.shard import Shard
 WORKERS = 4
 
 
-def started(ready=True, **setup):
-    shard = Shard(Setup(WORKERS, 0, 1, ("float64",), (2,), 0, reduction="mean", **setup))
+def started(ready=True, reduction="mean", **setup):
+    shard = Shard(Setup(WORKERS, 0, 1, ("float64",), (2,), 0, reduction=reduction, **setup))
     shard.initialise(1, [torch.zeros(2, dtype=torch.float64)], ready)
     return shard
 
@@ -32,6 +32,10 @@ def test_the_warm_up_counts_fully_and_leaves_the_shares_equal():
 
 def test_parameters_in_no_optimizer_are_not_divided_twice():
     assert move(started(averaged=(1,)), 0) == [0.25, 0.25]
+
+
+def test_parameters_in_no_optimizer_are_also_averaged_under_the_sum():
+    assert move(started(reduction="sum", averaged=(1,)), 0) == [1, 0.25]
 
 
 def test_a_server_optimizer_gets_the_weighted_update():

@@ -1,9 +1,11 @@
 """A worker's link breaks at each point of a request, while the shard lives."""
 
 import threading
+from concurrent.futures import Future
 from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,7 +18,7 @@ from lightning_gossip.parameter_server.protocol import Message, Setup
 from lightning_gossip.parameter_server.server.accept import ShardServer
 from lightning_gossip.parameter_server.server.session import Session
 from lightning_gossip.parameter_server.shard_connection import ShardConnection
-from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.header import Header, LinkError
 from lightning_gossip.transport.link import link_device
 
 pytestmark = pytest.mark.faults
@@ -84,3 +86,41 @@ def test_the_shard_ends_although_the_thread_of_an_earlier_link_is_stuck(server, 
         connection.submit(Header(kind, 0, 0), lambda: None).exception(LIMIT)
     until(server.registry.everybody_left)
     released.set()
+
+
+def test_a_request_that_arrives_on_a_replaced_link_is_not_carried_out(connection, monkeypatch):
+    act, numbers, repeated, late = Session._act_once, count(), threading.Event(), Future()
+
+    def delayed_once(*arguments):
+        if next(numbers) != 1:
+            return act(*arguments)
+        connection.link.abort()
+        repeated.wait(LIMIT)
+        try:
+            return act(*arguments)
+        except LinkError as error:
+            late.set_exception(error)
+            raise
+
+    monkeypatch.setattr(Session, "_act_once", delayed_once)
+    connection.submit(*HELLO)
+    for kind in (Message.INITIALISE, Message.PUSH):
+        connection.submit(Header(kind, 0, 0, number=1), lambda: [torch.ones(SIZE)]).result(LIMIT)
+    repeated.set()
+    assert str(late.exception(LIMIT)) == "the worker has reconnected"
+    pulled = torch.zeros(SIZE)
+    connection.submit(Header(Message.PULL, 0, 0, number=1), lambda: [pulled]).result(LIMIT)
+    assert pulled.unique().item() == 2
+
+
+def test_all_requests_fail_with_the_first_ones_cause_if_the_new_link_stays_silent(connection, monkeypatch):
+    connection.submit(*HELLO).result(LIMIT)
+    first, second, silent = Future(), Future(), Mock(submit=Mock(return_value=Future()))
+    monkeypatch.setattr(connection.link, "submit", Mock(side_effect=[first, second]))
+    monkeypatch.setattr(connection, "_open_link", lambda: silent)
+    answers = [connection.submit(Header(Message.PING, 0, 0), lambda: None) for _ in range(2)]
+    second.set_exception(RuntimeError("the link is closed"))
+    first.set_exception(cause := RuntimeError("Connection reset by peer"))
+    until(lambda: silent.submit.called)
+    monkeypatch.setattr(ShardConnection, "deadline", 0.0)
+    assert [answer.exception(LIMIT) for answer in answers] == [cause, cause]

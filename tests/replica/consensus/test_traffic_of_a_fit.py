@@ -103,6 +103,14 @@ def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatc
         assert torch.equal(seen["state"]["layer.weight"], saved)
 
 
+def test_a_change_on_one_worker_after_the_validation_is_pulled_again(tmp_path, monkeypatch):
+    strategy = DownpourStrategy(n_push=3, n_pull=3, start_method="fork")
+    ranks, saved = run(tmp_path, monkeypatch, ChangedBeforeSaving(), strategy, max_epochs=1)
+    for seen in ranks:
+        assert float((saved - seen["validated"])[0, 0]) == pytest.approx(2**-6)
+        assert torch.equal(seen["state"]["layer.weight"], saved)
+
+
 @pytest.mark.faults
 def test_a_rank_is_lost_while_differences_are_under_way(tmp_path, monkeypatch):
     start, started = compressed_mean.start_all_gather, []

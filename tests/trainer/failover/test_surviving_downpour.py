@@ -96,7 +96,10 @@ def test_shards_wait_for_workers_if_the_rank_that_started_them_is_killed(tmp_pat
 
 
 @pytest.mark.long
-def test_a_checkpoint_of_the_remaining_ranks_resumes_exactly_on_as_many_ranks(tmp_path: Path) -> None:
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_a_checkpoint_of_the_remaining_ranks_resumes_exactly_on_as_many_ranks(
+    tmp_path: Path, min_replicas: int | None
+) -> None:
     """This includes the state of the server's optimizer, which was in the file of the rank that died in the save."""
     first, resumed = tmp_path / "first", tmp_path / "resumed"
     first.mkdir()
@@ -105,7 +108,7 @@ def test_a_checkpoint_of_the_remaining_ranks_resumes_exactly_on_as_many_ranks(tm
     adam = {"class_path": "torch.optim.Adam", "init_args": {"lr": 0.01}}
     strategy = downpour(checkpoint_io=KilledWhileItWrites(), server_optimizer=adam, n_push=4, evaluate="replica")
     train(first, saving, lost=(0,), strategy=strategy, enable_checkpointing=True)
-    again = downpour(None, server_optimizer=adam, n_push=4, evaluate="replica")
+    again = downpour(min_replicas, server_optimizer=adam, n_push=4, evaluate="replica")
     assert check_resume(first / "epoch=1.ckpt", resumed, again, (1, 2, 3), rows=96)["pushes"]["0"] > 0
 
 
