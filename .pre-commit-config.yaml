@@ -1,5 +1,5 @@
 # The checks of `make lint` on the staged files. Enable them with `pre-commit install`.
-# They use the ruff that `make lint` installs, so the two agree. This configuration has not run yet.
+# They use the ruff that `make lint` installs, so the two agree.
 repos:
   - repo: local
     hooks:
