@@ -115,11 +115,14 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 
 
 @pytest.mark.forks
-@pytest.mark.cases("0.3.0+6b72598/gossip")
-@pytest.mark.parametrize("run", REPEATABLE, ids=Path.as_posix)
-def test_training_from_scratch_ends_with_the_stored_model(run: Path, tmp_path: Path) -> None:
-    earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if run.name == "diloco" else {}
-    check_end(run, fit(tmp_path, run.name, **earlier_defaults))
+@pytest.mark.cases("gossip")
+@pytest.mark.parametrize("example", sorted({run.name for run in REPEATABLE}))
+def test_training_from_scratch_ends_with_the_model_of_every_release(example: str, tmp_path: Path) -> None:
+    earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if example == "diloco" else {}
+    ranks = fit(tmp_path, example, **earlier_defaults)
+    for run in REPEATABLE:
+        if run.name == example:
+            check_end(run, ranks)
 
 
 @pytest.mark.forks
@@ -187,7 +190,8 @@ def check_end(run: Path, ranks: list[dict[str, dict[str, Tensor]]]) -> None:
 
 
 def equal(run: Path, one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
-    torch.testing.assert_close(one, other, rtol=1e-12 if EXAMPLES[run.name].rounds else 0, atol=0)
+    rtol = 1e-12 if EXAMPLES[run.name].rounds else 0
+    torch.testing.assert_close(one, other, rtol=rtol, atol=0, msg=lambda text: f"{run}: {text}")
 
 
 def load(path: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:

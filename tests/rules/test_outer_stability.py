@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import cache
+from itertools import product
 
 import numpy as np
 import pytest
@@ -141,32 +142,21 @@ def settled(
 
 SCHEDULES = ("matching", "ring", "exponential", "uniform")
 CASES = [
-    (count, peers, probability, gamma)
+    (count, peers, probability)
     for peers in SCHEDULES
     for count, probability in ((2, 1.0), (2, 0.5), (4, 1.0), (4, 0.5), (8, 1.0), (32, 0.1), (32, 1.0), (128, 0.02))
-    for gamma in MOMENTA
-] + [
-    pytest.param(count, "asynchronous", 1.0, gamma, marks=pytest.mark.long if count == 32 else ())
-    for count in (4, 32)
-    for gamma in MOMENTA
-]
+] + [(4, "asynchronous", 1.0), (32, "asynchronous", 1.0)]
 
 
 @pytest.mark.slow
-@pytest.mark.cases(
-    "4-matching-1.0-0.5-optima differ",
-    "8-exponential-1.0-0.9-optima differ",
-    "32-uniform-0.1-0.9-optima agree",
-    "4-asynchronous-1.0-0.9-optima differ",
-)
-@pytest.mark.parametrize("apart", APART, ids=["optima agree", "optima differ"])
-@pytest.mark.parametrize(("count", "peers", "probability", "gamma"), CASES)
-def test_the_distance_between_replicas_stays_bounded(
-    count: int, peers: str, probability: float, gamma: float, apart: float
-) -> None:
-    middle, last = settled("rule", count, peers, probability, gamma, apart, ROUNDS[count])
-    assert last < 1.35 * middle, "it still grows"
-    assert last < 60, "it settles far from where noise and springs alone would hold the replicas"
+@pytest.mark.cases("4-matching-1.0", "8-exponential-1.0", "32-uniform-0.1", "4-asynchronous-1.0")
+@pytest.mark.parametrize(("count", "peers", "probability"), CASES)
+def test_the_distance_between_replicas_stays_bounded(count: int, peers: str, probability: float) -> None:
+    """One simulation has all momenta and optima. As separate cases, each worker would repeat it."""
+    for gamma, apart in product(MOMENTA, APART):
+        middle, last = settled("rule", count, peers, probability, gamma, apart, ROUNDS[count])
+        assert last < 1.35 * middle, f"it still grows with {gamma=}, {apart=}"
+        assert last < 60, f"it settles far from where noise and springs would hold replicas with {gamma=}, {apart=}"
 
 
 @pytest.mark.slow
