@@ -123,6 +123,10 @@ def test_waits_do_not_grow_with_the_tensors(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("case", "ranks"), [("diloco", 2), ("local sgd", 3), ("auto", 2), ("signs", 2)])
+@pytest.mark.parametrize(
+    ("case", "ranks"),
+    # the test above has the other schemes with a tenth of the tensors
+    [("local sgd", 3), *(pytest.param(case, 2, marks=pytest.mark.soak) for case in ("diloco", "auto", "signs"))],
+)
 def test_a_round_of_135_million_parameters_waits_40_times_and_a_validation_200(tmp_path, case, ranks):
     check(tmp_path, case, WHOLE, 40, 200, ranks, timeout=4 * LIMIT)
