@@ -13,7 +13,7 @@ from contextlib import suppress
 import psutil
 import pytest
 from helpers.doc_pages import FENCE, ROOT
-from helpers.environments import ENVIRONMENT, LEAN
+from helpers.environments import LEAN, WITH_EXTRAS
 from helpers.ports import free_port
 from helpers.schemes import BY_STEPS, BY_THE_CLOCK
 from helpers.suites import ON_LINUX
@@ -89,7 +89,7 @@ def test_the_end_of_one_rank_ends_all_long_before_the_timeout(tmp_path, scheme, 
 )
 def test_an_example(tmp_path, commands):
     for program, *arguments in map(str.split, commands):
-        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments, environment=ENVIRONMENT)
+        code, printed = run(tmp_path, ROOT / "examples" / program, *arguments, environment=WITH_EXTRAS)
         assert code == 0, printed
         assert "accuracy" in printed
 
@@ -101,7 +101,7 @@ def test_the_examples_that_read_files(tmp_path):
 
     idx_files(tmp_path / "digits")
     image_folders(tmp_path / "images", size=32)
-    environment = ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path)}
+    environment = WITH_EXTRAS | {"XDG_CACHE_HOME": str(tmp_path)}
     for command, epochs in [
         ("mnist.py --data-dir digits --validation 10", 1),
         ("cifar10.py --data-dir images --validation 10", 1),
@@ -140,7 +140,7 @@ def test_the_plain_loop_with_a_store_of_its_own(tmp_path):
 
 @pytest.mark.skipif(ON_LINUX, reason="the example runs on Linux")
 def test_the_example_with_namespaces_is_refused_by_name(tmp_path):
-    code, printed = run(tmp_path, ROOT / "examples" / "slow_links.py", environment=ENVIRONMENT)
+    code, printed = run(tmp_path, ROOT / "examples" / "slow_links.py", environment=WITH_EXTRAS)
     assert code != 0
     assert "network namespaces need Linux. On Windows use WSL" in printed
     assert "Traceback" not in printed

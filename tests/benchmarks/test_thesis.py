@@ -11,6 +11,7 @@ from typing import Any
 import pandas as pd
 import pytest
 import torch
+from helpers.environments import WITH_EXTRAS
 from helpers.fake_images import idx_files
 from helpers.waiting import LIMIT
 from torch.utils.tensorboard import SummaryWriter
@@ -211,6 +212,7 @@ def benchmark(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.long
 @pytest.mark.launches
 def test_the_short_table_trains_on_generated_data_and_ends_with_a_plot(tmp_path, monkeypatch, benchmark) -> None:
     idx_files(tmp_path, train=8800 + 256)
@@ -240,7 +242,7 @@ def test_without_a_network_it_says_which_files_to_put_where(tmp_path, monkeypatc
 def test_rows_that_need_gpus_end_with_an_error(tmp_path: Path) -> None:
     script = [sys.executable, "-m", "benchmarks.thesis", "--table", "cifar10-resnet18-w4"]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
-    ran = subprocess.run([*script, *folders], cwd=ROOT, capture_output=True, text=True, timeout=LIMIT)
+    ran = subprocess.run([*script, *folders], cwd=ROOT, env=WITH_EXTRAS, capture_output=True, text=True, timeout=LIMIT)
     assert ran.returncode == 1
     assert "rows of 4 workers need as many GPUs" in ran.stderr
     assert not any(tmp_path.iterdir())

@@ -3,6 +3,7 @@
 torchmetrics imports torchvision, SciPy, matplotlib and transformers if they are installed. With this folder on
 `PYTHONPATH` it finds only the packages that `pip install lightning-gossip` installs, and these are not among them.
 
+`WITH_EXTRAS=1` hides them only from torchmetrics, for programs that import one of them.
 `WITHOUT_LINUX=1` makes the package take its ways for macOS. That is done here, so that it also holds in shards.
 """
 
@@ -48,3 +49,7 @@ def undo() -> None:
 
     sys.meta_path.remove(_absent)
     Distribution.from_name = _find  # type: ignore[method-assign]
+
+
+if os.environ.get("WITH_EXTRAS"):
+    undo()
