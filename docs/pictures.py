@@ -29,9 +29,9 @@ class Lanes:
     """Lanes of a timeline, the first on top.
 
     Args:
-        names: of the lanes.
-        length: of time, in units of the boxes.
-        width: of the picture, in inches.
+        names: the names of the lanes.
+        length: the length of the timeline, in the units of the boxes.
+        width: the width of the picture, in inches.
         spacing: between lanes, in multiples of their height.
     """
 

@@ -26,7 +26,7 @@ class Experiment:
     Attributes:
         load: returns the sets, given the seed and ``--data-dir``.
         network: makes one.
-        shares: of the training set, see ``examples/common/data_shards.py``.
+        shares: the split of the training set, see ``examples/common/data_shards.py``.
         batch: batch size of the single process.
         lr, momentum: of the single process' SGD.
         n_push: steps from one push to the next, and from one pull to the next.

@@ -23,9 +23,9 @@ def draw(name: str, lines: dict[str, Runs], folder: Path) -> None:
     """Write ``downpour_<name>.png``: accuracy against updates and time, the mean over seeds with their range.
 
     Args:
-        name: of the experiment.
+        name: the name of the experiment.
         lines: see :func:`benchmarks.downpour.tables.gather`; at least one.
-        folder: for the picture.
+        folder: the folder for the picture.
     """
     plots.draw({folder / f"downpour_{name}.png": lambda: _curves(name, lines)})
 

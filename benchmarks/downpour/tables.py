@@ -17,8 +17,8 @@ def print_summary(rows: Sequence[Row], names: Sequence[str]) -> None:
     """Print means over seeds for each setting, and the differences to the single process of the same seed.
 
     Args:
-        rows: of results.
-        names: of the columns that identify a setting, without the seed.
+        rows: the rows of the result file.
+        names: the names of the columns that identify a setting, without the seed.
     """
     for found in sorted({tuple(row[name] for name in names) for row in rows}):
         given = dict(zip(names, found, strict=True))
@@ -39,7 +39,7 @@ def gather(rows: Sequence[Row], lr: float) -> dict[str, Runs]:
     learning rate does not depend on the number of later epochs.
 
     Args:
-        rows: of curves, which differ in workers, n_push, lr, epochs and seeds only.
+        rows: the rows of curves, which differ in workers, n_push, lr, epochs and seeds only.
         lr: the single process', not named in a line's name.
     """
     lines: dict[str, Runs] = {}

@@ -23,13 +23,13 @@ class Summary:
         model, ranks, setup: identify the set-up.
         rounds: number of them.
         step_ms: median.
-        ratio: to the reference's step in the same round: lower quartile, median, upper quartile.
+        ratio: the three quartiles of its step time over the reference's in the same round.
         cpu_ms, helper_cpu_ms: CPU time per step and rank: of all threads, and of all except the training thread;
             medians.
         network_mb: sent per step and rank, including loopback; mean.
         payload_mb: the snapshots in it, and those sent through shared memory; mean, nan if not counted.
         copies: peak memory of a rank beyond the reference's, in sizes of the parameters; median.
-        parts: of :data:`PARTS`, means; nan if there are none.
+        parts: the mean of each of :data:`PARTS`; nan if there are none.
         idle_us: time that the strategy adds to a step without an exchange; median, nan if there are none.
     """
 
@@ -52,7 +52,7 @@ def summarize(rows: Sequence[Row], references: Mapping[str, str]) -> list[Summar
     """Return the summaries, in the order in which models, ranks and set-ups first appear in ``references``.
 
     Args:
-        rows: of one file.
+        rows: the rows of one file.
         references: the reference set-up of each set-up.
     """
     blocks: dict[tuple[str, int, str], dict[int, Row]] = {}

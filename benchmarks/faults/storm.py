@@ -57,10 +57,10 @@ class Plan:
     Attributes:
         scheme: one of :data:`SCHEMES`.
         ranks: their number.
-        seconds: of training.
+        seconds: the duration of training.
         pace: duration of a step, in seconds.
         faults: number of faults.
-        seed: of the faults.
+        seed: the random seed of the faults.
     """
 
     scheme: str
@@ -174,7 +174,7 @@ def run(plan: Plan, folder: Path, watched: bool = False) -> Seen:
 
     Args:
         plan: the options of the run.
-        folder: for the records of the ranks; emptied first.
+        folder: the folder for the records of the ranks; emptied first.
         watched: whether to monitor the resources of the processes; only for schemes with a store.
 
     Raises:

@@ -25,14 +25,14 @@ class Holding:
     """The resources in use at one time.
 
     Attributes:
-        second: from the start of the faults.
-        processes: in all namespaces.
+        second: the time since the start of the faults.
+        processes: the number of processes in all namespaces.
         memory_mib: anonymous and resident, of the rank with the most: pages of a program's files are shared, and are
             only loaded at their first use.
         descriptors: open ones, of the rank with the most.
-        threads: of the rank with the most.
-        keys: in the run's store.
-        files: in the run's own folder for temporary files.
+        threads: the number of threads of the rank with the most.
+        keys: the number of keys in the run's store.
+        files: the number of files in the run's own temporary folder.
     """
 
     second: float
@@ -48,7 +48,7 @@ class Watch:
     """Monitors a run's processes from outside.
 
     Args:
-        network: of the run.
+        network: the network namespaces of the run.
         place: address of its store.
         temporary: the folder for temporary files.
     """

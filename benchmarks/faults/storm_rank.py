@@ -56,7 +56,7 @@ class Diary:
     """Makes each step take a given time, and records its end, its number, and sometimes the held-out loss.
 
     Args:
-        folder: for one file per process.
+        folder: the folder for one file per process.
         rank: the recorded rank.
         pace: duration of a step in seconds.
     """

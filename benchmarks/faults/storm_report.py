@@ -28,7 +28,7 @@ class Fault:
     """One fault.
 
     Attributes:
-        when: in seconds, from the start of the faults or of the clock.
+        when: the time in seconds, from the start of the faults or of the clock.
         kind: ``"kill"``, ``"stop"`` or ``"cut"``.
         rank: the affected rank.
     """
@@ -43,11 +43,11 @@ class Step:
     """A finished step of a rank.
 
     Attributes:
-        when: in seconds of the clock.
+        when: the clock's time in seconds.
         rank: that made the step.
         process: identifies the process.
-        number: of the step, in Lightning's count.
-        loss: on held-out data; None if it was not measured.
+        number: the number of the step, in Lightning's count.
+        loss: the loss on held-out data; None if it was not measured.
     """
 
     when: float

@@ -109,7 +109,7 @@ def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--seeds", type=listed(int), default=[0, 1, 2, 3, 4], help="of the initial weights and the samples")
+    add("--seeds", type=listed(int), default=[0, 1, 2, 3, 4], help="seeds of the initial weights and the samples")
     add("--out", type=csv_file, default=RESULTS / "gan.csv", help="existing rows are kept")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")

@@ -113,7 +113,7 @@ def main() -> None:
     add("--nodes", type=at_least(2), default=4, help="the number of ranks")
     add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
     add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
-    add("--seeds", type=listed(int), default=[0], help="of the initial weights and the order of the samples")
+    add("--seeds", type=listed(int), default=[0], help="seeds of the initial weights and the data order")
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
     add("--out", type=csv_file, default=RESULTS / "recommended_loss.csv", help="existing rows are kept")
     add_results_dir(parser)

@@ -47,7 +47,7 @@ class Case:
         interval: steps between two orthogonalizations.
         matrices: ``"all"`` are orthogonalized, or only the ``"hidden"`` ones, without the input and output layers.
         work: the number of batches, as a multiple of the task's.
-        seed: of the initial weights, the order of the samples and the topology.
+        seed: the random seed of the initial weights, the order of the samples and the topology.
     """
 
     task: str

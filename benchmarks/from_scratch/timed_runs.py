@@ -71,7 +71,7 @@ class TimedRun:
         method: a key of ``METHODS``.
         link: a key of ``LINKS``; empty for a single node.
         lr: the learning rate of SGD with a momentum of 0.9.
-        seed: of the initial weights and the order of the samples.
+        seed: the random seed of the initial weights and the order of the samples.
     """
 
     method: str
@@ -108,7 +108,7 @@ class Training:
     """The ranks of a run, which only compute during :meth:`advance`. Create it with :func:`training`.
 
     Attributes:
-        seconds: for which they have run, including the start of ``fit``.
+        seconds: the time for which they have run, including the start of ``fit``.
     """
 
     def __init__(self, run: TimedRun, task: Task, strategy: Callable[[], Any], ranks: Ranks) -> None:

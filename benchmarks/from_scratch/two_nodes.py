@@ -101,7 +101,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--all", action="store_true", help="default to three seeds, 1000 and 100 Mbit/s, and also DDP and PowerSGD")
     add("--methods", type=listed(one_of(METHODS)), help=f"in place of {','.join(SHORT)}")
     add("--links", type=listed(one_of(LINKS)), help="loopback, or Mbit/s; in place of 100 for root and else loopback")
-    add("--seeds", type=listed(int), help="of the initial weights and the order of the samples, in place of 0")
+    add("--seeds", type=listed(int), help="seeds of the initial weights and the data order, in place of 0")
     add("--seconds", type=float, default=1200.0, help="after which a run is cut off")
     add("--tune", action="store_true", help="search for the learning rates instead of using the committed search")
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")

@@ -74,8 +74,8 @@ def measure(args: argparse.Namespace, seed: int) -> dict[str, float]:
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--seeds", type=listed(int), default=[0, 1, 2], help="of the initial weights and the samples")
-    add("--batches", type=at_least(16), default=TASK.batches, help="of all nodes together")
+    add("--seeds", type=listed(int), default=[0, 1, 2], help="seeds of the initial weights and the samples")
+    add("--batches", type=at_least(16), default=TASK.batches, help="number of batches of all nodes together")
     add("--step", type=float, default=0.13, help="seconds per step; must leave the shared cores time for all nodes")
     add("--out", type=csv_file, default=RESULTS / "from_scratch_wall_clock.csv", help="existing rows are kept")
     add_results_dir(parser)

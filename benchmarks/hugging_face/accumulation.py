@@ -100,8 +100,8 @@ def measure(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--steps", type=at_least(1), default=200, help="of the optimizer, each with 4 batches")
-    add("--repetitions", type=at_least(1), default=3, help="of both runs")
+    add("--steps", type=at_least(1), default=200, help="number of optimizer steps, each with 4 batches")
+    add("--repetitions", type=at_least(1), default=3, help="number of times that both runs are measured")
     add("--out", type=csv_file, default=RESULTS / "hugging_face_accumulation.csv", help="existing rows are kept")
     add_results_dir(parser)
     options = parser.parse_args()

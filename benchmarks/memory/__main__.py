@@ -72,8 +72,8 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--setups", nargs="+", choices=tuple(SETUPS), default=list(SETUPS))
-    add("--dtypes", nargs="+", choices=tuple(DTYPES), default=list(DTYPES), help="of the parameters")
-    add("--layers", type=at_least(1), default=32, help="of the smaller model, each with 65,536 parameters")
+    add("--dtypes", nargs="+", choices=tuple(DTYPES), default=list(DTYPES), help="dtypes of the parameters")
+    add("--layers", type=at_least(1), default=32, help="layers of the smaller model, each with 65,536 parameters")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")

@@ -56,7 +56,7 @@ class UntilAccurate(Callback):
     """Stops the run at :data:`ACCURACY`, and then writes one row per validation.
 
     Args:
-        name: of the set-up.
+        name: the name of the set-up.
         out: the file.
     """
 

@@ -114,8 +114,8 @@ def make_strategy(name: str, seed: int = 0, evaluate: str = "replica", shared_me
     """Return the strategy of one of :data:`SETUPS`, or of those of :data:`OUTER_SETUPS` that run under Lightning.
 
     Args:
-        name: of the set-up.
-        seed: of the schedule.
+        name: the name of the set-up.
+        seed: the random seed of the schedule.
         evaluate, shared_memory: of gossip; by default, ranks in namespaces of one host do not use shared memory.
     """
     if name == "ddp":

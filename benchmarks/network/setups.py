@@ -43,7 +43,7 @@ class NetworkSetup(LightningSetup):
     """One of :data:`~benchmarks.network.schemes.SETUPS`, with its own block length.
 
     Args:
-        name: of the set-up.
+        name: the name of the set-up.
         steps: measured steps per block: a multiple of the period.
         warm_up: steps before them; a whole period, so that equally many exchanges begin and end in the measured steps.
         make: returns the strategy for a seed; None for :func:`~benchmarks.network.schemes.make_strategy`.
@@ -68,7 +68,7 @@ def rate_setups(megabits: float, payload: float, seconds: float = 3.0) -> list[S
     """Return all set-ups, with blocks of about ``seconds`` on links of ``megabits`` · 10⁶ bits a second.
 
     Args:
-        megabits: of each rank's uplink, and downlink.
+        megabits: the bandwidth of each rank's uplink and downlink.
         payload: bytes of a snapshot.
         seconds: duration of the measured steps; at least two steps and one period are measured.
     """
@@ -87,7 +87,7 @@ def outer_setups(names: Iterable[str], steps: int = 64) -> list[Setup]:
     """Return the set-ups with these ``names`` that can run here.
 
     Args:
-        names: of :data:`~benchmarks.network.schemes.OUTER_SETUPS`.
+        names: keys of :data:`~benchmarks.network.schemes.OUTER_SETUPS`.
         steps: measured steps per block, rounded down to complete periods; at least one period. DDP, whose steps are all
             alike, makes an eighth of them.
     """
@@ -168,7 +168,7 @@ class LinkMeter(Meter):
     contents are subtracted from the payload.
 
     Args:
-        megabits: of the link.
+        megabits: the bandwidth of the link.
         exchanges: number of exchanges in the mean.
     """
 

@@ -39,8 +39,8 @@ class TorchftSetup(PlainSetup):
         name, reference: see :class:`~benchmarks.shared.side_by_side.Setup`.
         period: steps from one round of a parameter to its next.
         steps: counted, a block: a multiple of the period.
-        timeout: of every wait.
-        fragments: of DiLoCo, by layers; 0 for LocalSGD.
+        timeout: the time limit of every wait.
+        fragments: the number of DiLoCo's fragments, which divide the layers; 0 for LocalSGD.
         delay: steps from sending a fragment to applying it, less than ``period / fragments``.
     """
 

@@ -33,8 +33,8 @@ class Paced(Classifier):
     It sleeps for the rest of a step after its own computing, measured by processor time; communication is added to it.
 
     Args:
-        seconds: of a step.
-        samples: of the training set.
+        seconds: the duration of a step.
+        samples: the size of the training set.
         seed: see :class:`Classifier`.
         sgd: learning rate and momentum.
     """

@@ -23,7 +23,7 @@ class WholeSetup:
 
     Attributes:
         strategy: its class.
-        arguments: of the strategy.
+        arguments: the keyword arguments of the strategy.
         sgd: a key of :data:`SGD`.
     """
 

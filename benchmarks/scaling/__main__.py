@@ -113,7 +113,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--suites", type=listed(one_of(SUITES)), default=list(SUITES), help="what to measure")
     add("--nodes", type=listed(at_least(2)), default=[4, 16, 64, 128], help="numbers of nodes")
     add("--strategies", type=listed(one_of(STRATEGIES)), default=list(STRATEGIES), help="leave out the others")
-    add("--repeats", type=at_least(1), default=3, help="of each timed run")
+    add("--repeats", type=at_least(1), default=3, help="number of times that each timed run is measured")
     add("--out", type=csv_file, default=RESULTS / "scaling.csv", help="existing rows are kept; the plot goes beside it")
     add_results_dir(parser)
     add("--table", action="store_true", help="print and plot existing results without training")

@@ -63,7 +63,7 @@ class Case:
         logged: whether ``RankTensorBoardLogger`` and ``GossipMonitor`` are on.
         start: ``"seeded"``, ``"unseeded"``, or ``"resumed"`` from a checkpoint that only node 0 has.
         path: ``"open"`` ports, or ``lightning-gossip run`` with its ``"relay"`` or ``"direct"``.
-        steps: in each epoch.
+        steps: the number of steps in each epoch.
     """
 
     strategy: str = "gossip"

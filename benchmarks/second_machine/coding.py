@@ -86,7 +86,7 @@ def main() -> None:
     add = parser.add_argument
     add("--models", type=listed(one_of(MODELS)), default=list(MODELS), help="by their parameters")
     add("--codes", type=listed(int), default=list(SIGN_LEVELS), help="one of so many differences is sent")
-    add("--repetitions", type=at_least(1), default=3, help="of the rounds of all parts")
+    add("--repetitions", type=at_least(1), default=3, help="number of times that the round of each part is timed")
     add("--out", type=csv_file, default=FILE, help="existing rows are kept")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without measuring")

@@ -157,9 +157,9 @@ def main() -> None:
     add, setups = parser.add_argument, ["clock", "alone", *PAIRS]
     add("--model", default="EleutherAI/pythia-14m", help="a causal language model of Hugging Face")
     add("--setups", type=listed(one_of(setups)), default=setups, help="a pair is its second node and transfer")
-    add("--seeds", type=listed(int), default=[0, 1, 2], help="of the choice and order of the windows")
+    add("--seeds", type=listed(int), default=[0, 1, 2], help="seeds of the choice and order of the windows")
     add("--lrs", type=listed(float), default=[2.5e-5, 5e-5, 1e-4, 2e-4], help="highest learning rates")
-    add("--steps", type=at_least(4), default=400, help="of the first node of two")
+    add("--steps", type=at_least(4), default=400, help="number of steps of the first of two nodes")
     add(
         "--step",
         type=float,

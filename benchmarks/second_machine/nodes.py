@@ -81,7 +81,7 @@ def on_nodes(
     Args:
         fit: runs on every node.
         steps: seconds of a step on each node.
-        link: of each node.
+        link: the bandwidth and round-trip time of each node.
         falls_after: seconds after which the links have a quarter of their rate.
         elastic: whether the strategy has ``min_replicas=1``. A process on the first node then holds the store.
         strategy: arguments of ``LocalSGDStrategy``, beside or in place of ``period="auto", wire_dtype="int4"``.

@@ -49,13 +49,13 @@ class Case:
 
     Attributes:
         nodes: the time of each for a sample, relative to the first one's.
-        link: of each node.
+        link: the bandwidth and round-trip time of each node.
         falls: whether the rate falls to a quarter half-way.
         program: what it has: "sync_dist", "logger", "max_time", "sampler", "stream", "min_replicas", "counts" for a
             step that reads the counters, "dealt" for ``load_balancing=True``, "metrics" for ``RankTensorBoardLogger``
             and ``GossipMonitor`` in every step, and "local" to keep those metrics on each node.
         sizes: the batch size of each node; empty for 1 on all.
-        layers: of a million weights each.
+        layers: the number of layers, which have a million weights each.
         epochs, batches: number of epochs, and of batches in each.
         step: seconds of a step on the first node.
     """
@@ -243,8 +243,8 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--cases", type=listed(str), default=["*"], help=f"names or patterns, of: {', '.join(CASES)}")
-    add("--repetitions", type=at_least(1), default=3, help="of every run")
-    add("--batches", type=at_least(4), help="of an epoch, in place of each case's own number")
+    add("--repetitions", type=at_least(1), default=3, help="number of times that each run is measured")
+    add("--batches", type=at_least(4), help="batches per epoch, in place of each case's number")
     add("--again", action="store_true", help="first remove the existing rows of these cases")
     add("--out", type=csv_file, default=RESULTS / "second_machine_samples.csv", help="existing rows are kept")
     add_results_dir(parser)

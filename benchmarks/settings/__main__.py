@@ -74,8 +74,8 @@ def table(rows: list[Row], real: list[Row]) -> None:
     """Print the mean loss over seeds, and relative to DDP's lowest on the same data.
 
     Args:
-        rows: of this benchmark.
-        real: of ``benchmarks.text``; its runs with DDP are the same as with all replicas in one process.
+        rows: the rows of this benchmark.
+        real: the rows of ``benchmarks.text``, whose runs with DDP equal simulated ones.
     """
     ddp = [row | {"optimizer": "adamw", "final_lr": str(Text.final_lr)} for row in real if row["id"] == "ddp"]
     ddp += find(rows, {"period": 1})
@@ -126,10 +126,12 @@ def main() -> None:
         "--rounds", type=listed(one_of(("even", "lr"))), default=["even"], help="lr: more rounds at high learning rates"
     )
     add(
-        "--optimizers", type=listed(one_of(("adamw", "muon", "sgd"))), help="of the replicas; the task's own by default"
+        "--optimizers",
+        type=listed(one_of(("adamw", "muon", "sgd"))),
+        help="inner optimizers; the task's own by default",
     )
     add("--lrs", type=listed(float), default=[3e-3], help="learning rates of the replicas")
-    add("--momenta", type=listed(float), default=[0.9], help="of the replicas: AdamW's beta1, or SGD's momentum")
+    add("--momenta", type=listed(float), default=[0.9], help="AdamW's beta1, or SGD's momentum, in the replicas")
     add("--ranks", type=listed(at_least(1)), default=[4], help="numbers of replicas")
     add("--seeds", type=listed(int), default=[0], help="seeds of the order of the data")
     add("--after", type=at_least(0), help="updates with DDP before the run; 600 for text by default, 0 for images")

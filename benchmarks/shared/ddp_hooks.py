@@ -23,8 +23,8 @@ class HookedDDP(DDPStrategy):
 
     Args:
         make_state: returns the hook's state; called when there are process groups.
-        hook: of torch's ``ddp_comm_hooks``.
-        timeout: of collectives.
+        hook: one of torch's ``ddp_comm_hooks``.
+        timeout: the time limit of collectives.
         ddp: further arguments of ``DDPStrategy``.
     """
 
@@ -49,9 +49,9 @@ def power_sgd(rank: int, start: int, timeout: timedelta) -> HookedDDP:
     """Return DDP with PowerSGD (Vogels et al. 2019, arXiv:1905.13727), error feedback and warm start.
 
     Args:
-        rank: of the matrices that are sent.
+        rank: the rank of the matrices that are sent.
         start: step from which gradients are compressed, at least 2; torch counts from 0.
-        timeout: of collectives.
+        timeout: the time limit of collectives.
     """
 
     def state() -> PowerSGDState:
@@ -72,7 +72,7 @@ def post_local_sgd(period: int, start: int, timeout: timedelta, subgroup_size: i
     Args:
         period: steps from one mean to the next.
         start: steps with an all-reduce of gradients; the mean after step ``start + 1`` is the first.
-        timeout: of collectives.
+        timeout: the time limit of collectives.
         subgroup_size: number of neighbouring ranks that average their gradients in every step; None for none.
     """
 

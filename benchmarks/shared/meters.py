@@ -160,7 +160,7 @@ class InterfaceMeter(Meter):
     """Bytes sent by all network interfaces, divided by the number of ranks on this host.
 
     Args:
-        ranks: on this host.
+        ranks: the number of ranks on this host.
         loopback: whether to count what ranks on this host send each other.
     """
 

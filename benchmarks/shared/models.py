@@ -45,9 +45,9 @@ class Transformer(nn.Module):
     Args:
         vocabulary: number of tokens.
         context: tokens a sequence.
-        width: of the residual stream.
+        width: the width of the residual stream.
         depth: number of blocks.
-        heads: of each attention.
+        heads: the number of attention heads in each block.
     """
 
     def __init__(

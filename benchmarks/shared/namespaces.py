@@ -45,7 +45,7 @@ LATENCY_MS = 50
 """Longest time that data wait in a bucket's queue before they are dropped."""
 
 _PREFIX = "gossip-bench"
-_NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-\w+")
+_NAMESPACE_NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-\w+")
 _SUBNET = "10.77.0"
 _TOOLS = ("ip", "tc", "setpriv", "unshare")
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks the last
@@ -73,7 +73,7 @@ class Network:
     """Namespaces for ``ranks`` ranks, and the processes started in them; a context manager.
 
     Args:
-        ranks: from 2 to 250.
+        ranks: the number of namespaces, from 2 to 250.
 
     Raises:
         ValueError: if ``ranks`` is out of range.
@@ -265,7 +265,7 @@ def check_requirements(*programs: str) -> None:
 
 def remove_leftovers() -> None:
     """Remove the namespaces of killed runs, and end the processes that still run in them."""
-    owners = ((name, _NAME.fullmatch(name)) for name in _namespaces())
+    owners = ((name, _NAMESPACE_NAME.fullmatch(name)) for name in _namespaces())
     _remove(name for name, owner in owners if owner and _start_of(int(owner[1])) != int(owner[2]))
 
 

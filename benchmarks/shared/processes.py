@@ -21,7 +21,7 @@ def run(command: Sequence[str], output: IO[bytes], grace: float = 60.0, poll: Ca
 
     Args:
         command: program and arguments.
-        output: of both its streams.
+        output: the file for its standard output and error.
         grace: seconds between SIGTERM and SIGKILL.
         poll: called every second, and when the command has ended.
     """

@@ -61,8 +61,8 @@ def write(
     """Replace a file atomically: after a kill it has either the old or the new content.
 
     Args:
-        path: of the file; its folder is made if needed.
-        columns: in their order.
+        path: the path of the file; its folder is made if needed.
+        columns: the names of the columns, in their order.
         rows: with these columns; None is left empty.
         digits: significant ones of floats; None for all.
         comment: a first line.

@@ -51,8 +51,8 @@ class Plan:
         steps: measured steps per block; a multiple of every set-up's period.
         warm_up: steps before them.
         cool_down: steps after them, while slower ranks still measure.
-        seed: of the order of set-ups in each round.
-        timeout: of every wait for another rank.
+        seed: the random seed of the order of set-ups in each round.
+        timeout: the time limit of every wait for another rank.
         accelerator: ``"cpu"`` or ``"cuda"``; the device is synchronized before and after the measured steps.
     """
 
@@ -152,7 +152,7 @@ class Setup(ABC):
     """One way to train.
 
     Args:
-        name: of the set-up.
+        name: the name of the set-up.
         reference: name of the set-up that its step time is compared with.
     """
 

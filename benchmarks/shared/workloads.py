@@ -19,7 +19,7 @@ class Model(pl.LightningModule):
     """A network trained by cross-entropy.
 
     Args:
-        network: from inputs to logits, classes last.
+        network: a module from inputs to logits, classes last.
         optimizer: makes one for its parameters.
     """
 

@@ -57,8 +57,8 @@ def chosen(scheme: str, model: str, after: int, **given: Any) -> Choice:
     """Return the best tried values, with one seed and 4 ranks; if none were tried, the best ones for ``nano``.
 
     Args:
-        scheme: of :data:`TITLES`.
-        model: of the example's ``SIZES``.
+        scheme: a key of :data:`TITLES`.
+        model: a key of the example's ``SIZES``.
         after: number of updates before the run starts; 0: the weights are random.
         given: values that are not None replace the chosen ones.
     """
@@ -93,7 +93,7 @@ class Row:
     """A run.
 
     Args:
-        scheme: of :data:`TITLES`.
+        scheme: a key of :data:`TITLES`.
         period: updates from one round to the next; 1 if every update has one.
         ranks: replicas.
         wire: dtype of transfers; None for the parameters' own.

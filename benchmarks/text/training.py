@@ -45,13 +45,13 @@ class Setting:
     """The options shared by all rows of a comparison.
 
     Args:
-        model: of the example's ``SIZES``.
+        model: a key of the example's ``SIZES``.
         steps: updates.
         batch: windows per update, over all ranks: the amount of text does not depend on the number of ranks.
         context: bytes of a window.
-        seed: of the order of text, of the peers, and of random initial weights.
+        seed: the random seed of the order of text, of the peers, and of random initial weights.
         after: number of DDP updates that made the initial weights; 0: the initial weights are random.
-        first_seed: of the run that made the initial weights.
+        first_seed: the random seed of the run that made the initial weights.
     """
 
     model: str
@@ -91,10 +91,10 @@ class Point:
 
     Attributes:
         updates: so far.
-        loss: of the consensus model, in nats per byte.
+        loss: the loss of the consensus model, in nats per byte.
         replicas: losses of all, or none.
         distance: consensus distance, relative.
-        mb_sent: by a rank so far, the mean.
+        mb_sent: the mean megabytes that a rank has sent so far.
     """
 
     updates: int

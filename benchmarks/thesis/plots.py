@@ -55,9 +55,9 @@ def draw(experiment: Experiment, results: Results, folder: Path) -> list[Path]:
     """Draw the plots for which there are rows.
 
     Args:
-        experiment: of the rows.
-        results: of that experiment.
-        folder: for the PNG files; exists.
+        experiment: the experiment that the rows belong to.
+        results: the stored results of that experiment.
+        folder: the folder for the PNG files; exists.
 
     Returns:
         The files written.

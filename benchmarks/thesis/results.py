@@ -79,7 +79,7 @@ def add(folder: Path, experiment: str, row: Line, curve: Sequence[Line]) -> None
     """Add a finished row and its curve; they replace those with the same key.
 
     Args:
-        folder: of the results; made if needed.
+        folder: the folder of the results; made if needed.
         experiment: its name.
         row: a value for each of :data:`COLUMNS`.
         curve: for each epoch a value for each of :data:`CURVE_COLUMNS`.
@@ -96,9 +96,9 @@ def read_curve(folder: Path, key: Key, bytes_sent_per_rank: float) -> list[Line]
     """Return a run's validation accuracy for each epoch.
 
     Args:
-        folder: of the run's event files.
-        key: of its row.
-        bytes_sent_per_rank: in the whole run, for methods that send the same in each step and do not log it.
+        folder: the folder of the run's event files.
+        key: the key of its row.
+        bytes_sent_per_rank: the run's total, for methods that send the same in each step and do not log it.
 
     Raises:
         RuntimeError: if no rank logged it.

@@ -36,9 +36,9 @@ class Row:
         id: as in the thesis.
         method: a key of :data:`METHODS`.
         workers: replicas.
-        probability: of a worker to choose a partner in a round; None without gossip.
+        probability: the probability that a worker chooses a partner in a round; None without gossip.
         period: steps from one round to the next.
-        alpha: of elastic gossip; None for others.
+        alpha: the moving rate of elastic gossip; None for others.
         delay: steps from posting an exchange to applying it.
     """
 
@@ -78,11 +78,11 @@ class Experiment:
     """A network on a data set.
 
     Args:
-        name: in file names.
-        title: in plots and tables.
+        name: its name in file names.
+        title: its name in plots and tables.
         script: the example that trains it.
-        options: of the example, the same for all rows; its own defaults are the thesis' hyper-parameters.
-        epochs: of a complete row.
+        options: the example's options for all rows. Its defaults are the thesis' hyper-parameters.
+        epochs: the number of epochs of a complete row.
         reference: beginning of the name of the file with the published numbers; None if there are none.
     """
 

@@ -30,8 +30,8 @@ class IndexSampler(Sampler[int]):
     """Yields ``indices`` in a new random order in each epoch.
 
     Args:
-        indices: of the samples, 1-D.
-        seed: of the order.
+        indices: the indices of the samples, 1-D.
+        seed: the seed of the random order.
         rank: ranks with the same indices and seed have different orders.
     """
 
@@ -79,7 +79,7 @@ def balanced_loader(samples: int, batch_size: int, cut: Callable[[Tensor], Any])
 
     Args:
         samples, cut: see :class:`Whole`.
-        batch_size: of every batch.
+        batch_size: the size of every batch.
 
     Raises:
         ValueError: if there is no batch.
@@ -108,7 +108,7 @@ def make_sampler(
         scheme: ``"fixed"``: one disjoint, equal shard for the whole run; ``"reshuffled"``: a new one in each
             epoch, by torch's ``DistributedSampler``; ``"whole"``: all samples, in the worker's own order;
             ``"contiguous"``: as fixed, but of adjacent samples.
-        labels: of the training set, shape ``(samples,)``.
+        labels: the labels of the training set, shape ``(samples,)``.
         rank, world_size: of the worker.
         seed: the same on all ranks.
         non_iid: for ``"fixed"``: the concentration of :func:`dirichlet_shards`; None splits at random.
@@ -144,7 +144,7 @@ def dirichlet_shards(labels: Tensor, world_size: int, seed: int, alpha: float) -
     Args:
         labels: shape ``(samples,)``, integers.
         world_size: number of shards.
-        seed: of the draws.
+        seed: the random seed of the draws.
         alpha: α > 0, the same for all classes.
     """
     generator = torch.Generator().manual_seed(seed)

@@ -143,7 +143,7 @@ class LanguageModel(TokenPredictor):
     """Trains a GPT from scratch on bytes.
 
     Args:
-        size: of the network.
+        size: the size of the network.
         lr, beta, warmup, final: see :class:`TokenPredictor`.
     """
 

@@ -64,7 +64,7 @@ class TensorLoader:
 
     Args:
         data: the complete data.
-        batch_size: of every batch with a sampler; without one, the last batch may be smaller.
+        batch_size: the size of every batch with a sampler; without one, the last batch may be smaller.
         sampler: yields the epoch's indices; None for all, in order. An incomplete last batch is left out.
 
     Raises:

@@ -124,7 +124,7 @@ class WindowLoader:
         data: all bytes, 1-D.
         windows: numbers of the windows to use, 1-D.
         context: bytes of a window.
-        batch_size: of every batch with a sampler; without one, the last batch may be smaller.
+        batch_size: the size of every batch with a sampler; without one, the last batch may be smaller.
         sampler: yields positions in ``windows``; None for all, in order.
 
     Raises:

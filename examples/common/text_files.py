@@ -50,7 +50,7 @@ class Texts:
     Args:
         path: a file or a folder; None stands for Python's standard library without its tests. That differs between
             installations, so it only suits benchmarks on one host.
-        encoding: of files that are not Unicode; None to guess it.
+        encoding: the encoding of files that are not Unicode; None to guess it.
         field: the column or key with the text of a record; None for the usual ones.
 
     Raises:

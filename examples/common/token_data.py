@@ -27,7 +27,7 @@ def windows(
     """Return training windows and held-out windows, as tokens and those that follow, shape ``(windows, context)``.
 
     Args:
-        tokenizer: of the pretrained model, from ``transformers``.
+        tokenizer: the tokenizer of the pretrained model, from ``transformers``.
         context: tokens of a window.
         folder, options: see :class:`Texts`.
         limit: maximum number of bytes; files are taken in a random order, the same at each call.

@@ -60,7 +60,7 @@ class Temporary:
     Attributes:
         kind: their class; None for tensors, numbers and Python's containers.
         contents: their elements and attributes.
-        fields: of tuples, the elements by position.
+        fields: the elements by position, if the objects are tuples.
     """
 
     kind: type | None = None
