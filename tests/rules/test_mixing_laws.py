@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from lightning_gossip.rules.mixing import ElasticMixing, PullMixing, PushMixing, mix
+from lightning_gossip.rules.mixing import ElasticMixing, PullMixing, PushMixing, is_finite, mix
 
 
 @st.composite
@@ -51,3 +51,8 @@ def test_each_snapshot_that_is_sent_is_expected(rule, round_):
     transfers = [(rank, rule.transfers(choices, rank)) for rank in range(len(choices))]
     sent = [(rank, peer) for rank, own in transfers for peer in own.send_to]
     assert sent == sorted((peer, rank) for rank, own in transfers for peer in own.receive_from)
+
+
+@given(arrays(st.sampled_from([np.float16, np.float32, np.complex64, np.int64, np.bool_]), st.integers(0, 5)))
+def test_the_quick_check_for_finite_values_equals_that_of_each_element(values):
+    assert is_finite(torch.tensor(values)) == np.isfinite(values).all()

@@ -98,3 +98,12 @@ def test_an_extra_exchange_replaces_the_request_of_the_next_round() -> None:
     assert alone.begin(2, under_way=False) == (True, False), (
         "an exchange counts only for the rank that sent the request"
     )
+
+
+@pytest.mark.parametrize("size", [6, 10, 12])
+def test_exponential_neighbours_on_a_circle_are_as_far_away_as_partners(size):
+    schedule = Schedule("exponential")
+    for rank in range(size):
+        partners = {int(schedule.choices(step, size)[rank]) for step in range(1, 4 * size)}
+        mirrored = {(2 * rank - partner) % size for partner in partners}
+        assert set(neighbours(schedule, rank, size)) == partners | mirrored

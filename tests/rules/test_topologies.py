@@ -10,7 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lightning_gossip.rules.topologies import SELECTORS, Schedule, WeightedPeers, peer_probabilities, stability_limit
+from lightning_gossip.rules.topologies import (
+    SELECTORS,
+    Peers,
+    Schedule,
+    WeightedPeers,
+    peer_probabilities,
+    stability_limit,
+)
 
 SEEDS, STEPS = st.integers(0, 2**63 - 1), st.integers(1, 2**40)
 
@@ -256,6 +263,19 @@ def test_stability_limit_of_custom_peers_needs_few_rounds(rounds: int, asked: in
         table = Table(rounds)
         assert stability_limit(Schedule(table), n) == pytest.approx(4 / (n + 2))
         assert table.asked == asked
+
+
+def test_a_single_rank_has_the_stability_limit_of_a_pair():
+    assert stability_limit(Schedule("uniform"), 1) == stability_limit(Schedule("matching"), 2) == 1.0
+
+
+def test_a_lookup_error_in_a_subclass_of_peers_is_not_taken_for_the_end_of_a_table():
+    class Broken(Peers):
+        def draw(self, rng, round_):
+            raise KeyError("site")
+
+    with pytest.raises(KeyError, match="site"):
+        stability_limit(Schedule(Broken()), 4)
 
 
 def test_errors_of_custom_peers_are_raised() -> None:

@@ -9,9 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 from helpers.gossip_failures import AT_A_BARRIER, IN_A_STEP, Run, break_link, check
+from helpers.waiting import until
 
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing
 from lightning_gossip.rules.topologies import Schedule
+from lightning_gossip.transport.header import SendFailed
+from lightning_gossip.transport.link import Link
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -43,6 +46,22 @@ def test_the_payload_of_a_rank_killed_after_its_header_is_not_mixed(monkeypatch:
     assert lives[2].died_at == 5
     assert not any(2 in life.mixed.get(5, ()) for life in lives), "the payload did not arrive"
     check(run, lives)
+
+
+def test_a_complete_payload_is_mixed_although_sending_to_its_killed_sender_failed(monkeypatch):
+    run = Run(2, {1: (1, "before applying")}, ElasticMixing(0.5), lambda: Schedule("matching"), shared_memory=False)
+    swap = Link.swap
+
+    def failing(link, outgoing, incoming):
+        swap(link, outgoing, incoming)
+        if link.own == "rank0":
+            until(lambda: run.gone)
+            raise SendFailed("Connection closed by peer", incoming)
+
+    monkeypatch.setattr(Link, "swap", failing)
+    lives = run.go()
+    check(run, lives)
+    assert lives[0].mixed[1] == (1,)
 
 
 @pytest.mark.parametrize("point", AT_A_BARRIER)
