@@ -180,4 +180,5 @@ def _load(built: Path) -> None:
     torch.optim.Optimizer._cuda_graph_capture_health_check = _check_graph_capture
     torch.accelerator.empty_cache = lambda: None
     torch.cuda._is_in_bad_fork = lambda: False  # Lightning would refuse to fork ranks, which use no CUDA
+    tracer.serialize_lookups()
     nccl.install()

@@ -129,6 +129,24 @@ def _checked(function: Callable[..., Any], writes: bool) -> Callable[..., Any]:
     return checked
 
 
+def serialize_lookups() -> None:
+    """Let only one thread at a time create the objects in ``torch.ops``.
+
+    torch creates the object of an operation on first use, and its dispatcher keeps a pointer but no reference. If two
+    threads create it at once, one object replaces the other, and the dispatcher then passes freed memory to a tracer.
+    """
+
+    def serialized(create: Callable[[Any, str], Any]) -> Callable[[Any, str], Any]:
+        def look_up(owner: Any, name: str) -> Any:
+            with lock:
+                return vars(owner)[name] if name in vars(owner) else create(owner, name)
+
+        return look_up
+
+    for level in (torch.ops, aten, aten.add):
+        type(level).__getattr__ = serialized(type(level).__getattr__)
+
+
 def only_collectives() -> AbstractContextManager[None]:
     """Follow only the collectives that would not work otherwise; in the place of :func:`install`."""
 
