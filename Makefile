@@ -54,7 +54,7 @@ test: $(INSTALLED) ## run the standard test suite
 test-quick: $(INSTALLED) ## run only the fast tests that start no processes
 	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(TORCHFT) ## run the standard and the long tests (up to two hours on 2 cores) [PART=2/4 ARGS=…]
+test-long: $(TORCHFT) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
 	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
 
 coverage: $(INSTALLED) ## measure what the standard tests reach, also in their ranks and servers [ARGS=--long]
