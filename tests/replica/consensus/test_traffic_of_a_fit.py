@@ -103,8 +103,9 @@ def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatc
         assert torch.equal(seen["state"]["layer.weight"], saved)
 
 
-def test_a_change_on_one_worker_after_the_validation_is_pulled_again(tmp_path, monkeypatch):
-    strategy = DownpourStrategy(n_push=3, n_pull=3, start_method="fork")
+@pytest.mark.parametrize("period", [3, 4], ids=["last step between pushes", "last step pushes and pulls"])
+def test_a_change_on_one_worker_after_the_validation_is_pulled_again(tmp_path, monkeypatch, period):
+    strategy = DownpourStrategy(n_push=period, n_pull=period, load_balancing=False, start_method="fork")
     ranks, saved = run(tmp_path, monkeypatch, ChangedBeforeSaving(), strategy, max_epochs=1)
     for seen in ranks:
         assert float((saved - seen["validated"])[0, 0]) == pytest.approx(2**-6)
