@@ -80,5 +80,6 @@ jobs:
         run: |
           python -m venv .venv
           .venv/bin/pip install --pre torch torchvision --index-url https://download.pytorch.org/whl/nightly/cpu
-          .venv/bin/pip install --pre lightning pytorch-lightning torchmetrics transformers accelerate
+          make .venv/.installed  # first, because it would replace a Lightning above the upper bound
+          .venv/bin/pip install --pre --upgrade lightning pytorch-lightning torchmetrics transformers accelerate
       - run: make test

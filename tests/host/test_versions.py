@@ -91,6 +91,13 @@ def test_no_requirement_allows_the_compromised_releases() -> None:
         assert not any(entry.specifier.contains(release) for entry in named for release in versions.COMPROMISED)
 
 
+def test_only_lightning_has_an_upper_bound_which_follows_its_newest_tested_version() -> None:
+    required = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
+    bounds = {entry.name: part.version for entry in required for part in entry.specifier if part.operator == "<"}
+    major, minor = versions.TESTED["lightning"][1]
+    assert bounds == dict.fromkeys(("lightning", "pytorch-lightning"), f"{major}.{minor + 1}")
+
+
 def test_the_oldest_tested_versions_are_the_lower_bounds() -> None:
     bounds = lower_bounds()
     bounds["transformers"] = re.findall(r"transformers==(.*)", (ROOT / "constraints-oldest.txt").read_text())[0]
@@ -108,8 +115,8 @@ def test_constraints_oldest_contains_the_lower_bounds() -> None:
 
 
 def lower_bounds() -> dict[str, str]:
-    """Return the minimum version of each package in pyproject.toml; there are no maximum versions."""
+    """Return the minimum version of each package in pyproject.toml."""
     required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     specifiers = {entry.name: entry.specifier for entry in map(Requirement, required)}
-    assert {part.operator for specifier in specifiers.values() for part in specifier} <= {">=", "!="}
+    assert {part.operator for specifier in specifiers.values() for part in specifier} <= {">=", "!=", "<"}
     return {name: part.version for name, specifier in specifiers.items() for part in specifier if part.operator == ">="}
