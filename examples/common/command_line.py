@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from common.data_shards import DATA_SHARDS
 from common.devices import add_accelerator_option, choose_accelerator
+from common.ignored_flags import ROUNDS, given_options, warn_of_ignored_flags
 from common.run_size import fill_in_sizes, world_size
 from lightning_gossip import (
     DiLoCoStrategy,
@@ -27,7 +28,6 @@ from lightning_gossip.strategies.base import TIMEOUT
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")
 NO_REPLICAS = ("local", "all-reduce")
-ROUNDS = ("local-sgd", "diloco")
 
 
 class Nobody:
@@ -124,7 +124,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         choices=("float32", "bfloat16", "float16", "int8", "int4", "auto"),
         default="float32",
         help="compression of the updates, except with all-reduce. auto adapts it to the bandwidth, and"
-        " needs --period auto. downpour compresses only if this is given",
+        " needs --period auto. downpour compresses only if this is given, and ignores auto",
     )
     add("--asynchronous", action="store_true", help="gossip asynchronously, so that no rank waits for a straggler")
     add(
@@ -268,11 +268,14 @@ def parse(
     parser: argparse.ArgumentParser,
     fill_in: Callable[[argparse.Namespace], None] | None = None,
     strategy: Callable[[argparse.Namespace], Strategy | str] | None = None,
+    *,
+    warn: bool = True,
 ) -> argparse.Namespace:
     """Return the parsed options; exit with a message and status 2 if they are inconsistent.
 
     ``fill_in`` sets missing options that depend on others. ``strategy`` builds ``args.strategy_object``, in place of
-    :func:`make_strategy`. A ``ValueError`` from either becomes such a message.
+    :func:`make_strategy`. A ``ValueError`` from either becomes such a message. With ``warn``, rank 0 prints a warning
+    for each given flag that the strategy ignores.
     """
     # These stay None unless they are given, because their defaults depend on other options and on the hardware.
     unset = dict.fromkeys(("data_shares", "devices", "num_nodes", "batch_size", "wire_dtype"))
@@ -294,6 +297,8 @@ def parse(
         args.strategy_object = (strategy or make_strategy)(args)
     except ValueError as error:
         parser.error(str(error))
+    if warn:
+        warn_of_ignored_flags(parser.prog, args, given_options(parser))
     args.accelerator = choose_accelerator(args.accelerator, args.devices)
     return args
 
@@ -411,7 +416,8 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     if args.strategy == "none":
         return options
     options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}
-    options |= {"wire_dtype": None if args.wire_dtype == "float32" else args.wire_dtype}
+    uncompressed = ("float32", "auto") if args.strategy == "downpour" else ("float32",)
+    options |= {"wire_dtype": None if args.wire_dtype in uncompressed else args.wire_dtype}
     if args.strategy == "downpour":
         return options | {"shards": args.shards}
     options |= {"delay": args.delay, "overlap": args.overlap}
