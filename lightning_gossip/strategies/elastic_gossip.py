@@ -24,7 +24,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
 
     Example::
 
-        Trainer(devices=4, strategy=ElasticGossipStrategy(alpha=0.5, period=8))
+        Trainer(strategy=ElasticGossipStrategy(alpha=0.5, period=8, replicas_per_node=4))
 
     The update is θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k). Here u is the optimizer's update, s is a snapshot of the
     weights from the start of the step, and K_i contains the peer that rank i chose and the peers that chose it.
@@ -96,6 +96,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         progress_timeout: timedelta | None = None,
         load_balancing: bool | None = None,
         overlap: bool = True,
+        replicas_per_node: int | None = None,
         **ddp: Any,
     ) -> None:
         options = CommonOptions(
@@ -118,6 +119,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
             orthogonalize=orthogonalize,
             progress_timeout=progress_timeout,
             load_balancing=load_balancing,
+            replicas_per_node=replicas_per_node,
             ddp=ddp,
         )
         outer = OuterStep(outer_lr, outer_momentum, outer_warmup)

@@ -242,6 +242,7 @@ def with_trainer(script, record, shard_address, accelerator=CPUAccelerator):
         script,
         accelerator=accelerator,
         parallel_devices=lambda: accelerator.get_parallel_devices(devices),
+        replicas_per_node=lambda: devices,
         cluster_environment=TorchElasticEnvironment,
         checkpoint_io=plugins.TorchCheckpointIO,
         precision_plugin=plugins.Precision,
@@ -255,7 +256,7 @@ def with_trainer(script, record, shard_address, accelerator=CPUAccelerator):
     trainer = pl.Trainer(
         strategy=CLASSES[script.kind](**given),
         accelerator="auto" if script["accelerator"] else "cpu" if accelerator is CPUAccelerator else accelerator(),
-        devices=devices,
+        devices=1 if script["replicas_per_node"] else devices,
         num_nodes=nodes,
         max_epochs=2 * EPOCHS if script["counts_validations"] else EPOCHS,
         logger=[CSVLogger(".", "csv"), RankTensorBoardLogger(".", "tensorboard")],

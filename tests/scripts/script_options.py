@@ -56,6 +56,9 @@ _STRATEGY = _SHARED | {
     "checkpoint_io": [OBJECT],
     "precision_plugin": [OBJECT],
 }
+_LATER = {"replicas_per_node": [OBJECT]}
+"""Arguments that are added to the drawn scripts, which therefore stay as they were without them."""
+_STRATEGY |= _LATER
 _WITH_DDP = _STRATEGY | {"ddp": [{"find_unused_parameters": True}, {"gradient_as_bucket_view": True}]}
 _LOOP = _SHARED | {name: [OBJECT] for name in ("on_heal", "process_group", "state", "store", "rank", "world_size")}
 ALIASES = {"dealt": "load_balancing"}
@@ -246,7 +249,7 @@ Seeds draw no pause beyond the timeout, because most options let the other ranks
 
 
 def _candidate(rng, kind, conflicts):
-    options = options_of(kind)
+    options = {name: values for name, values in options_of(kind).items() if name not in _LATER}
     while True:
         # habits are what users differ in most, and the default periods are longer than these runs
         chances = dict.fromkeys([*_HABITS, "hooks_need", "counts_validations"], 0.4)
@@ -262,7 +265,16 @@ def _covering_scripts():
     for seed in range(SEEDS):
         scripts.append(max(_candidates(seed, 50), key=lambda script: len(script.pairs - covered)))
         covered |= scripts[-1].pairs
+    for seed, script in enumerate(scripts):
+        extended = _with_later_arguments(script)
+        if seed % 5 == 0 or extended.pairs - covered:
+            scripts[seed] = extended
+            covered |= extended.pairs
     return scripts
+
+
+def _with_later_arguments(script):
+    return completed(script.kind, script.options | {n: v[0] for n, v in _LATER.items() if n in ARGUMENTS[script.kind]})
 
 
 def _candidates(seed, count):
@@ -273,4 +285,7 @@ def _candidates(seed, count):
 
 def draw(seed):
     """Return the script of a seed."""
-    return _covering_scripts()[seed] if seed < SEEDS else _candidates(seed, 1)[0]
+    if seed < SEEDS:
+        return _covering_scripts()[seed]
+    [script] = _candidates(seed, 1)
+    return _with_later_arguments(script) if seed % 5 == 0 else script

@@ -54,6 +54,8 @@ def test_a_script_is_refused_by_name_or_does_what_its_arguments_say(tmp_path, se
 def test_a_script_keeps_the_rules_of_the_mock_gpu(tmp_path, seed):
     # Lightning takes these for the CPU's, and the mock GPU has no autocast
     script = draw(SEEDS - 1 - seed).without("accelerator", "parallel_devices", "precision")
+    if script["replica_size"]:  # its ranks must not share the mock GPU, of which there is one
+        script = script.without("replicas_per_node")
     check(tmp_path, script, lambda *given: on_device(lambda: run(*given, Accelerator)))
 
 

@@ -115,8 +115,8 @@ def test_a_resumed_or_endless_training_is_warned_only_if_it_reaches_no_round(ste
 def test_a_single_rank_exchanges_nothing(tmp_path: Path) -> None:
     [rank] = fit(tmp_path, Warned(), ElasticGossipStrategy(start_method="fork"), devices=1, max_epochs=1)
     assert rank["warned"] == [
-        "ElasticGossipStrategy trains a single rank, which exchanges nothing: give the Trainer `devices=2` or more,"
-        " or `num_nodes`."
+        "ElasticGossipStrategy trains a single rank, which exchanges nothing: give the strategy `replicas_per_node=2`"
+        " or more, which also works on one GPU, or give the Trainer more `devices` or `num_nodes`."
     ]
 
 
