@@ -3,6 +3,10 @@
 With s the number of recent steps of each worker, a push is weighted by Σ s² / (Σ s)². That is 1/n for n workers of
 equal speed, and 1 for a worker that trains alone. A fixed 1/n would shrink the updates of a fast worker although the
 others add little. The weight does not depend on who pushes, so every step counts the same, whichever data it saw.
+
+The weight rises while workers wait, for example for the end of an epoch. If they all returned with that weight, the
+server would move up to n times too fast. Recent steps cannot tell a waiting worker from a slow one, so a worker says
+with its next push that it has waited, and the window of recent steps then restarts with equal shares.
 """
 
 from __future__ import annotations
@@ -13,28 +17,64 @@ from collections.abc import Collection
 WINDOW = 8
 """The recent steps are as many as this number of pushes of each worker contain."""
 
+RISE = 1.2
+"""A worker that has waited restarts the window if the weight has risen by this factor since it last trained.
+
+At most barriers all workers stop together. The window is then still right, and a restart would forget their speeds.
+"""
+
 
 class PushShares:
     """The recent pushes of ``workers`` workers. At the start, all count as having made the first push in turns."""
 
     def __init__(self, workers: int) -> None:
-        self._recent: deque[tuple[int, int]] = deque()  # the worker and the steps of each push
+        self._sizes = [deque[int](maxlen=WINDOW) for _ in range(workers)]  # the steps of each worker's last pushes
+        self._recent: deque[tuple[int, int]] = deque()  # the worker and the steps of each push in the window
         self._steps = [0] * workers  # the sums of `_recent`
-        self._sizes = [deque[int](maxlen=WINDOW) for _ in range(workers)]
+        self._weights = [1 / workers] * workers  # of each worker's last push that followed no wait
 
-    def add(self, worker: int, active: Collection[int], steps: int = 1) -> float:
-        """Record a push with the updates of ``steps`` steps, and return its weight among the ``active`` workers."""
+    def add(self, worker: int, active: Collection[int], steps: int = 1, has_waited: bool = False) -> float:
+        """Record a push with the updates of ``steps`` steps, and return its weight among the ``active`` workers.
+
+        ``has_waited`` says that the worker has waited for others, or has joined, since its previous push.
+        """
         steps = max(steps, 1)  # a hook can change the parameters without a step
-        pushers = [] if self._recent else [*range(len(self._steps))] * WINDOW
-        for pusher in (*pushers, worker):
-            self._recent.append((pusher, steps))
-            self._steps[pusher] += steps
-            self._sizes[pusher].append(steps)
+        if not self._recent:
+            for sizes in self._sizes:
+                sizes.extend([steps] * WINDOW)
+            self.restart()
+        self._sizes[worker].append(steps)
+        self._append(worker, steps)
         # a fixed number of pushes would forget a worker on a slow link between its rare, large ones
-        excess = sum(self._steps) - WINDOW * sum(map(max, self._sizes))
+        excess = sum(self._steps) - WINDOW * self._round()
         while excess > 0:
             pusher, forgotten = self._recent.popleft()
             self._steps[pusher] -= forgotten
             excess -= forgotten
+        if not has_waited:
+            self._weights[worker] = self._weight(active)
+        elif self._weight(active) > RISE * self._weights[worker]:
+            self.restart()
+        return self._weight(active)
+
+    def restart(self) -> None:
+        """Fill the window as if all workers had pushed equal steps in turns. Its length stays."""
+        if not self._sizes[0]:
+            return  # the first push decides the length
+        workers = len(self._sizes)
+        self._recent, self._steps, self._weights = deque(), [0] * workers, [1 / workers] * workers
+        steps = self._round() // workers
+        for worker in [*range(workers)] * WINDOW:
+            self._append(worker, steps)
+
+    def _round(self) -> int:
+        """Return the steps in one push of each worker."""
+        return sum(map(max, self._sizes))
+
+    def _append(self, worker: int, steps: int) -> None:
+        self._recent.append((worker, steps))
+        self._steps[worker] += steps
+
+    def _weight(self, active: Collection[int]) -> float:
         counts = [self._steps[each] for each in active]
         return sum(count * count for count in counts) / sum(counts) ** 2

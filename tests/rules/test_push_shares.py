@@ -52,3 +52,29 @@ def test_a_worker_that_trains_alone_gets_the_whole_weight():
 
 def test_pushes_of_lost_workers_do_not_count():
     assert PushShares(4).add(0, active=(0, 3)) == 0.5
+
+
+@pytest.mark.parametrize("ratio", [1, 3, 10, 100])
+def test_a_barrier_at_which_all_workers_stop_together_changes_no_weight(ratio):
+    """The second worker is slow, or the first one trains alone for long. Neither may restart the window."""
+    stops, continues = PushShares(2), PushShares(2)
+    for turn in range(30):
+        for push, worker in enumerate([0] * ratio + [1]):
+            has_waited = turn > 10 and turn % 2 == 0 and push in (0, ratio)
+            assert stops.add(worker, (0, 1), 5, has_waited) == continues.add(worker, (0, 1), 5)
+
+
+def test_a_worker_that_returns_restarts_the_window_and_a_slow_one_does_not():
+    for has_waited, expected in [(True, 1 / 4), (False, (31**2 + 1) / 32**2)]:
+        shares = PushShares(4)
+        assert [shares.add(0, range(4)) for _ in range(50)][-1] == 1
+        assert shares.add(1, range(4), has_waited=has_waited) == expected
+
+
+def test_a_restart_remembers_the_large_pushes_of_a_slow_link():
+    shares, pushes = PushShares(2), [(0, 1)] * 40 + [(1, 40)]
+    for worker, steps in pushes * 12 + [(0, 1)] * 400:
+        shares.add(worker, (0, 1), steps)
+    assert shares.add(1, (0, 1), 1, has_waited=True) == 0.5
+    weights = [shares.add(worker, (0, 1), steps) for worker, steps in pushes * 2]
+    assert weights == pytest.approx([0.5] * len(weights), abs=0.02)

@@ -12,7 +12,16 @@ from torch import Tensor
 
 from lightning_gossip.parameter_server.differences import Mirror
 from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, receive_json, send
-from lightning_gossip.parameter_server.protocol import EXACT, Answer, Message, ProtocolError, Setup, fields, require
+from lightning_gossip.parameter_server.protocol import (
+    EXACT,
+    HAS_WAITED,
+    Answer,
+    Message,
+    ProtocolError,
+    Setup,
+    fields,
+    require,
+)
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
 from lightning_gossip.transport.header import Header, LinkError
@@ -122,11 +131,11 @@ class Session:
         worker, number = self.worker, header.number
         match EXACT.get(header.kind, header.kind):
             case Message.PUSH:
-                return shard.push(worker, number, value, header.extra), None
+                return shard.push(worker, number, value, *_steps_and_wait(header)), None
             case Message.PULL:
                 return shard.pull(worker, number, value), value
             case Message.PUSH_PULL:
-                return shard.push_pull(worker, number, value, header.extra), value
+                return shard.push_pull(worker, number, value, *_steps_and_wait(header)), value
             case Message.INITIALISE:
                 return shard.initialise(number, value, header.extra == 1, worker), None
             case Message.LOAD:
@@ -171,14 +180,19 @@ class Session:
         header = self._link.receive_header(self._timeout)
         match EXACT.get(header.kind, header.kind):
             case Message.PUSH | Message.PUSH_PULL:
-                extras = range(header.step + 1)  # the steps that it contains
+                extra_fits = 0 <= _steps_and_wait(header)[0] <= header.step
             case Message.INITIALISE | Message.LOAD:
-                extras = range(2)
+                extra_fits = header.extra in (0, 1)
             case _:
-                extras = range(1)
-        require(header.step >= 0 and header.number >= 0 and header.extra in extras, f"invalid request {header}")
+                extra_fits = header.extra == 0
+        require(header.step >= 0 and header.number >= 0 and extra_fits, f"invalid request {header}")
         return header
 
     def _reply(self, header: Header, payload: Payload = "nothing", value: Any = None, layout: int = 0) -> None:
         send(self._link, header, payload, value, layout)
         self._link.flush()
+
+
+def _steps_and_wait(push: Header) -> tuple[int, bool]:
+    """Return the number of steps in a push, and whether its worker has waited."""
+    return push.extra & ~HAS_WAITED, bool(push.extra & HAS_WAITED)

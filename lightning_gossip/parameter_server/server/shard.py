@@ -87,6 +87,8 @@ class Shard:
         """Ignore ``worker`` and earlier processes of its rank from now on; their pushes stay."""
         with self.lock:
             self._register(worker)
+            if worker not in self.dropped:  # every remaining worker reports the loss
+                self._shares.restart()  # beside a fast worker, the window held too few of the others' steps
             self.dropped.add(worker)
 
     def initialise(self, training: int, parameters: Sequence[Tensor], ready: bool, worker: int = 0) -> Answer:
@@ -129,7 +131,9 @@ class Shard:
             self.ready = True
             return self._position(0)
 
-    def push(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
+    def push(
+        self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1, has_waited: bool = False
+    ) -> Answer:
         """Apply an update.
 
         Args:
@@ -137,6 +141,7 @@ class Shard:
             training: number of the training to which it belongs.
             delta: a 1-D tensor per segment. It may be overwritten.
             steps: number of steps whose updates it contains.
+            has_waited: whether the worker has waited for others, or has joined, since its previous push.
 
         Returns:
             The version that results, and the number of updates by other workers so far.
@@ -145,7 +150,7 @@ class Shard:
             ProtocolError: if the shard is not initialised, another worker warms up, or ``worker`` was dropped.
         """
         with self.lock:
-            self._update(worker, training, delta, steps)
+            self._update(worker, training, delta, steps, has_waited)
             return self._position(worker)
 
     def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Answer:
@@ -159,10 +164,12 @@ class Shard:
             self._read(out)
             return self._position(worker)
 
-    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
+    def push_pull(
+        self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1, has_waited: bool = False
+    ) -> Answer:
         """Apply an update, and copy the resulting parameters to ``delta``; see :meth:`push`."""
         with self.lock:
-            self._update(worker, training, delta, steps)
+            self._update(worker, training, delta, steps, has_waited)
             self._read(delta)
             return self._position(worker)
 
@@ -205,7 +212,7 @@ class Shard:
     def _position(self, worker: int) -> Answer:
         return Answer(self.version, self.version - self.pushes[worker])
 
-    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
+    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int, has_waited: bool) -> None:
         self._check(training)
         name = self.setup.name_of
         require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
@@ -214,7 +221,7 @@ class Shard:
         parameters = [parameter.detach() for parameter in self._parameters]
         delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
         if self.ready:  # until then, the leader trains alone
-            self._weigh(worker, delta, steps)
+            self._weigh(worker, delta, steps, has_waited)
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
@@ -229,11 +236,11 @@ class Shard:
         self.version += 1
         self.pushes[worker] += 1
 
-    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int) -> None:
+    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int, has_waited: bool) -> None:
         """Scale the parts of an update that are averaged over the workers."""
         if self.setup.reduction == "mean":
             ranks = self.setup.workers  # by rank, so that a restarted worker continues with its predecessor's steps
-            share = self._shares.add(worker % ranks, {number % ranks for number in self.workers}, steps)
+            share = self._shares.add(worker % ranks, {number % ranks for number in self.workers}, steps, has_waited)
             torch._foreach_mul_(list(delta), share)
         else:
             for change in self._averaged(delta):
