@@ -132,8 +132,8 @@ class ConsensusContext:
             yield
 
     @contextmanager
-    def saving(self) -> Iterator[None]:
-        """Load the consensus model into the module while it is saved; a collective if the model must be built first."""
+    def saving(self, hook: str) -> Iterator[None]:
+        """Load the consensus model into the module while ``hook`` saves it; a collective if it must be built first."""
         if self.open:
             yield
         elif self._validated is not None:
@@ -141,6 +141,7 @@ class ConsensusContext:
             with self._validated.again():
                 yield
         else:
+            self.consensus.note_save(hook)
             self.build(self.consensus, "a checkpoint")
             with self.consensus.loaded():
                 yield
