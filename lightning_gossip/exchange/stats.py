@@ -25,6 +25,14 @@ STALLED_AFTER = 3
 """Failed exchanges in a row after which a replica counts as no longer exchanging."""
 
 
+def with_range_of(wire_dtype: object, remedy: str) -> str:
+    """Return ``remedy``, after the range of ``wire_dtype`` if finite float32 weights can overflow on the wire."""
+    if wire_dtype not in (torch.float16, "float16"):
+        return remedy
+    limit = f'`wire_dtype="float16"` holds values only up to {torch.finfo(torch.float16).max:,.0f}'
+    return f'{limit}. If a weight or its change can be larger, pass "bfloat16". If training diverges: {remedy}'
+
+
 class NotFinite(RuntimeError):
     """A replica has NaN or infinite values. They have reached neither other replicas nor the consensus model.
 

@@ -8,7 +8,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from helpers.faulty_fits import OnceOnly
-from helpers.forked_fit import fit
+from helpers.forked_fit import Linear, fit
 from helpers.schemes import strategy_of
 from helpers.waiting import LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
@@ -199,6 +199,27 @@ def test_a_choice_or_a_single_worker_gets_no_warning(options, workers):
 def test_not_finite_names_the_remedy_of_the_strategy(tmp_path, scheme, options, remedy):
     with pytest.raises(Exception, match=f"is not finite at step.*{remedy}"):
         weight_error(tmp_path, strategy_of(scheme, **options), partial(SGD, lr=100), callbacks=[], devices=2)
+
+
+class Jumps(Callback):
+    """Add a value that float32 holds, and float16 does not."""
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        if trainer.global_step == 2:
+            next(module.parameters()).data += 1e5
+
+
+@pytest.mark.forks
+@pytest.mark.cases("downpour-error")
+@pytest.mark.parametrize(
+    ("scheme", "nonfinite"),
+    [(scheme, "error") for scheme in ("downpour", "elastic", "asynchronous", "local sgd", "local sgd, auto")]
+    + [("downpour", "heal")],
+)
+def test_not_finite_names_the_range_of_float16(tmp_path, scheme, nonfinite):
+    strategy = strategy_of(scheme, wire_dtype="float16", nonfinite=nonfinite, timeout=TIMEOUT)
+    with pytest.raises(Exception, match=r'not finite.*`wire_dtype="float16"` holds values only up to 65,504'):
+        fit(tmp_path, Linear(), strategy, callbacks=[Jumps()], max_epochs=20)
 
 
 @pytest.mark.forks

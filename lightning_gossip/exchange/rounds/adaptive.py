@@ -44,6 +44,7 @@ from lightning_gossip.exchange.rounds.aggregation import aggregation_for
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.rounds.timer import WHOLE, Timer
+from lightning_gossip.exchange.stats import with_range_of
 from lightning_gossip.replica.consensus.averaging import Reference
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.rules.fragments import rows_of
@@ -91,7 +92,7 @@ class AdaptiveRounds(Rounds):
     @property
     def remedy(self) -> str:
         """What to change if a replica diverges. Rounds that follow the clock have no `overlap` or `delay` to set."""
-        return remedy_for_mixing(overlap=False, delay=0, outer=self._state.step)
+        return with_range_of(self.wire_dtype, remedy_for_mixing(overlap=False, delay=0, outer=self._state.step))
 
     @property
     def _samples(self) -> int:
