@@ -239,14 +239,7 @@ class Orthogonalizer(ExchangeWrapper):
             finite.append(is_finite(states))  # NaN spreads to all of a correction, and so to its sample
 
         weights, origins, dampings = zip(*blocks, strict=True)
-        device = weights[0].device
-        if device.type == "cpu":
-            updates = origins[0].new_empty(len(blocks), *origins[0].shape)
-            for weight, origin, update in zip(weights, origins, updates, strict=True):
-                torch.sub(weight, origin, out=update)
-        else:
-            updates = stacked_on(device, origins)
-            torch.sub(torch.stack(weights), updates, out=updates)
+        device, updates = weights[0].device, _updates(weights, origins)
         states = stacked_on(device, dampings).to(updates.dtype)
         changes = orthogonal.damp(orthogonal.corrections(updates, self.gain, step), updates, states)
         torch._foreach_add_(weights, changes.unbind(), alpha=factor)
@@ -271,6 +264,13 @@ class Orthogonalizer(ExchangeWrapper):
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, *values)
+
+
+def _updates(weights: Sequence[Tensor], origins: Sequence[Tensor]) -> Tensor:
+    """Return the stack of the blocks' U on their device, without the updates of outliers."""
+    stack = torch.stack(list(weights))
+    updates = torch.stack(list(origins)).contiguous() if stack.is_cpu else stacked_on(stack.device, origins)
+    return orthogonal.clear_outliers(torch.sub(stack, updates, out=updates), stack)
 
 
 def _at_once(block: _Block) -> int:

@@ -39,6 +39,9 @@ BLOCK = (256, 4096)
 HEAVY_MOMENTUM = 0.95
 """The momentum above which an optimizer remembers gradients for much longer than ``INTERVAL`` steps."""
 
+OUTLIER = 100
+"""How many times larger than the other weights of its block, and than 1, an outlier is. T5's embeddings reach 51."""
+
 _UNDONE = -0.25
 """The cosine between an update and the previous correction below which the optimizer is undoing that correction."""
 
@@ -102,6 +105,28 @@ def corrections(updates: Tensor, gain: float, step: int, warmup: int = WARMUP) -
     """Return the :func:`correction` of each block in a stack."""
     blend = step / warmup if step < warmup else 1.0
     return _projections(updates.flatten(2), gain * blend).view(updates.shape).sub_(updates, alpha=blend)
+
+
+def clear_outliers(updates: Tensor, weights: Tensor) -> Tensor:
+    """Set the updates of outliers to zero, in place, so that the rule neither changes nor sees these weights.
+
+    Outliers are masks, such as the forbidden transitions of a CRF at −10,000. Their weight decay, or the write that
+    sets or lifts them, dwarfs all other updates, and the rule would spread it over the block.
+
+    Args:
+        updates: a stack of U.
+        weights: the stack of blocks that contain them.
+    """
+    if updates.is_cpu and _largest(weights) + _largest(updates) <= OUTLIER:  # on a GPU, this shortcut would block
+        return updates
+    sizes = torch.hypot(weights, updates)  # large if the weight is large now, or was before
+    others = sizes.masked_fill(sizes > OUTLIER, 0).mean(tuple(range(1, sizes.dim())), keepdim=True)
+    return updates.masked_fill_(sizes > others.clamp_(min=1).mul_(OUTLIER), 0)
+
+
+def _largest(values: Tensor) -> float:
+    low, high = torch.aminmax(values)
+    return max(-float(low), float(high))
 
 
 def momentum_factor(momentum: float) -> float:

@@ -84,6 +84,45 @@ def test_a_fit_equals_the_replay_and_resumes_exactly(tmp_path, scheme, module, s
     assert torch.equal(weight(ckpt_path=tmp_path / "epoch=1.ckpt"), found)
 
 
+class Masked(Quadratic):
+    """Like the forbidden transitions of a CRF, some weights have a huge value, and no gradient."""
+
+    MASK = torch.tensor(initial() > 0.5)
+
+    def __init__(self, value, step):
+        super().__init__()
+        self.value, self.step = value, step
+        if not step:
+            self.distance.weight.data[self.MASK] = value
+
+    def training_step(self, batch, batch_idx):
+        goal = torch.tensor(target(self.global_rank, self.global_step + 1))
+        return (self.distance.weight - goal)[~self.MASK].square().sum() / 2
+
+    def on_train_batch_end(self, *args):
+        if self.global_step == self.step:
+            self.distance.weight.data[self.MASK] = self.value
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), LR)
+
+
+@pytest.mark.cases("elastic-0")
+@pytest.mark.parametrize("step", [0, 5])
+@pytest.mark.parametrize("scheme", ["elastic", "local sgd"])
+def test_the_value_of_a_mask_does_not_reach_the_other_weights(tmp_path, scheme, step):
+    """The mask is set at the start or by a hook, and then decays."""
+
+    def others(value, **options):
+        strategy = strategy_of(scheme, period=8, orthogonalize=True)
+        return train(tmp_path, Masked(value, step), strategy, **options)[0][~Masked.MASK]
+
+    expected = others(-1e4)
+    assert torch.equal(others(-1e9), expected)
+    assert torch.equal(others(-1e9, ckpt_path=tmp_path / "epoch=1.ckpt"), expected)
+    assert not torch.equal(expected, torch.tensor(initial())[~Masked.MASK])
+
+
 class Slope(Quadratic):
     """All ranks have the same constant gradient, and record the change of their weight in each step."""
 

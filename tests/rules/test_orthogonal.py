@@ -9,7 +9,15 @@ from helpers import orthogonal_reference as reference
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
-from lightning_gossip.rules.orthogonal import blocks, correction, default_gain, is_due, is_matrix, orthogonalize
+from lightning_gossip.rules.orthogonal import (
+    blocks,
+    clear_outliers,
+    correction,
+    default_gain,
+    is_due,
+    is_matrix,
+    orthogonalize,
+)
 
 
 def random(*shape):
@@ -118,3 +126,50 @@ def test_the_rule_is_aligned_with_the_exchanges(period, steps):
 def test_the_default_gain_grows_up_to_four_replicas_and_falls_with_outer_momentum():
     assert [default_gain(replicas) for replicas in (1, 2, 4, 64)] == pytest.approx([2, 2.83, 4, 4], abs=0.01)
     assert default_gain(4, outer_momentum=0.9) == pytest.approx(1.3)
+
+
+def cleared(before, after):
+    return clear_outliers((after.float() - before.float())[None], after[None])[0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("masked", [1, 28, 70])
+@pytest.mark.parametrize("value", [-1e3, -1e4, 1e4, -1e9, torch.finfo(torch.bfloat16).min, -torch.inf])
+@pytest.mark.parametrize("event", ["decays", "is set", "is lifted"])
+def test_exactly_the_updates_of_a_mask_are_cleared(event, value, masked, dtype):
+    mask, before = torch.arange(81).view(9, 9) < masked, random(9, 9).to(dtype)
+    after = before * 1.1
+    expected = (after.float() - before.float()).masked_fill(mask, 0)
+    if event != "is set":
+        before = before.masked_fill(mask, value)
+    if event != "is lifted":
+        after = after.masked_fill(mask, 0.99 * value)
+    assert torch.equal(cleared(before, after), expected)
+
+
+ORDINARY = {
+    "zeros, as in LoRA": torch.zeros(64, 8),
+    "identity": torch.eye(64),
+    "sparse": torch.nn.init.sparse_(torch.empty(64, 64), 0.99, std=1),
+    "convolution": random(8, 3, 3, 3),
+    "one large weight, as in T5's layers": (0.02 * random(64, 64)).fill_diagonal_(68.5),
+    "large weights, as in T5's embeddings": (20 * random(256, 64)).fill_diagonal_(792),
+}
+
+
+@pytest.mark.parametrize("name", ORDINARY)
+def test_ordinary_weights_have_no_outliers(name):
+    before = ORDINARY[name].float()
+    after = 0.999 * before + 0.01 * random(*before.shape).float()
+    assert torch.equal(cleared(before, after), after - before)
+
+
+def test_each_block_of_a_stack_has_its_own_outliers():
+    weights = torch.stack([random(9, 9), 20 * random(9, 9)])
+    weights[:, 0, 0] = 500
+    assert clear_outliers(torch.ones_like(weights), weights).sum((1, 2)).tolist() == [80, 81]
+
+
+def test_clearing_outliers_does_not_hide_nan():
+    after = random(4, 4).fill_diagonal_(torch.nan)
+    assert torch.equal(cleared(random(4, 4), after).isnan(), after.isnan())
