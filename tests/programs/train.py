@@ -10,6 +10,7 @@ import json
 import os
 import signal
 import time
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ import lightning.pytorch as pl
 import torch
 from lightning.pytorch.callbacks import Callback
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import lightning_gossip
 from lightning_gossip.trainer import start
@@ -94,6 +95,18 @@ class Fault(Callback):
         (self.out / f"ending_{trainer.global_rank}.json").write_text(json.dumps(ending))
 
 
+class Stream(IterableDataset):
+    """Yields five batches, and then waits for more for ever."""
+
+    def __init__(self, data: TensorDataset, out: Path) -> None:
+        self.data, self.out = data, out
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from (self.data[index] for index in range(5 * 16))
+        (self.out / f"blocked_{torch.distributed.get_rank()}").write_text(str(os.getpid()))
+        time.sleep(3600)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("out", type=Path)
@@ -148,7 +161,8 @@ def train(name: str, args: argparse.Namespace) -> None:
     )
     module = Blobs()
     for _ in range(args.fits):
-        trainer.fit(module, DataLoader(data, 16, shuffle=True), DataLoader(data, 64))
+        loader = DataLoader(Stream(data, args.out), 16) if kind == "stream" else DataLoader(data, 16, shuffle=True)
+        trainer.fit(module, loader, DataLoader(data, 64))
         trainer.fit_loop.max_epochs += 1
     [tested] = trainer.test(module, DataLoader(data, 64), verbose=False)
     result = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -14,9 +15,10 @@ from lightning_gossip.trainer.checkpoints.directory import without_worse_emergen
 from lightning_gossip.trainer.internals import counters, interruptions
 from lightning_gossip.trainer.internals.hooks import is_fitting
 from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
+from lightning_gossip.trainer.launch.blocked_ranks import interrupting
 
 
-def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool) -> Any:
+def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience: float = math.inf) -> Any:
     """Call a function of the Trainer, and make sure that an exception reaches the run's failure path.
 
     Args:
@@ -24,12 +26,16 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool) -> Any:
         trainer: the Trainer; None if a script uses the launcher by itself.
         has_hooks: whether Lightning calls ``on_exception`` and ``teardown`` in this process. It does not in the
             processes of spawn and fork.
+        patience: seconds after SIGTERM until the call is interrupted, wherever it is.
     """
     if trainer is None:
         return function()
     strategy = trainer.strategy
     try:
-        with interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies):
+        with (
+            interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies),
+            interrupting(partial(_is_terminated, strategy), patience),
+        ):
             return _rerun_after_loss(function, trainer)
     except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded
         raise
@@ -44,6 +50,11 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool) -> Any:
         if not has_hooks:
             _end(strategy, error)
         raise
+
+
+def _is_terminated(strategy: Any) -> bool:
+    stop = None if (run := strategy.current_run) is None else run.membership.coordinator.stopped
+    return stop is not None and stop.kind == "SIGTERM"
 
 
 def _advise_on_early_stopping(error: NotFinite, trainer: Any) -> None:

@@ -6,17 +6,20 @@ Windows, miss one that is being started, and run a script's handler twice if the
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
+from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.host.helper_thread import HelperThread, end_threads
 from lightning_gossip.host.signal_counter import is_main_thread
-from lightning_gossip.trainer.launch.processes import POLL
+from lightning_gossip.host.signals import SAME_SIGNAL
 
 
 class Termination:
@@ -42,12 +45,16 @@ class Termination:
             while not self.is_requested():
                 if closing.wait(POLL):
                     return
-            if not has_sigterm():
+            if has_sigterm():
+                return
+            if hasattr(signal, "pthread_kill"):  # raised in this thread, it would not wake a rank that is blocked
+                signal.pthread_kill(rank, signal.SIGTERM)
+            else:
                 signal.raise_signal(signal.SIGTERM)
 
         if isinstance(inherited := signal.getsignal(signal.SIGTERM), SigtermHandler):
             inherited.uninstall()
-        closing = threading.Event()
+        rank, closing = threading.get_ident(), threading.Event()
         thread = HelperThread(watch, "termination", closing.set)
         try:
             yield
@@ -56,10 +63,16 @@ class Termination:
 
 
 class SigtermHandler:
-    """Installs itself in the launching process. It requests the termination, and calls the script's own handler."""
+    """Installs itself in the launching process. It requests the termination, and calls the script's own handler.
+
+    Attributes:
+        was_called: whether SIGTERM has arrived.
+        was_repeated: whether it has arrived again, at least ``SAME_SIGNAL`` seconds later.
+    """
 
     def __init__(self, termination: Termination) -> None:
-        self.was_called = False
+        self.was_called = self.was_repeated = False
+        self._first_at = math.inf
         self._termination, self._earlier = termination, signal.getsignal(signal.SIGTERM)
         # None stands for a handler of native code, which Python could not restore
         if is_main_thread() and self._earlier not in (None, signal.SIG_IGN):
@@ -67,7 +80,8 @@ class SigtermHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Handle the signal."""
-        self.was_called = True
+        self._first_at = min(self._first_at, now := time.monotonic())
+        self.was_called, self.was_repeated = True, now - self._first_at >= SAME_SIGNAL
         self._termination.request()
         if callable(self._earlier):
             self._earlier(number, frame)

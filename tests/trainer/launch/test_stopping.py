@@ -5,26 +5,34 @@ import signal
 import sys
 import time
 from contextlib import suppress
+from itertools import product
 from multiprocessing.process import BaseProcess
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import torch
-from helpers.forked_fit import Linear, fit
+from helpers.forked_fit import Linear, fit, regression
 from helpers.forked_ranks import fork
 from helpers.launched_programs import Program, wait_for
 from helpers.ports import free_port
 from helpers.process_list import members
-from helpers.waiting import LIMIT, until
+from helpers.waiting import LIMIT, SOON, until
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from torch.multiprocessing import ProcessExitedException
+from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.checkpointing.emergency import is_emergency
+from lightning_gossip.trainer import start
+from lightning_gossip.trainer.launch import termination
 
 pytestmark = pytest.mark.faults
 
-ENDLESS = ("--timeout", 2 * LIMIT, "--devices", 2, "--epochs", -1, "--fault", "paced:0:0")
+ENDLESS = ("--timeout", 2 * LIMIT, "--devices", 2, "--epochs", -1)
+STATES = {"training": ("paced:0:0", "trained"), "blocked": ("stream:0:0", "blocked")}
+"""What the ranks do when the signal arrives: the program's fault, and the files by which they say so."""
+START_METHODS = ("popen", "spawn", "fork", "forkserver")
 RANKS = {"fixed": (), "min_replicas": ("--min-replicas", 1, "--restarts", 1)}
 STOPS = {
     "kill": (os.kill, signal.SIGTERM, 143),
@@ -39,21 +47,21 @@ def emergency_steps(folder):
 
 @pytest.mark.long
 @pytest.mark.launches
-@pytest.mark.parametrize(
-    "case", [(m, s, r) for m in ("popen", "spawn", "fork", "forkserver") for s in STOPS for r in RANKS], ids="-".join
-)
+@pytest.mark.parametrize("case", list(product(START_METHODS, STOPS, RANKS, STATES)), ids="-".join)
 def test_a_signal_to_the_script_saves_and_ends_all_ranks(tmp_path, case):
-    start_method, stop, ranks = case
+    start_method, stop, ranks, state = case
+    fault, reached = STATES[state]
     send, number, code = STOPS[stop]
 
     def after(process, out):
         for rank in range(2):
-            wait_for(process, out / f"trained_{rank}")
+            wait_for(process, out / f"{reached}_{rank}")
         send(process.pid, number)
         process.wait(LIMIT)
         assert emergency_steps(out), "a container ends with the script, so that must wait for the checkpoint"
 
-    ended = Program((*ENDLESS, "--start-method", start_method, *RANKS[ranks]), after=after).run(tmp_path)
+    arguments = (*ENDLESS, "--fault", fault, "--start-method", start_method, *RANKS[ranks])
+    ended = Program(arguments, after=after).run(tmp_path)
     assert ended.code == code, ended.printed
     assert min(emergency_steps(tmp_path)) > 0
     assert "started again" not in ended.printed
@@ -76,7 +84,7 @@ def test_kill_ends_ranks_that_are_still_starting(tmp_path, ranks):
     assert ended.code == 143, ended.printed
 
 
-def fit_until(folder, stop, num_nodes=1, **options):
+def fit_until(folder, stop, num_nodes=1, train=None, **options):
     """Train on two forked ranks without an end; rank 1 calls ``stop`` before its fourth step."""
 
     def before_batch(trainer, *_):
@@ -87,7 +95,7 @@ def fit_until(folder, stop, num_nodes=1, **options):
     callbacks = [LambdaCallback(on_train_batch_start=before_batch), ModelCheckpoint(folder)]
     sizes = {"num_nodes": num_nodes, "devices": 2 // num_nodes, "max_epochs": -1, "limit_val_batches": 0}
     strategy = ElasticGossipStrategy(start_method="fork", **options)
-    fit(folder, Linear(), strategy, callbacks=callbacks, enable_checkpointing=True, **sizes)
+    fit(folder, Linear(), strategy, train=train, callbacks=callbacks, enable_checkpointing=True, **sizes)
 
 
 def kill_the_script():
@@ -121,6 +129,105 @@ def test_the_scripts_own_handler_runs_once_in_a_process_and_stays(tmp_path, exit
     assert str(os.getpid()) in pids
     assert len(pids) == len(set(pids))
     assert emergency_steps(tmp_path)
+
+
+class Stream(IterableDataset):
+    """Calls ``wait`` instead of yielding a seventh batch."""
+
+    def __init__(self, wait):
+        self.wait = wait
+
+    def __iter__(self):
+        yield from (regression()[index] for index in range(6))
+        self.wait()
+
+
+class Blocking:
+    """Blocks the process that calls it. The first such process sends SIGTERM to the script, which is this test."""
+
+    def __init__(self, folder, repeats=False):
+        self.folder, self.repeats, self.script = folder, repeats, os.getpid()
+
+    def __call__(self):
+        (self.folder / f"blocked_{os.getpid()}").touch()
+        with suppress(FileExistsError):
+            (self.folder / "sent").touch(exist_ok=False)
+            os.kill(self.script, signal.SIGTERM)
+            for _ in range(int(SOON) * self.repeats):
+                time.sleep(1)
+                os.kill(self.script, signal.SIGTERM)
+        time.sleep(2 * SOON)
+        (self.folder / "outlived").touch()
+        os._exit(1)
+
+    def end(self, stop=None, **options):
+        """Train until the script has ended as after SIGTERM, and has left no blocked process."""
+        earlier = signal.signal(signal.SIGTERM, lambda *_: None)  # for a signal that comes after the end
+        try:
+            with pytest.raises(SystemExit) as ended:
+                fit_until(self.folder, stop or (lambda: None), **options)
+        finally:
+            signal.signal(signal.SIGTERM, earlier)
+        assert ended.value.code == 143
+        pids = [int(path.name.split("_")[1]) for path in self.folder.glob("blocked_*")]
+        assert pids
+        until(lambda: not any(map(is_running, pids)))
+        assert not (self.folder / "outlived").exists()
+
+
+def is_running(pid):
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+
+
+def set_grace(monkeypatch, seconds):
+    monkeypatch.setattr(start, "grace_of", lambda timeout: seconds)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("0-None")
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("workers", [0, 1])
+def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, min_replicas):
+    set_grace(monkeypatch, LIMIT)
+    blocking = Blocking(tmp_path)
+    blocking.end(train=DataLoader(Stream(blocking), num_workers=workers), min_replicas=min_replicas)
+    assert emergency_steps(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.forks
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_a_rank_that_is_blocked_in_a_hook_is_interrupted_in_time_to_save(tmp_path, monkeypatch, caplog, min_replicas):
+    set_grace(monkeypatch, SOON / 2)
+    blocking = Blocking(tmp_path)
+    blocking.end(blocking, min_replicas=min_replicas)
+    assert emergency_steps(tmp_path)
+    assert "killing it" not in caplog.text
+
+
+@pytest.mark.forks
+@pytest.mark.cases("deadline-1", "second signal-None")
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("by", ["deadline", "second signal"])
+def test_ranks_that_cannot_be_interrupted_are_killed_with_their_workers(tmp_path, monkeypatch, by, min_replicas):
+    def load():
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as in native code, where no handler runs
+        next(iter(DataLoader([0], num_workers=1, collate_fn=lambda rows: blocking())))
+
+    set_grace(monkeypatch, 1 if by == "deadline" else LIMIT)
+    blocking = Blocking(tmp_path, repeats=by == "second signal")
+    blocking.end(train=DataLoader(Stream(load)), min_replicas=min_replicas)
+
+
+def test_signals_within_a_second_count_as_one(tmp_path, monkeypatch):
+    """`timeout` sends SIGTERM both to the script and to its process group."""
+    monkeypatch.setattr(termination, "time", SimpleNamespace(monotonic=iter([5.0, 5.6, 6.2]).__next__))
+    handler = termination.SigtermHandler(termination.Termination(str(tmp_path)))
+    handler.uninstall()
+    for is_repeated in (False, False, True):
+        handler(signal.SIGTERM, None)
+        assert (handler.was_called, handler.was_repeated) == (True, is_repeated)
 
 
 @pytest.mark.long
