@@ -1,0 +1,43 @@
+"""The script of docs/howto/one_machine.md runs, and shows what the page says."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+from helpers.doc_pages import FENCE, ROOT
+from helpers.environments import WITH_EXTRAS
+from helpers.waiting import LIMIT
+
+
+@pytest.mark.long
+@pytest.mark.launches
+def test_the_ring_leaves_replicas_furthest_apart_for_the_same_bytes(tmp_path):
+    pytest.importorskip("sklearn")
+    event_files = pytest.importorskip("lightning_gossip.tools.event_files")
+    page = (ROOT / "docs" / "howto" / "one_machine.md").read_text(encoding="utf-8")
+    (tmp_path / "compare.py").write_text(next(FENCE.finditer(page))["body"], encoding="utf-8")
+    environment = WITH_EXTRAS | {"CUDA_VISIBLE_DEVICES": ""}
+    with subprocess.Popen(
+        [sys.executable, "compare.py"], cwd=tmp_path, env=environment, start_new_session=True
+    ) as script:
+        try:
+            assert script.wait(4 * LIMIT) == 0
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(script.pid, signal.SIGKILL)
+
+    folder = tmp_path / "logs" / "topologies"
+    ring, *others = (event_files.read_run(folder / name / "version_0") for name in ("ring", "matching", "exponential"))
+
+    def distance(run):
+        return run.evaluations("gossip/consensus_distance")["mean"].mean()
+
+    for run in (ring, *others):
+        assert len(run.ranks) == 16
+        assert run.last("val_accuracy").min() > 0.6  # a replica that knows only its own shard has about 0.2
+    for run in others:
+        assert run.last("gossip/bytes_sent").tolist() == ring.last("gossip/bytes_sent").tolist()
+        assert 1.3 < distance(ring) / distance(run) < 1.8
