@@ -99,9 +99,9 @@ OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
     _abort_process_group _backward_hooks _modules _post_accumulate_grad_hooks
-    _defaults _sync_dist _update_count
+    _defaults _get_file_writer _sync_dist _update_count
     _getframe _make _replace
-    _directory _is_shipping _membership _replaced _run _save_emergency_with
+    _choose _directory _is_shipping _membership _replaced _run _save_emergency_with
     _epoch _fork _loop _notebook _of_ _spawn _step
 """
 """What else the search finds: names of torch, torchmetrics, Python and the package itself, and parts of names."""

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from fsspec.core import url_to_fs
+from tensorboard.compat.proto.event_pb2 import Event, LogMessage
 from torch.distributed import DistError, PrefixStore, Store
 from torch.utils.tensorboard import SummaryWriter
 from typing_extensions import override
@@ -39,10 +40,10 @@ FLUSH_TIMEOUT = 10.0
 
 
 class Scalar(NamedTuple):
-    """The arguments of one call of ``add_scalar``, or of ``add_scalars`` if the value is a dictionary."""
+    """The arguments of a call of ``add_scalar``, ``add_scalars`` (a dictionary) or ``add_record`` (a string)."""
 
     tag: str
-    value: float | dict[str, float]
+    value: float | dict[str, float] | str
     step: int | None
     walltime: float
 
@@ -74,9 +75,18 @@ class QueueingWriter(SummaryWriter):
         values = {name: _as_float(value) for name, value in tag_scalar_dict.items()}
         self._enqueue(main_tag, values, global_step, walltime)
 
-    def _enqueue(self, tag: str, value: float | dict[str, float], step: Any, walltime: Any) -> None:
+    def add_record(self, record: str, step: int) -> None:
+        """Write one of the :mod:`~lightning_gossip.monitoring.fit_records`."""
+        _write_record(self, record, step, walltime := time.time())
+        self._enqueue("", record, step, walltime)
+
+    def _enqueue(self, tag: str, value: float | dict[str, float] | str, step: Any, walltime: Any) -> None:
         walltime = time.time() if walltime is None else float(walltime)
         self.queue.append(Scalar(tag, value, None if step is None else int(step), walltime))
+
+
+def _write_record(writer: SummaryWriter, record: str, step: int | None, walltime: float) -> None:
+    writer._get_file_writer().add_event(Event(log_message=LogMessage(message=record)), step, walltime)
 
 
 def _as_float(value: Any) -> float:
@@ -188,7 +198,9 @@ class _Copy:
         if self._writer is None:
             self._writer = SummaryWriter(self._folder, purge_step=purge_step, filename_suffix=self._copy_suffix)
         for scalar in scalars:
-            if isinstance(scalar.value, dict):
+            if isinstance(scalar.value, str):
+                _write_record(self._writer, scalar.value, scalar.step, scalar.walltime)
+            elif isinstance(scalar.value, dict):
                 self._writer.add_scalars(*scalar)
             else:
                 self._writer.add_scalar(*scalar)

@@ -16,10 +16,11 @@ from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 
-from lightning_gossip.tools.logged_steps import at_updates, without_abandoned
+from lightning_gossip.tools.logged_steps import Record, at_updates, without_abandoned
 
 _EVENT_FILES = "*tfevents*"
 _FRAME_BYTES = 16  # length of a record, its checksum, and the checksum of the data
+_RECORD = b'{"lightning_gossip": '  # the start of a record of the logger
 _VALIDATION_WORDS = {"val", "valid", "validation"}
 _MONITORED = re.compile(r"(.*-|)(?:gossip|downpour)/(?:bytes_sent|consensus_distance)")
 
@@ -212,27 +213,33 @@ def find_runs(path: Path) -> Iterator[Path]:
 def read_run(path: Path) -> Run:
     """Read one run folder, without the values that a resume from an earlier checkpoint has abandoned.
 
+    Only resumes that ``RankTensorBoardLogger`` has recorded count. Otherwise all values stay, and of a step that was
+    logged twice, the last.
+
     Raises:
         UnreadableRunError: if there are no scalars, or a file is damaged or cut off.
     """
     folders = {int(folder.name[5:]): folder for folder in path.glob("rank_*/") if folder.name[5:].isdigit()}
     read = {rank: _read_rank(folder) for rank, folder in sorted((folders or {0: path}).items())}
-    files = {rank: tables for rank, (tables, _) in read.items()}
+    files = {rank: tables for rank, (tables, _, _) in read.items()}
     frames = [table for tables in files.values() for table in tables]
     if not frames:
         raise UnreadableRunError("no scalars in its event files" if _event_files(path) else "no event files")
     metadata = _read_metadata(path / "metadata.json")
-    _add_seconds(frames, _start_times(metadata), [time for _, opened in read.values() for time in opened])
-    return Run(path, metadata, {rank: _latest(frame) for rank, frame in without_abandoned(files).items()})
+    _add_seconds(frames, _start_times(metadata), [time for _, opened, _ in read.values() for time in opened])
+    scalars = {rank: pd.concat(tables, ignore_index=True) for rank, tables in files.items() if tables}
+    if not (kept := without_abandoned(scalars, {rank: records for rank, (_, _, records) in read.items()})):
+        raise UnreadableRunError("a resume has abandoned all its scalars")
+    return Run(path, metadata, {rank: _latest(frame) for rank, frame in kept.items()})
 
 
 def _event_files(path: Path) -> list[Path]:
     return sorted([*path.glob(_EVENT_FILES), *path.glob(f"rank_*/{_EVENT_FILES}")])
 
 
-def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float]]:
-    """Return the scalars in each of a rank's files, and the times at which the files were opened (Unix time)."""
-    frames, opened = [], []
+def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
+    """Return the scalars in each of a rank's files, the Unix times of their opening, and the logger's records."""
+    frames, opened, of_logger = [], [], []
     for file in sorted(folder.glob(_EVENT_FILES)):
         size = file.stat().st_size  # read first, because a run in progress appends records
         # the event reader stops at a damaged record without an error
@@ -241,10 +248,13 @@ def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float]]:
         if whole < size:
             raise UnreadableRunError(f"{file.relative_to(folder.parent)} is damaged or cut off at byte {whole}")
         opened += [Event.FromString(record).wall_time for record in records[:1]]
+        for event in (Event.FromString(record) for record in records if _RECORD in record):
+            if (message := event.log_message.message).startswith(_RECORD.decode()):
+                of_logger.append(json.loads(message) | {"time": event.wall_time, "step": event.step})
         scalars = SummaryReader(str(file), event_types={"scalars"}, extra_columns={"wall_time"}).scalars
         if len(scalars):
             frames.append(scalars)
-    return frames, opened
+    return frames, opened, of_logger
 
 
 def _latest(frame: pd.DataFrame) -> pd.DataFrame:

@@ -1,42 +1,80 @@
 """What the steps in event files mean: which values a resume has abandoned, and at which update each was logged.
 
+The logger records each resume (:mod:`lightning_gossip.monitoring.fit_records`).
+
 A script may log at any step, as with ``self.log("step", epoch)``. Only the tags of ``GossipMonitor``, and the ``epoch``
 that Lightning adds, are known to count updates. Wall times relate the other tags to these.
 """
 
 from __future__ import annotations
 
-import re
+import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import pandas as pd
 
-_PROGRESS = re.compile(r"(.*-|)(?:epoch|(?:gossip|downpour)/bytes_sent)")  # after the logger's prefix
+Record = Mapping[str, Any]
+"""A record of the logger, with the ``time`` and the ``step`` of its event."""
 
 
-def without_abandoned(files: Mapping[int, Sequence[pd.DataFrame]]) -> dict[int, pd.DataFrame]:
-    """Join the tables of each rank's event files, without what was logged after a checkpoint that was resumed."""
-    kept: dict[int, pd.DataFrame] = {}
-    in_order = sorted(((rank, new) for rank in files for new in files[rank]), key=lambda f: f[1]["wall_time"].min())
-    for rank, new in in_order:
-        if rank not in kept:
-            kept[rank] = new
-            continue
-        old, resumed = kept[rank], new["wall_time"].min()
-        absent = [other for other in kept if all(file["wall_time"].max() < resumed for file in files[other])]
-        for tag, steps in new.groupby("tag")["step"]:
-            repeated = old[(old["tag"] == tag) & (old["step"] >= steps.min())]
-            # an evaluation abandons nothing: it logs at the last step, or at step 0 with a new Trainer
-            if steps.max() == 0 or not (repeated["step"] > steps.min()).any():
-                continue
-            kept[rank] = kept[rank][(kept[rank]["tag"] != tag) | (kept[rank]["step"] < steps.min())]
-            if progress := _PROGRESS.fullmatch(str(tag)):  # also drop the tags and the ranks that do not log again
-                for each in (rank, *absent):
-                    is_later = kept[each]["wall_time"] >= repeated["wall_time"].min()
-                    kept[each] = kept[each][~(is_later & kept[each]["tag"].str.startswith(progress[1]))]
-        kept[rank] = pd.concat([kept[rank], new], ignore_index=True)
-    return {rank: kept[rank] for rank in sorted(kept) if len(kept[rank])}
+@dataclass
+class _Fit:
+    """One ``fit`` of one rank.
+
+    Attributes:
+        start: the record of its start.
+        training: a number that it shares with the fit whose checkpoint it has resumed.
+        steps: the records of its steps.
+        end: the time at which the next fit started.
+    """
+
+    start: Record
+    training: int
+    steps: list[Record]
+    end: float = math.inf
+
+
+def without_abandoned(
+    scalars: Mapping[int, pd.DataFrame], records: Mapping[int, Sequence[Record]]
+) -> dict[int, pd.DataFrame]:
+    """Return each rank's scalars without those that a fit logged after a checkpoint that was later resumed."""
+    of_rank_zero = [record for each in records.values() for record in each if "ranks" in record]
+    kept = {}
+    for rank, frame in scalars.items():
+        missed = [record for record in of_rank_zero if rank not in record["ranks"]]
+        for first, end in _abandoned_times([*records[rank], *missed]):
+            frame = frame[~frame["wall_time"].between(first, end, inclusive="left")]
+        if len(frame):
+            kept[rank] = frame
+    return kept
+
+
+def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
+    """Return the spans of wall time in which a rank logged values that a later resume has abandoned."""
+    fits: list[_Fit] = []
+    spans = []
+    for record in sorted(records, key=lambda record: record["time"]):
+        if record["lightning_gossip"] == "step" and fits:
+            fits[-1].steps.append(record)
+        elif record["lightning_gossip"] == "fit":
+            if fits:
+                fits[-1].end = record["time"]
+            training = next((fit.training for fit in reversed(fits) if _resumes(record, fit.start)), len(fits))
+            for fit in fits:
+                # a checkpoint can be saved before or after the values of its own step, so these stay
+                later = [step["time"] for step in fit.steps if step["step"] > record["step"]]
+                if fit.training == training and later:
+                    spans.append((later[0], fit.end))
+            fits.append(_Fit(record, training, []))
+    return spans
+
+
+def _resumes(start: Record, earlier: Record) -> bool:
+    """Whether a fit has the prefix of an earlier one, and resumes a checkpoint from that fit's directories."""
+    return bool(start["prefix"] == earlier["prefix"] and start["resumed_from"] == earlier["saves_to"])
 
 
 def at_updates(frame: pd.DataFrame, validated: Collection[str]) -> pd.DataFrame:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -181,13 +182,12 @@ def test_a_forked_rank_keeps_the_folder_that_rank_0_is_about_to_use(tmp_path, as
     assert list(tmp_path.glob("*/version_0"))
 
 
-@pytest.mark.filterwarnings("ignore:RankTensorBoardLogger. rank 1 ignores version='fold")
-@pytest.mark.parametrize("summary", ["summary", None])
-@pytest.mark.parametrize("version", [None, "fold {fold}", "fold {fold} at 12.0{rank}"])
+@pytest.mark.parametrize("summary", [{"version": "summary"}, {"name": "summary"}])
+@pytest.mark.parametrize("version", [None, "fold {fold}"])
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_loggers_of_rank_zero_alone_do_not_shift_others(tmp_path, as_process, connect, is_connected, version, summary):
-    def log_dir(version):
-        loggers.append(RankTensorBoardLogger(tmp_path, version=version))
+    def log_dir(**arguments):
+        loggers.append(RankTensorBoardLogger(tmp_path, **arguments))
         return loggers[-1].log_dir
 
     store, loggers, folders = HashStore(), [], ([], [])
@@ -196,8 +196,50 @@ def test_loggers_of_rank_zero_alone_do_not_shift_others(tmp_path, as_process, co
         if is_connected:
             connect(store, rank, 2)
         for fold in range(3):
-            folders[rank].append(log_dir(version and version.format(fold=fold, rank=rank)))
             if rank == 0:
-                log_dir(summary)
+                log_dir(**summary)
+            folders[rank].append(log_dir(version=version and version.format(fold=fold)))
     assert folders[0] == folders[1]
     assert len(set(folders[0])) == 3
+
+
+@pytest.fixture
+def rank_one_after_samples(tmp_path, as_process, connect, monkeypatch):
+    """Become rank 1 of a group whose rank 0 has only the logger "samples" so far; return the store."""
+    monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
+    connect(store := HashStore(), 0, 2)
+    RankTensorBoardLogger(tmp_path, "samples").log_metadata({})
+    as_process(1)
+    connect(store, 1, 2)
+    return store
+
+
+def test_a_rank_that_has_waited_in_vain_reads_its_own_folder_until_rank_zero_comes(
+    tmp_path, rank_one_after_samples, as_process, connect
+):
+    logger = RankTensorBoardLogger(tmp_path, "finetune")
+    with pytest.warns(UserWarning, match="Rank 0 has no RankTensorBoardLogger with rank 1's .*name='finetune'"):
+        assert logger.log_dir == str(tmp_path / "finetune/version_0")
+    (tmp_path / "finetune/version_3").mkdir(parents=True)  # on rank 0's disk
+    as_process(0)
+    connect(rank_one_after_samples, 0, 2)
+    of_rank_zero = RankTensorBoardLogger(tmp_path, "finetune").log_dir
+    connect(rank_one_after_samples, 1, 2)
+    assert logger.log_dir == of_rank_zero == str(tmp_path / "finetune/version_4")
+
+
+@pytest.mark.filterwarnings("ignore:Rank 0 has no RankTensorBoardLogger", "ignore:.*rank 1 ignores name")
+@pytest.mark.parametrize(("others", "folder"), [(0, "at 12.00"), (1, "at 12.01")])
+def test_without_a_trainer_only_a_single_logger_may_have_other_arguments(
+    tmp_path, as_process, connect, monkeypatch, others, folder
+):
+    monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
+    store = HashStore()
+    for rank in (0, 1):
+        as_process(rank)
+        connect(store, rank, 2)
+        loggers = [RankTensorBoardLogger(tmp_path, name) for name in ["other"] * others + [f"at 12.0{rank}"]]
+    logger = loggers[-1]
+    logger.log_metrics({"x": 1.0}, 0)
+    logger.finalize("success")
+    assert scalars(tmp_path / folder / "version_0/rank_1", "x") == [(0, 1.0)]

@@ -184,6 +184,7 @@ def test_metadata_holds_the_strategy_and_the_environment(
 def test_metadata_reads_the_strategys_hyperparameters(as_process: AsProcess, tmp_path: Path) -> None:
     class Attached(Net):
         trainer: Any = SimpleNamespace(strategy=SimpleNamespace(hyperparameters={"period": 32}), world_size=4)
+        trainer.state = SimpleNamespace(status="finished")
 
     logger = RankTensorBoardLogger(tmp_path)
     logger.log_graph(Attached())

@@ -11,22 +11,18 @@ from helpers.waiting import TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.store.server import listen
-from lightning_gossip.monitoring import run_folder
-from lightning_gossip.monitoring.pairing import LoggerId
+from lightning_gossip.monitoring import pairing, run_folder
 from lightning_gossip.monitoring.run_folder import GroupStore
 
 
-def test_waiting_for_rank_zero_ends_with_an_explanation() -> None:
-    with pytest.raises(RuntimeError, match=r"Rank 2 got no log folder .* number 5 .* within 0\.1 s.* on every rank"):
-        run_folder.fetch(GroupStore(HashStore(), 2, 4), LoggerId(5, "a", ("a/0",)), timeout=timedelta(seconds=0.1))
-
-
-def test_loggers_with_other_lines_and_arguments_are_paired_by_their_order() -> None:
-    store, folder = HashStore(), run_folder.RunFolder("logs", "", 3, "")
-    run_folder.publish(GroupStore(store, 0, 2), LoggerId(1, "if", ("if/0",)), folder)
-    with pytest.warns(UserWarning, match="by their order"):
-        found = run_folder.fetch(GroupStore(store, 1, 2), LoggerId(1, "else", ("else/0",)), timedelta(seconds=0.1))
-    assert found == folder
+def test_waiting_for_rank_zero_ends_with_an_explanation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_folder, "_TIMEOUT", timedelta(seconds=0.1))
+    monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
+    monkeypatch.setattr(pairing, "keys", {"a/1"})
+    with pytest.raises(RuntimeError, match=r"no log folder from rank 0 within 0\.1 s.* arguments on every rank"):
+        run_folder.fetch(GroupStore(HashStore(), 2, 4), "a/1", or_only=False)
+    with pytest.raises(RuntimeError, match=r"no log folder from rank 0 within 0\.1 s.* Trainer of every rank"):
+        run_folder.fetch_of_trainer(HashStore())
 
 
 def test_ranks_meet_in_torchruns_store_before_they_have_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -34,16 +30,10 @@ def test_ranks_meet_in_torchruns_store_before_they_have_a_group(monkeypatch: pyt
     for name, value in {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": agent.port, "RANK": 1, "WORLD_SIZE": 2}.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.setattr(run_folder.attempts, "prefix", lambda: "attempt/0/")
-    logger, folder = LoggerId(1, "a", ("a/0",)), run_folder.RunFolder("logs", "", 3, "")
-    run_folder.publish(GroupStore(agent, 0, 2), logger, folder)
-    assert run_folder.fetch(run_folder.group_store(), logger) == folder
+    key, folder = "a/1", run_folder.RunFolder("logs", "", 3, "")
+    run_folder.publish(GroupStore(agent, 0, 2), key, folder)
+    assert run_folder.fetch(run_folder.group_store(), key, or_only=False) == folder
     run_folder._agent_store.cache_clear()
-
-
-def test_a_rank_that_is_ahead_waits_for_the_logger_of_its_own_lines() -> None:
-    second_fold, published = LoggerId(1, "fold", ("fold/1", "arguments/1")), {"fold/0", "summary/0", "arguments/1"}
-    assert second_fold.match(published.__contains__) is None
-    assert second_fold.match((published | {"fold/1"}).__contains__) == "fold/1"
 
 
 def test_a_folder_created_by_another_run_meanwhile_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -125,12 +125,12 @@ def epochs(*steps, loss=1.0):
     return {tag: [(step, loss) for step in steps] for tag in ("val_loss", "epoch")}
 
 
-def test_a_resume_also_abandons_tags_and_ranks_that_do_not_log_again(tmp_path):
-    folder = write_run(tmp_path / "run", [epochs(7, 15, 23) | {"test_loss": [(24, 1.0)]}] * 2)
+def test_repeated_steps_alone_abandon_nothing(tmp_path):
+    folder = write_run(tmp_path / "run", [epochs(7, 15, 23) | {"test_loss": [(24, 1.0)]}])
     write_rank(folder / "rank_0", epochs(15, loss=0.5), late=100)
     run = read_run(folder)
-    assert run.evaluations("val_loss")[["step", "mean"]].to_numpy().tolist() == [[7, 1], [15, 0.5]]
-    assert "test_loss" not in run.tags
+    assert run.evaluations("val_loss")[["step", "mean"]].to_numpy().tolist() == [[7, 1], [15, 0.5], [23, 1]]
+    assert "test_loss" in run.tags
 
 
 @pytest.mark.parametrize("step", [0, 24])

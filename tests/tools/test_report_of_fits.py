@@ -4,10 +4,12 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
 from torch.utils.data import DataLoader
 
-from lightning_gossip import GossipMonitor, RankTensorBoardLogger
+from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
+from lightning_gossip.tools.event_files import read_run
 from lightning_gossip.tools.report import curves
 from lightning_gossip.tools.report.command import final_numbers, read_runs
 
@@ -21,14 +23,16 @@ def as_forked_script(monkeypatch):
     monkeypatch.setenv("LIGHTNING_GOSSIP_RUN_FOLDERS", "{}")  # restored afterwards
 
 
-class Script(Linear):
-    def __init__(self, step_per_epoch):
-        super().__init__()
-        self.step_per_epoch = step_per_epoch
-
+class LogsLoss(Linear):
     def training_step(self, batch, batch_idx):
         self.log("train_loss", loss := super().training_step(batch, batch_idx))
         return loss
+
+
+class Script(LogsLoss):
+    def __init__(self, step_per_epoch):
+        super().__init__()
+        self.step_per_epoch = step_per_epoch
 
     def on_validation_epoch_end(self):
         if self.step_per_epoch:
@@ -62,6 +66,7 @@ HABITS = {
     "epochs as steps": {"step": 1},
     "samples as steps": {"step": 64, "evaluate": "replica"},
     "prefix": {"prefix": "fold1"},
+    "no hyperparameters": {"resumes": True, "enable_autolog_hparams": False},
     "no validation": {"validates": False},
     "all": {"resumes": True, "step": 1, "prefix": "step-2", "sub_dir": "sub"},
 }
@@ -91,3 +96,35 @@ def test_the_report_ends_with_what_the_script_saw(tmp_path, habit, scheme):
     assert (row[tag], row["bytes_sent_per_rank"], row["updates"]) == pytest.approx((loss, sent, 4 * STEPS))
     drawn = {plot.name for plot in curves.network(runs) if plot.curves}
     assert {"bytes_sent", "wait_seconds", "consensus_distance"} <= drawn
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("kind", "first", "second"),
+    [("gossip", "ab", "ab"), ("gossip", "aaa", "aa"), ("ddp", "aa", "aa"), ("ddp", "aaa", "aa")],
+)
+def test_a_resume_holds_for_shipped_scalars_and_for_ranks_that_do_not_return(tmp_path, kind, first, second):
+    def train_on(disks, epochs, path=None):
+        def script(rank):
+            pl.utilities.rank_zero_only.rank = rank  # as on import
+            pl.Trainer(
+                strategy="ddp" if kind == "ddp" else ElasticGossipStrategy(),
+                accelerator="cpu",
+                devices=disks.count("a"),
+                num_nodes=len(set(disks)),
+                logger=RankTensorBoardLogger("logs", name=None, version=0),
+                callbacks=[pl.callbacks.ModelCheckpoint(tmp_path / "saved", "{epoch}", save_top_k=-1)],
+                log_every_n_steps=2,
+                limit_train_batches=2,
+                max_epochs=epochs,
+                enable_progress_bar=False,
+            ).fit(LogsLoss(), DataLoader(regression(), 4), ckpt_path=path)
+            return rank
+
+        assert None not in run_nodes(tmp_path, disks, script), logs_of(tmp_path, 0)
+
+    train_on(first, 6)
+    train_on(second, 3, tmp_path / "saved/epoch=1.ckpt")
+    ranks = read_run(tmp_path / "a/logs/version_0").ranks
+    steps = [frame[frame["tag"] == "epoch"]["step"].tolist() for frame in ranks.values()]
+    assert steps == [[1, 3, 5], [1, 3, 5], [1, 3]][: len(first)]

@@ -66,10 +66,12 @@ class ElasticRanks(start.FixedRanks):
         if not membership.joining:
             membership.wait_for_start(max(strategy.options.timeout, start.START_TIMEOUT).total_seconds())
             membership.collective("the default process group", lambda: None)
+        super().on_run_start(strategy, checkpoints)
         install_failover(strategy, checkpoints, membership)
 
     def on_fit_start(self, strategy: RunStrategy, checkpoints: Checkpoints, evaluation: ConsensusEvaluation) -> None:
         """Repeat validations that lose a rank's samples, and let restarted ranks join."""
+        super().on_fit_start(strategy, checkpoints, evaluation)
         if (run := strategy.running).context is not None:
             evaluation.passes = evaluations.RepeatedValidation(strategy.module.trainer, run.membership, run.closing)
         rejoining.offer_state(strategy, checkpoints)

@@ -20,6 +20,15 @@ def before_opening(trainer: pl.Trainer, closing: ExitStack, function: Callable[[
     after(closing, trainer._data_connector, "prepare_data", function)
 
 
+def resumed_state(trainer: pl.Trainer) -> tuple[int, list[Any]] | None:
+    """Return the logging step and the callbacks' states in the checkpoint that ``fit`` has loaded; None without one."""
+    checkpoint = trainer._checkpoint_connector._loaded_checkpoint
+    if (loop := checkpoint.get("loops", {}).get("fit_loop")) is None:
+        return None
+    step = loop.get("epoch_loop.state_dict", {}).get("_batches_that_stepped", 0)
+    return step, list(checkpoint.get("callbacks", {}).values())
+
+
 def open_runs(loggers: Mapping[str, pl.loggers.Logger]) -> dict[str, dict[str, Any]]:
     """Open the loggers on rank 0, and return the arguments of :func:`point_to_run` for each."""
     # W&B comes first, as in Lightning: it can only follow TensorBoard writers that are created later

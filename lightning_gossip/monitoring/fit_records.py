@@ -1,0 +1,48 @@
+"""Records in an event file that say where a ``fit`` starts and how far it has come.
+
+With them, :mod:`lightning_gossip.tools.logged_steps` can drop exactly the values that a resume has abandoned. A record
+is JSON in the ``log_message`` of an event, which TensorBoard ignores. The event's step is the Trainer's logging step.
+
+``{"lightning_gossip": "fit", …}``
+    A ``fit`` starts at this step. ``prefix`` is the logger's. ``saves_to`` lists the directories of the Trainer's
+    checkpoint callbacks. ``resumed_from`` lists those of the ``fit`` that saved the resumed checkpoint, and is null
+    without a checkpoint. Rank 0's record also has the ``ranks`` that take part.
+``{"lightning_gossip": "step"}``
+    The values that follow were logged at this step of a ``fit``, whichever step the script has given them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from lightning_gossip.trainer.internals import hooks, loggers
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.run_strategy import RunStrategy
+
+STEP = json.dumps({"lightning_gossip": "step"})
+
+
+def fit_start(trainer: pl.Trainer, prefix: str) -> tuple[str, int] | None:
+    """Return the record of a starting ``fit`` and its step; None if this rank continues a training in progress."""
+    strategy = trainer.strategy
+    joins = isinstance(strategy, RunStrategy) and strategy.running.membership.joining
+    step, states = loggers.resumed_state(trainer) or (0, None)
+    if joins or (states is None and hooks.logging_step(trainer) > 0):
+        return None
+    record = {
+        "lightning_gossip": "fit",
+        "prefix": prefix,
+        "saves_to": _directories(callback.state_dict() for callback in trainer.checkpoint_callbacks),
+        "resumed_from": None if states is None else _directories(states),
+    }
+    if trainer.is_global_zero:
+        record["ranks"] = list(strategy.members if isinstance(strategy, RunStrategy) else range(trainer.world_size))
+    return json.dumps(record), step
+
+
+def _directories(callback_states: Iterable[Any]) -> list[str]:
+    """Return the directories that ``ModelCheckpoint`` callbacks have put into these states."""
+    states = (state for state in callback_states if isinstance(state, Mapping))
+    return sorted({str(state["dirpath"]) for state in states if state.get("dirpath")})
