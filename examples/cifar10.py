@@ -167,7 +167,7 @@ def main() -> None:
     add = command_line.add_image_options(parser, validation=5200, models=tuple(MODELS)).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")
-    args = command_line.parse(parser, default_to_model, make_strategy)
+    args = command_line.parse(parser, default_to_model, make_strategy, share_gpus=True)
 
     pl.seed_everything(args.seed, verbose=False)
     network = MODELS[args.model]()
@@ -179,7 +179,7 @@ def main() -> None:
     trainer = pl.Trainer(
         strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
-        devices=args.devices,
+        devices=args.shared_gpus or args.devices,  # if ranks share GPUs, the strategy has `replicas_per_node`
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,

@@ -54,9 +54,10 @@ if __name__ == "__main__":
     trainer = L.Trainer(
         # Continue as long as one replica is alive, and restart each failed rank up to three times.
         # A rank that hangs for ten minutes counts as failed too.
-        strategy=ElasticGossipStrategy(period=8, min_replicas=1, restarts=3, progress_timeout=timedelta(minutes=10)),
-        accelerator="cuda" if torch.cuda.device_count() >= args.devices else "cpu",
-        devices=args.devices,
+        strategy=ElasticGossipStrategy(
+            period=8, min_replicas=1, restarts=3, progress_timeout=timedelta(minutes=10), replicas_per_node=args.devices
+        ),
+        accelerator="cuda" if torch.cuda.device_count() else "cpu",  # on a Mac, "auto" would pick MPS
         max_steps=1000,
         callbacks=[SimulatedFailure()],
     )

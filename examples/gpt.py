@@ -41,7 +41,7 @@ def main() -> None:
     add = parser.add_argument_group("this example").add_argument
     add("--model", choices=tuple(SIZES), default="nano", help="0.17, 0.84, 4.9 or 32 million parameters")
     add_text_options(parser, text_bytes=4 * 2**20)
-    args = parse(parser, fill_in)
+    args = parse(parser, fill_in, share_gpus=True)
     pl.seed_everything(args.seed, verbose=False)
     size = SIZES[args.model]
     check_text(data := TextData(args, size.context))

@@ -143,7 +143,7 @@ def main() -> None:
     trainer = pl.Trainer(
         strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
-        devices=args.devices,
+        devices=args.shared_gpus or args.devices,  # if ranks share GPUs, the strategy has `replicas_per_node`
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,

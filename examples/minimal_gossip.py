@@ -47,9 +47,8 @@ if __name__ == "__main__":
     train_loader = DataLoader(make_dataset(2048), batch_size=32, shuffle=True)
     val_loader = DataLoader(make_dataset(512), batch_size=128)
     trainer = L.Trainer(
-        strategy=ElasticGossipStrategy(period=8),  # instead of "ddp"
-        accelerator="cuda" if torch.cuda.device_count() >= args.devices else "cpu",
-        devices=args.devices,
+        strategy=ElasticGossipStrategy(period=8, replicas_per_node=args.devices),  # ranks can share a GPU
+        accelerator="cuda" if torch.cuda.device_count() else "cpu",  # on a Mac, "auto" would pick MPS
         max_epochs=3,
         logger=RankTensorBoardLogger("logs", name="minimal_gossip"),
         callbacks=[GossipMonitor(every_n_steps=8)],  # logs communication statistics

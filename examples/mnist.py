@@ -134,7 +134,7 @@ def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=5, batch_size=128, lr=None, momentum=None)
     parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
     command_line.add_image_options(parser, validation=8800, models=("mlp",))
-    args = command_line.parse(parser, default_to_strategy, make_strategy)
+    args = command_line.parse(parser, default_to_strategy, make_strategy, share_gpus=True)
 
     pl.seed_everything(args.seed, verbose=False)
     model = Classifier(mlp(), args.lr, args.momentum, args.seed)
@@ -145,7 +145,7 @@ def main() -> None:
     trainer = pl.Trainer(
         strategy=args.strategy_object,  # from make_strategy above
         accelerator=args.accelerator,
-        devices=args.devices,
+        devices=args.shared_gpus or args.devices,  # if ranks share GPUs, the strategy has `replicas_per_node`
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from lightning.pytorch.strategies import DDPStrategy, Strategy
 from numpy.typing import NDArray
 
 from common.data_shards import DATA_SHARDS
-from common.devices import add_accelerator_option, choose_accelerator
+from common.devices import add_accelerator_option, choose_accelerator, gpus_to_share, say_once_per_node
 from common.ignored_flags import ROUNDS, given_options, warn_of_ignored_flags
 from common.run_size import fill_in_sizes, world_size
 from lightning_gossip import (
@@ -25,6 +26,7 @@ from lightning_gossip import (
 )
 from lightning_gossip.rules.topologies import SELECTORS
 from lightning_gossip.strategies.base import TIMEOUT
+from lightning_gossip.trainer.devices import assign_devices
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")
 NO_REPLICAS = ("local", "all-reduce")
@@ -67,7 +69,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         "--devices",
         type=int,
         default=4,
-        help="ranks per node. If omitted, it follows the launcher, or is lowered to the number of GPUs",
+        help="ranks per node. If omitted, it follows the launcher, or --accelerator cuda lowers it to the GPU count",
     )
     add(
         "--period",
@@ -178,8 +180,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--process-group-backend",
         choices=("gloo", "nccl"),
-        help="torch.distributed backend. None: the strategy's default, or gloo with --accelerator auto on several"
-        " nodes",
+        help="torch.distributed backend. None: the strategy's default, or gloo if ranks share a GPU, and with"
+        " --accelerator auto on several nodes",
     )
     add = parser.add_argument_group("more options of training").add_argument
     add("--momentum", type=float, default=0.9, help="Nesterov momentum of SGD, or the first beta of AdamW")
@@ -225,7 +227,7 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         metavar="FILE.json",
         help="write the test metrics, training time and traffic to this file",
     )
-    parser.set_defaults(**defaults)
+    parser.set_defaults(shared_gpus=0, **defaults)
     return parser
 
 
@@ -270,12 +272,16 @@ def parse(
     strategy: Callable[[argparse.Namespace], Strategy | str] | None = None,
     *,
     warn: bool = True,
+    share_gpus: bool = False,
 ) -> argparse.Namespace:
     """Return the parsed options; exit with a message and status 2 if they are inconsistent.
 
     ``fill_in`` sets missing options that depend on others. ``strategy`` builds ``args.strategy_object``, in place of
     :func:`make_strategy`. A ``ValueError`` from either becomes such a message. With ``warn``, rank 0 prints a warning
     for each given flag that the strategy ignores.
+
+    With ``share_gpus``, more ranks than GPUs share the GPUs. Otherwise they train on the CPU, unless ``--accelerator
+    cuda`` is given. Pass ``devices=args.shared_gpus or args.devices`` to the Trainer.
     """
     # These stay None unless they are given, because their defaults depend on other options and on the hardware.
     unset = dict.fromkeys(("data_shares", "devices", "num_nodes", "batch_size", "wire_dtype"))
@@ -294,12 +300,16 @@ def parse(
         check(args)
         if args.accelerator == "auto" and args.num_nodes > 1:  # only some nodes may have GPUs
             args.process_group_backend = args.process_group_backend or "gloo"
+        args.shared_gpus = gpus_to_share(args, by_default=share_gpus)
         args.strategy_object = (strategy or make_strategy)(args)
     except ValueError as error:
         parser.error(str(error))
     if warn:
         warn_of_ignored_flags(parser.prog, args, given_options(parser))
-    args.accelerator = choose_accelerator(args.accelerator, args.devices)
+    if args.shared_gpus:
+        gpus = "one GPU" if args.shared_gpus == 1 else f"{args.shared_gpus} GPUs"
+        say_once_per_node(f"{args.devices} ranks share {gpus}. To train on the CPU, give --accelerator cpu.")
+    args.accelerator = choose_accelerator(args.accelerator, args.shared_gpus or args.devices)
     return args
 
 
@@ -409,6 +419,11 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     """Return the selected strategy's arguments, except the main ones that :func:`make_strategy` passes by name."""
     options = {"timeout": timedelta(seconds=args.timeout), "process_group_backend": args.process_group_backend}
+    if args.shared_gpus and args.strategy == "all-reduce":  # DDP has no `replicas_per_node`
+        gpus = [torch.device("cuda", index) for index in range(args.shared_gpus)]
+        options |= {"parallel_devices": assign_devices(gpus, args.devices), "process_group_backend": "gloo"}
+    elif args.shared_gpus:
+        options |= {"replicas_per_node": args.devices}
     if args.strategy in NO_REPLICAS:
         return options
     # Each replica is evaluated unchanged, so that TensorBoard shows how the ranks differ.

@@ -10,9 +10,7 @@ import torch
 
 
 def add_accelerator_option(parser: argparse.ArgumentParser | argparse._ArgumentGroup) -> None:
-    parser.add_argument(
-        "--accelerator", default="auto", help="cpu, cuda, or auto: cuda if there are enough GPUs, and else cpu"
-    )
+    parser.add_argument("--accelerator", default="auto", help="cpu, cuda, or auto: cuda if the GPUs suffice, else cpu")
 
 
 def choose_accelerator(given: str, gpus: int) -> str:
@@ -30,9 +28,34 @@ def choose_accelerator(given: str, gpus: int) -> str:
         why = "replicas do not run on MPS"
     else:
         why = "this node has no CUDA GPU"
-    if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":  # once on each node
-        print(f"Training on the CPU: {why}.", file=sys.stderr, flush=True)
+    say_once_per_node(f"Training on the CPU: {why}.")
     return "cpu"
+
+
+def gpus_to_share(args: argparse.Namespace, by_default: bool) -> int:
+    """Return the number of this node's GPUs if its ranks share them, and otherwise 0.
+
+    Ranks share if there are more of them than GPUs: with ``--accelerator cuda``, and ``by_default`` also with "auto".
+
+    Raises:
+        ValueError: if they would share, and some rank of the run may use NCCL.
+    """
+    found = torch.cuda.device_count()
+    wants_gpus = args.accelerator in ("cuda", "gpu") or (by_default and args.accelerator == "auto")
+    if not (wants_gpus and 0 < found < args.devices):
+        return 0
+    # without the flag, a node that has enough GPUs would select NCCL
+    if args.process_group_backend == "nccl" or (args.process_group_backend is None and args.num_nodes > 1):
+        raise ValueError(
+            f"{args.devices} ranks would share {found} GPU(s), which NCCL does not allow. Give"
+            f" --process-group-backend gloo on all nodes, or --devices {found}"
+        )
+    return found
+
+
+def say_once_per_node(message: str) -> None:
+    if os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0":
+        print(message, file=sys.stderr, flush=True)
 
 
 def choose_device(given: str, local_rank: int, ranks: int) -> torch.device:

@@ -184,7 +184,7 @@ def make_trainer(args: argparse.Namespace, logger: RankTensorBoardLogger, costs:
     return pl.Trainer(
         strategy=args.strategy_object,
         accelerator=args.accelerator,
-        devices=args.devices,
+        devices=args.shared_gpus or args.devices,
         num_nodes=args.num_nodes,
         max_epochs=args.epochs,
         logger=logger,
