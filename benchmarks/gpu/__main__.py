@@ -4,9 +4,7 @@
     # the same on the CPU with small models, as in the tests
     python -m benchmarks.gpu --rehearse --results-dir logs/results
 
-To train the thesis' CIFAR-10 rows with ranks that share a GPU, use ``python -m benchmarks.thesis --share-device``.
-
-Rows are printed, and appended to ``gpu_speed.csv`` in the results.
+Two ranks share the first GPU. Rows are printed, and appended to ``gpu_speed.csv`` in the results.
 """
 
 from __future__ import annotations
@@ -23,8 +21,8 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.gpu import rows, speed
-from benchmarks.gpu.ranks import share_device
 from benchmarks.shared.options import make_parser
+from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir
 
 _SECONDS = 150.0
@@ -56,7 +54,7 @@ def main(argv: list[str] | None = None) -> int:
     device = torch.device("cpu") if arguments.rehearse else torch.device("cuda", 0)
     with tempfile.TemporaryDirectory(prefix="lightning-gossip-gpu-") as tempfile.tempdir:  # of all ranks, which fork
         for model in speed.tasks(arguments.rehearse):
-            share_device(2, partial(_measure, model, arguments, device), _SECONDS)
+            run_ranks(speed.RANKS, partial(_measure, model, arguments, device), _SECONDS)
     rows.print_tables(arguments.results)
     return 0
 
@@ -68,10 +66,12 @@ def has_gpu() -> bool:
 
 
 def _measure(model: str, arguments: argparse.Namespace, device: torch.device) -> None:
+    torch.set_num_threads(1)
+    torch.set_float32_matmul_precision("high")
     file = speed.temporary_file()
     speed.measure(device, model, arguments.rehearse, arguments.rounds, arguments.seconds, file)
     if int(os.environ["RANK"]) == 0:
-        speed.summarize(file, rows.machine(device), model, 2, arguments.results)
+        speed.summarize(file, rows.machine(device), model, speed.RANKS, arguments.results)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +15,6 @@ import torch
 from common.command_line import Nobody
 from common.models import preact_resnet18
 
-from benchmarks.gpu.ranks import TIMEOUT
 from benchmarks.gpu.rows import SPEED
 from benchmarks.shared import rows
 from benchmarks.shared.models import Transformer
@@ -30,7 +30,9 @@ from benchmarks.shared.side_by_side import (
 from benchmarks.shared.workloads import Task, nesterov
 from lightning_gossip import ElasticGossipStrategy, GossipStrategy
 
+RANKS = 2
 PERIOD = 8
+TIMEOUT = timedelta(minutes=2)
 _TIMES = ("step_ms", "wait_ms", "mix_ms")
 
 
@@ -63,7 +65,7 @@ def setups() -> list[Setup]:
     """Return the compared set-ups."""
 
     def elastic(**kwargs: object) -> Callable[[int], ElasticGossipStrategy]:
-        arguments = {"process_group_backend": "gloo", "timeout": TIMEOUT} | kwargs
+        arguments = {"replicas_per_node": RANKS, "timeout": TIMEOUT} | kwargs
         return lambda round_: ElasticGossipStrategy(**(arguments | {"seed": round_}))  # type: ignore[arg-type]
 
     return [
@@ -111,7 +113,8 @@ def measure(device: torch.device, name: str, rehearse: bool, rounds: int, second
     """Measure on this rank, with the same call on all ranks; rank 0 appends one line per block to ``file``."""
     task = tasks(rehearse)[name]
     torch.manual_seed(int(os.environ["RANK"]))
-    plan = Plan(steps=PERIOD if rehearse else 3 * PERIOD, warm_up=PERIOD, timeout=TIMEOUT, accelerator=device.type)
+    steps = PERIOD if rehearse else 3 * PERIOD
+    plan = Plan(steps=steps, warm_up=PERIOD, timeout=TIMEOUT, accelerator=device.type, devices=1)
     inputs, labels = task.batch()
     batch = inputs.to(device), labels.to(device)
 

@@ -54,6 +54,7 @@ class Plan:
         seed: the random seed of the order of set-ups in each round.
         timeout: the time limit of every wait for another rank.
         accelerator: ``"cpu"`` or ``"cuda"``; the device is synchronized before and after the measured steps.
+        devices: the Trainer's devices, for strategies with ``replicas_per_node``. None gives each rank its own.
     """
 
     steps: int = 16
@@ -62,6 +63,7 @@ class Plan:
     seed: int = 0
     timeout: timedelta = timedelta(minutes=1)
     accelerator: str = "cpu"
+    devices: int | None = None
 
     @property
     def total(self) -> int:
@@ -200,7 +202,7 @@ class LightningSetup(Setup):
         """See :meth:`Setup.train`."""
         make_trainer(
             accelerator=block.plan.accelerator,
-            devices=int(os.environ["LOCAL_WORLD_SIZE"]),
+            devices=block.plan.devices or int(os.environ["LOCAL_WORLD_SIZE"]),
             num_nodes=dist.get_world_size() // int(os.environ["LOCAL_WORLD_SIZE"]),
             strategy=self.strategy(block.round),
             plugins=[TorchElasticEnvironment()],

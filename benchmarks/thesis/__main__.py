@@ -6,7 +6,7 @@
 
 A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose log begins with its command line. Existing rows in
 ``thesis_<experiment>.csv`` are not run again, and an interrupted run resumes from its last epoch. The ResNet-18
-rows of CIFAR-10 need one GPU per worker, or a shared one (``--share-device``).
+rows of CIFAR-10 need a GPU. With fewer GPUs than workers, the workers share them.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from __future__ import annotations
 import argparse
 import fcntl
 import json
+import os
 import shlex
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,7 +30,6 @@ from benchmarks import EXAMPLES, RESULTS, ROOT
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.processes import exit_on
 from benchmarks.shared.processes import run as run_command
-from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.thesis import results as thesis_results
 from benchmarks.thesis.checks import check
@@ -63,7 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--work-dir", type=Path, default=ROOT / "logs" / "thesis", help="event files, checkpoints, output of the runs")
     add("--results", type=Path, default=RESULTS, help="folder of tables and plots")
     add_results_dir(parser)
-    add("--share-device", action="store_true", help="run all ranks of a row on one GPU, with gloo")
+    add("--share-device", action="store_true", help="use only the first GPU, even if there are more")
     add("--timeout", type=float, default=7200.0, help="--timeout of the examples, in seconds")
     return parser.parse_args()
 
@@ -102,19 +101,13 @@ def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namesp
     thesis_results.cut_torn_event_files(logs)
     line = command(experiment, row, key, work_dir, arguments.data_dir, arguments.timeout)
     if arguments.share_device:
-        line += ["--devices", "1", "--num-nodes", f"{row.workers}", "--process-group-backend", "gloo"]
+        first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
+        line = ["env", f"CUDA_VISIBLE_DEVICES={first_gpu}", *line]
     output = work_dir / f"{run_id(key)}.log"
     print(f"{row.id}: starting {row.workers} ranks. Command and output: {output}", flush=True)
     with output.open("ab", buffering=0) as stream:
         stream.write(f"{shlex.join(line)}\n".encode())
-        if arguments.share_device:
-            options = {"nodes": row.workers, "variables": {"TORCHELASTIC_RUN_ID": "as-nodes"}}
-            streams = {"stdout": stream, "stderr": subprocess.STDOUT, "stdin": subprocess.DEVNULL}
-            try:
-                run_ranks(row.workers, line, arguments.timeout, **options, **streams)
-            except RuntimeError as error:
-                raise RowFailed(f"{run_id(key)}: {error}; its output is in {output}") from None
-        elif code := run_command(line, stream, poll=progress.follow(row.id, output)):
+        if code := run_command(line, stream, poll=progress.follow(row.id, output)):
             raise RowFailed(f"{run_id(key)} ended with exit code {code}; its output is in {output}")
     summary = json.loads(summary_file(work_dir, key).read_text())
     result = as_line(row, key, summary)
@@ -166,12 +159,10 @@ def report(experiment: Experiment, folder: Path) -> None:
     draw(experiment, results, folder)
 
 
-def check_gpus(experiment: Experiment, rows: Sequence[Row], share: bool) -> None:
-    """Exit with a message if rows need more GPUs than there are."""
-    needed, there = 1 if share else max(row.workers for row in rows), torch.cuda.device_count()
-    if "cuda" in experiment.options and there < needed:
-        needs = "rows need a GPU to share" if share else f"rows of {needed} workers need as many GPUs"
-        sys.exit(f"{experiment.title}: {needs}, and torch sees {there}{'' if share else '; or give --share-device'}")
+def check_gpu(experiment: Experiment) -> None:
+    """Exit with a message if the experiment needs a GPU, and there is none."""
+    if "cuda" in experiment.options and not torch.cuda.device_count():
+        sys.exit(f"{experiment.title}: the rows need a GPU, and torch sees none")
 
 
 def fetch_data(experiment: Experiment, data_dir: Path | None) -> None:
@@ -222,7 +213,7 @@ def main() -> None:
         return
     name, ids = TABLES[arguments.table] if arguments.table else (arguments.experiment, [])
     rows = [parse(row_id) for row_id in ids] if arguments.table else arguments.rows
-    check_gpus(EXPERIMENTS[name], rows, arguments.share_device)
+    check_gpu(EXPERIMENTS[name])
     try:
         if not run(EXPERIMENTS[name], rows, arguments):
             sys.exit(1)

@@ -237,12 +237,12 @@ def test_without_a_network_it_says_which_files_to_put_where(tmp_path, monkeypatc
 
 
 @pytest.mark.long
-@pytest.mark.skipif(torch.cuda.device_count() >= 4, reason="there are as many GPUs as it needs")
+@pytest.mark.skipif(torch.cuda.device_count() > 0, reason="there is a GPU")
 @pytest.mark.linux
 def test_rows_that_need_gpus_end_with_an_error(tmp_path: Path) -> None:
     script = [sys.executable, "-m", "benchmarks.thesis", "--table", "cifar10-resnet18-w4"]
     folders = ["--work-dir", str(tmp_path / "work"), "--results", str(tmp_path / "results")]
     ran = subprocess.run([*script, *folders], cwd=ROOT, env=WITH_EXTRAS, capture_output=True, text=True, timeout=LIMIT)
     assert ran.returncode == 1
-    assert "rows of 4 workers need as many GPUs" in ran.stderr
+    assert "the rows need a GPU, and torch sees none" in ran.stderr
     assert not any(tmp_path.iterdir())
