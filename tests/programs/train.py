@@ -112,6 +112,7 @@ def main() -> None:
     parser.add_argument("out", type=Path)
     parser.add_argument("--strategy", nargs="+", default=["elastic_gossip"], help="one training after the other")
     parser.add_argument("--devices", type=int, default=4)
+    parser.add_argument("--replicas-per-node", type=int, help="needs --timeout")
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--accelerator", default="cpu")
     parser.add_argument("--epochs", type=int, default=2)
@@ -144,6 +145,7 @@ def train(name: str, args: argparse.Namespace) -> None:
             restarts=args.restarts,
             lost_after=timedelta(seconds=args.lost_after),
             start_method=args.start_method,
+            replicas_per_node=args.replicas_per_node,
         )
     if args.start_seconds:
         start.START_TIMEOUT = timedelta(seconds=args.start_seconds)

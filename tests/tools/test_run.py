@@ -318,3 +318,14 @@ def test_the_default_group_never_uses_nccl(asked, has_gpu, used, monkeypatch, re
 def test_without_the_command_nothing_is_patched():
     assert torch.distributed.init_process_group.__code__.co_name != "with_gloo"
     assert torch.distributed.ProcessGroupGloo.__init__.__name__ == "__init__"
+
+
+@pytest.mark.long
+def test_replicas_share_the_device_of_each_node(run, tmp_path):
+    program = (FIT.with_name("train.py"), tmp_path, "--devices", 1, "--replicas-per-node", 2, "--timeout", 2 * LIMIT)
+    leader, member = run.lead("--nproc-per-node", 2, *program), run.join("--nproc-per-node", 1, *program)
+    assert [member.wait(4 * LIMIT), leader.wait()] == [0, 0]
+    assert len({file.read_text() for file in tmp_path.glob("result_[012].*.json")}) == 1
+    assert "replicas_per_node=2: ranks 0, 1 on cpu" in leader.output()
+    assert "replicas_per_node=2: rank 2 on cpu" in member.output()
+    assert "Pass `--nproc-per-node 2` to the launcher" in member.output()
