@@ -1,13 +1,17 @@
 """Keys under which a rank finds rank 0's log folder while no Trainer has the logger.
 
 A Trainer knows which loggers belong together, and its answer overrides this one. Scripts read ``log_dir`` earlier,
-though, and custom loops have no Trainer. A logger then asks for the folder that rank 0 got for the same arguments.
+though, and custom loops have no Trainer. A logger then asks for the folder that rank 0 got from the same line of the
+script, or else for the same arguments. The arguments alone would not do, because they may contain a time stamp.
 """
 
 from __future__ import annotations
 
+import sys
+import traceback
 import zlib
 from collections import Counter
+from collections.abc import Callable
 from typing import NamedTuple
 
 _counts: Counter[str] = Counter()
@@ -21,16 +25,35 @@ def key_of(*arguments: object) -> str:
     return f"{zlib.crc32(repr(arguments).encode()):x}"
 
 
+def next_key(*arguments: object) -> str:
+    """Return the key of the logger that is being constructed: a word for its arguments, its line, and both.
+
+    The words are numbered, because a loop constructs a new logger, with a new version, in each iteration.
+    """
+    lines = []
+    for frame, line in traceback.walk_stack(sys._getframe(1)):
+        lines.append((frame.f_code.co_name, line))  # without the path, which differs between nodes
+        if frame.f_code.co_name == "<module>":  # further frames belong to a launcher or a debugger
+            break
+    _counts.update(hashes := (key_of(*arguments), key_of(lines), key_of(lines, arguments)))
+    keys.add(key := " ".join(f"{each}/{_counts[each]}" for each in hashes))
+    return key
+
+
 def have_equal_arguments(key: str, other: str) -> bool:
     """Whether the loggers with these keys were constructed with the same arguments."""
     return key.partition("/")[0] == other.partition("/")[0]
 
 
-def next_key(*arguments: object) -> str:
-    """Return the key of a new logger. Keys of equal arguments are numbered, because each logger gets a new version."""
-    _counts.update([given := key_of(*arguments)])
-    keys.add(key := f"{given}/{_counts[given]}")
-    return key
+def has_run_line(key: str, is_published: Callable[[str], bool]) -> bool:
+    """Whether rank 0 has constructed any logger in the line that constructed the logger with this ``key``."""
+    return any(is_published(f"{word.partition('/')[0]}/1") for word in key.split()[1:])
+
+
+def match(key: str, is_published: Callable[[str], bool]) -> str | None:
+    """Return the word of ``key`` under which rank 0 has published the same logger; None if it has not yet."""
+    of_arguments, *of_line = key.split()  # a logger that an earlier version has pickled has no line
+    return next(filter(is_published, reversed(of_line) if has_run_line(key, is_published) else [of_arguments]), None)
 
 
 class LoggerId(NamedTuple):

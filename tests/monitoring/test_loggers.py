@@ -182,8 +182,9 @@ def test_a_forked_rank_keeps_the_folder_that_rank_0_is_about_to_use(tmp_path, as
     assert list(tmp_path.glob("*/version_0"))
 
 
-@pytest.mark.parametrize("summary", [{"version": "summary"}, {"name": "summary"}])
-@pytest.mark.parametrize("version", [None, "fold {fold}"])
+@pytest.mark.filterwarnings("ignore:RankTensorBoardLogger. rank 1 ignores version='fold")
+@pytest.mark.parametrize("summary", [{"version": "summary"}, {"name": "summary"}, {}])
+@pytest.mark.parametrize("version", [None, "fold {fold}", "fold {fold} at 12.0{rank}"])
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_loggers_of_rank_zero_alone_do_not_shift_others(tmp_path, as_process, connect, is_connected, version, summary):
     def log_dir(**arguments):
@@ -198,7 +199,7 @@ def test_loggers_of_rank_zero_alone_do_not_shift_others(tmp_path, as_process, co
         for fold in range(3):
             if rank == 0:
                 log_dir(**summary)
-            folders[rank].append(log_dir(version=version and version.format(fold=fold)))
+            folders[rank].append(log_dir(version=version and version.format(fold=fold, rank=rank)))
     assert folders[0] == folders[1]
     assert len(set(folders[0])) == 3
 
@@ -230,7 +231,7 @@ def test_a_rank_that_has_waited_in_vain_reads_its_own_folder_until_rank_zero_com
 
 @pytest.mark.filterwarnings("ignore:Rank 0 has no RankTensorBoardLogger", "ignore:.*rank 1 ignores name")
 @pytest.mark.parametrize(("others", "folder"), [(0, "at 12.00"), (1, "at 12.01")])
-def test_without_a_trainer_only_a_single_logger_may_have_other_arguments(
+def test_without_a_trainer_only_a_single_logger_may_have_another_line_and_other_arguments(
     tmp_path, as_process, connect, monkeypatch, others, folder
 ):
     monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
@@ -238,8 +239,10 @@ def test_without_a_trainer_only_a_single_logger_may_have_other_arguments(
     for rank in (0, 1):
         as_process(rank)
         connect(store, rank, 2)
-        loggers = [RankTensorBoardLogger(tmp_path, name) for name in ["other"] * others + [f"at 12.0{rank}"]]
-    logger = loggers[-1]
+        loggers = [RankTensorBoardLogger(tmp_path, "other") for _ in range(others)]
+        if rank == 0:
+            loggers.append(RankTensorBoardLogger(tmp_path, "at 12.00"))
+    logger = RankTensorBoardLogger(tmp_path, "at 12.01")
     logger.log_metrics({"x": 1.0}, 0)
     logger.finalize("success")
     assert scalars(tmp_path / folder / "version_0/rank_1", "x") == [(0, 1.0)]

@@ -4,7 +4,6 @@ import logging
 import multiprocessing
 import time
 import warnings
-from datetime import timedelta
 from unittest.mock import Mock
 
 import lightning.pytorch as pl
@@ -56,11 +55,9 @@ KINDS = {"gossip": "aa", "gossip on two nodes": "ab", "min_replicas": "aa", "ddp
 @pytest.mark.long
 @pytest.mark.parametrize("habit", ["a summary", "a summary with the same arguments", "time stamps"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_fold_is_in_its_folder_if_rank_zero_logs_summaries(tmp_path, monkeypatch, kind, habit):
-    if kind == "ddp":  # Lightning reads the folder before it tells the logger of the Trainer
-        monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
-
+def test_each_fold_is_in_its_folder_if_rank_zero_logs_summaries(tmp_path, kind, habit):
     def script(rank):
+        warnings.filterwarnings("error", "Rank 0 has no RankTensorBoardLogger")
         if habit != "time stamps":
             warnings.filterwarnings("error", "RankTensorBoardLogger")
         pl.utilities.rank_zero_only.rank = rank  # as on import
