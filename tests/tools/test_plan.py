@@ -31,7 +31,7 @@ from lightning_gossip.tools.plan.simulation import TCP_SHARE
 LAN = Workload(parameters=5_000_000, ranks=8, mbit=10_000, step_ms=600)
 SLOW_LINK = Workload(parameters=2_900_000, ranks=4, mbit=200, step_ms=28.4)
 UNEVEN = Workload(parameters=5_000_000, ranks=8, mbit=10_000, step_ms=600, straggler=3)
-PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
+PAGE = Path(__file__).parents[2] / "docs" / "planner.md"
 OPTIONS = ["--ranks", "4", "--mbit", "200", "--step-ms", "28.4"]
 
 
@@ -304,7 +304,7 @@ def test_the_command_prints_a_table_and_writes_files(
     assert rows[2] == ["DDP", "1.33", "94.5", "2,002", "0.00", "11.6", "11.6"]
     assert rows[-1][4] == "-", "the distance of Downpour is unknown"
     assert f"recommended: {plan.recommended.code}, because {plan.reason}." in " ".join(rest.split())
-    assert table in PAGE.read_text(), "docs/choose.md shows the command's output"
+    assert table in PAGE.read_text(), "docs/planner.md shows the command's output"
     with (tmp_path / "new" / "plan.csv").open() as stream:
         written = list(csv.DictReader(stream))
     assert [row["code"] for row in written] == [scheme.code for scheme in SCHEMES]

@@ -9,7 +9,7 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools.plan.simulation import TCP_SHARE
 from lightning_gossip.tools.plan.speedup import START_TRIPS, VALIDATION_TRIPS
 
-PAGE = Path(__file__).parents[2] / "docs" / "choose.md"
+PAGE = Path(__file__).parents[2] / "docs" / "planner.md"
 
 
 @pytest.fixture
