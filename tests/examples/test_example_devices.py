@@ -73,8 +73,8 @@ def test_a_rank_of_a_plain_loop_takes_its_own_gpu(machine, monkeypatch, gpus, ex
     assert current == [2] * (expected != "cpu")
 
 
-@pytest.mark.parametrize(("gpus", "accelerator"), [(0, "cpu"), (1, "cpu"), (4, "cuda")])
-def test_the_first_program_takes_gpus_if_each_rank_gets_one(machine, gpus, accelerator):
+@pytest.mark.parametrize(("gpus", "accelerator"), [(0, "cpu"), (1, "cuda"), (4, "cuda")])
+def test_the_first_program_takes_any_gpu(machine, gpus, accelerator):
     machine(gpus)
     [program] = (
         found["body"] for found in FENCE.finditer((ROOT / "README.md").read_text()) if ".fit(" in found["body"]
