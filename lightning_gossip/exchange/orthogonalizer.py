@@ -76,7 +76,7 @@ class Orthogonalizer(ExchangeWrapper):
 
     @property
     def gain(self) -> float:
-        """The current η: the argument, or for True one derived from the scheme and the number of replicas."""
+        """The current g: the argument, or for True one derived from the scheme and the number of replicas."""
         replicas = len(self._membership.coordinator.members) // self._membership.replica_size
         return orthogonal.default_gain(replicas, self._outer_momentum) if self._gain is True else self._gain
 

@@ -1,8 +1,8 @@
 """Orthogonalized updates: a replica equalizes the singular values of its own update of each weight matrix.
 
-With U what the optimizer has added to a matrix since the last time, and η a gain:
+With U what the optimizer has added to a matrix since the last time, and g a gain:
 
-    O = NewtonSchulz(U);   θ ← θ − U + η · O · ⟨O, U⟩ / ‖O‖²
+    O = NewtonSchulz(U);   θ ← θ − U + g · O · ⟨O, U⟩ / ‖O‖²
 
 A few directions dominate U, and a larger learning rate would overshoot in them. The rule shortens these directions and
 lengthens all others. Averaging over replicas removes noise, so more replicas can use a larger gain.
@@ -55,7 +55,7 @@ _OBLONG = 1.5
 
 
 def default_gain(replicas: int, outer_momentum: float = 0.0) -> float:
-    """Return η for ``orthogonalize=True``: the heuristic 2 √replicas, which stops growing at four replicas.
+    """Return g for ``orthogonalize=True``: the heuristic 2 √replicas, which stops growing at four replicas.
 
     Outer momentum amplifies the updates too, so it takes the place of that fraction of the gain above 1.
     """
@@ -94,7 +94,7 @@ def correction(update: Tensor, gain: float, step: int, warmup: int = WARMUP) -> 
 
     Args:
         update: U, float32 or wider. Dimensions after the first count as columns.
-        gain: η.
+        gain: g.
         step: the current step of the run.
         warmup: steps over which the result rises linearly from zero.
     """
