@@ -64,7 +64,7 @@ LIGHTNING: dict[str, str] = {
         _recover_results_in_main_process _start_method _strategy _wrapping_function
     """,
     "pytorch.strategies.launchers.subprocess_script": "_SubprocessScriptLauncher _call_children_scripts",
-    "pytorch.strategies.parallel": "_layer_sync",
+    "pytorch.strategies.parallel": "_layer_sync _parallel_devices",
     "pytorch.strategies.strategy": "_checkpoint_io _model",
     "pytorch.trainer.call": "_call_callback_hooks _call_lightning_module_hook _call_strategy_hook",
     "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint _select_ckpt_path",
