@@ -31,7 +31,7 @@ def fit_start(trainer: pl.Trainer, prefix: str) -> tuple[str, int] | None:
     step, states = loggers.resumed_state(trainer) or (0, None)
     if joins or (states is None and hooks.logging_step(trainer) > 0):
         return None
-    record = {
+    record: dict[str, Any] = {
         "lightning_gossip": "fit",
         "prefix": prefix,
         "saves_to": _directories(callback.state_dict() for callback in trainer.checkpoint_callbacks),
