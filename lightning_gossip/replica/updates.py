@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 from weakref import WeakMethod
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from lightning_gossip.replica.snapshots.chunks import Batch
+from lightning_gossip.rules.moves import Move
 
 Method = Callable[[Optimizer], None]
 
@@ -70,18 +69,6 @@ def _call_hooks(optimizer: Optimizer) -> None:
     for hook in _called or ():
         if (method := hook.method()) is not None:
             method(optimizer)
-
-
-class Move:
-    """Changes chunks of a replica's parameters. A subclass changes other tensors with them, in the same pass."""
-
-    def add(self, batch: Batch, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
-        """Add ``alpha`` times ``moves`` to ``chunks``, which hold the elements ``batch`` of the parameters."""
-        torch._foreach_add_(list(chunks), list(moves), alpha=alpha)
-
-    def changing(self, batch: Batch, chunks: Sequence[Tensor]) -> AbstractContextManager[None]:
-        """Return the context for any other change of ``chunks``."""
-        return nullcontext()
 
 
 Moved = Mapping[str, Tensor] | None

@@ -13,23 +13,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
 from operator import itemgetter, methodcaller
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.rules.graphs import Choices, choosers_of, chosen_by
+from lightning_gossip.rules.moves import Move, Places
 
 CHUNK = 2**17
 """Number of elements processed at a time; a few copies of them fit into a core's cache."""
-
-Places = Sequence[tuple[Any, slice]]
-"""For each of some chunks, the name or index of its tensor and its range of elements."""
-
-Differences = Iterator[tuple[Places, list[Tensor], list[Tensor]] | None]
-"""Yields places and chunks of the parameters, each with its Σ_k (s − s_k); None for a difference that is not finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,39 +122,59 @@ class PushMixing(UniformMixing):
         return Transfers(send_to=chosen_by(choices, rank), receive_from=choosers_of(choices, rank))
 
 
-def _add(places: Places, chunks: list[Tensor], moves: list[Tensor], alpha: float) -> None:
-    torch._foreach_add_(chunks, moves, alpha=alpha)
+class Chunk(NamedTuple):
+    """Some elements of the parameters and of the snapshots, few enough to stay in the cache while they are mixed.
+
+    Attributes:
+        theta: the parameters' elements, which mixing changes in place.
+        places: where ``theta`` lies in the parameters.
+        own: the same elements of this rank's snapshot, in one tensor.
+        theirs: those of each partner's snapshot, in ascending rank, so that a replay of the sum is exact.
+        scratch: room for the difference, with the shape of ``own``. Differences are computed and summed in its dtype.
+        split: returns views of such a difference with the shapes of ``theta``.
+        is_checked: whether the snapshots are known to be finite.
+    """
+
+    theta: list[Tensor]
+    places: Places
+    own: Tensor
+    theirs: Iterable[Tensor]
+    scratch: Tensor
+    split: Callable[[Tensor], list[Tensor]]
+    is_checked: bool = False
 
 
 @torch.no_grad()
-def subtract_differences(
-    differences: Callable[[], Differences],
-    weight: float,
-    add: Callable[[Places, list[Tensor], list[Tensor], float], None] = _add,
-) -> bool:
-    """Apply the mixing formula, θ ← θ − weight · Σ_k (s − s_k), on any device and for any codec.
+def subtract_differences(chunks: Iterable[Chunk], alpha: float, move: Move) -> bool:
+    """Apply the mixing formula, on any device and for any codec.
+
+        θ −= α · Σ_k (own − theirs_k)
 
     Returns:
-        Whether all differences were finite. If not, those that were already subtracted are added again, so that the
-        parameters are unchanged except for rounding.
+        Whether all differences were finite. If not, the chunks before the first such difference have changed, and the
+        caller must call :func:`roll_back`.
     """
-    for chunk in differences():
-        if chunk is None:
-            for subtracted in filter(None, takewhile(bool, differences())):
-                add(*subtracted, weight)
+    for theta, places, own, theirs, scratch, split, is_checked in chunks:
+        own_minus_theirs = sum_of_differences(own, theirs, out=scratch)
+        if not (is_checked or is_finite(own_minus_theirs)):
             return False
-        add(*chunk, -weight)
+        move.subtract(places, theta, split(own_minus_theirs), alpha=alpha)
     return True
 
 
-def differences_of(
+def roll_back(chunks: Iterable[Chunk], alpha: float, move: Move) -> None:
+    """Undo a :func:`subtract_differences` that has failed, except for rounding. ``chunks`` are the same ones again."""
+    subtract_differences(chunks, -alpha, move)  # it stops at the same chunk
+
+
+def chunks_of(
     targets: Sequence[Tensor],
     own: Tensor,
     received: Sequence[Tensor],
     scratch: Tensor | None = None,
     names: Sequence[str] = (),
-) -> Differences:
-    """Yield Σ_k (own − received_k) in chunks, each of which is checked and subtracted while it is in the cache.
+) -> Iterator[Chunk]:
+    """Cut parameters and flat snapshots into chunks.
 
     The last targets come first, because the optimizer has just left them in the cache. The first layers are then in the
     cache for the next forward pass.
@@ -168,31 +182,30 @@ def differences_of(
     Args:
         targets: tensors of one dtype. Differences are computed and summed in it, or in that of ``own`` if it is wider.
         own: this rank's snapshot, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
-        received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank, so that a replay of
-            the sum is exact. At least one.
+        received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank. At least one.
         scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
             all elements. Snapshots in host memory are copied to the device of the targets chunk by chunk.
         names: the names of the targets. Without them, places have indices.
     """
     chunk_size = own.numel() if scratch is None else scratch.numel()
-    for stretch, places, chunks in reversed(_cut(targets, names or range(len(targets)), chunk_size)):
-        size, device = stretch.stop - stretch.start, chunks[0].device
+    for stretch, places, theta in reversed(_cut(targets, names or range(len(targets)), chunk_size)):
+        size, device = stretch.stop - stretch.start, theta[0].device
         if scratch is not None and size <= chunk_size:
             out = scratch[:size]
         else:  # also for a tensor that cannot be split
-            out = torch.empty(size, dtype=torch.promote_types(chunks[0].dtype, own.dtype), device=device)
+            out = torch.empty(size, dtype=torch.promote_types(theta[0].dtype, own.dtype), device=device)
         mine, *theirs = map(itemgetter(stretch), (own, *received))
-        flat = sum_of_differences(mine.to(device), map(methodcaller("to", device), theirs), out)
-        parts = (flat,) if len(chunks) == 1 else flat.split([chunk.numel() for chunk in chunks])
-        views = [part.view(chunk.shape) for part, chunk in zip(parts, chunks, strict=True)]
-        yield (places, chunks, views) if is_finite(flat) else None
+        on_device = map(methodcaller("to", device), theirs)  # one at a time
+        yield Chunk(theta, places, mine.to(device), on_device, out, partial(_split_like, theta))
 
 
 def mix(
     targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], weight: float, scratch: Tensor | None = None
 ) -> bool:
-    """Call :func:`subtract_differences` with the :func:`differences_of` flat tensors, as simulations have them."""
-    return subtract_differences(partial(differences_of, targets, own, received, scratch), weight)
+    """Mix flat snapshots into ``targets``. If a difference is not finite, undo that and return False."""
+    if not (is_mixed := subtract_differences(chunks_of(targets, own, received, scratch), weight, Move())):
+        roll_back(chunks_of(targets, own, received, scratch), weight, Move())
+    return is_mixed
 
 
 def is_finite(tensor: Tensor) -> bool:
@@ -213,6 +226,11 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
     for snapshot in snapshots:
         out += wide - snapshot  # rounded before it is added, so that the partner computes exactly the negative
     return out
+
+
+def _split_like(tensors: Sequence[Tensor], flat: Tensor) -> list[Tensor]:
+    parts = (flat,) if len(tensors) == 1 else flat.split([tensor.numel() for tensor in tensors])
+    return [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
 
 
 def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:

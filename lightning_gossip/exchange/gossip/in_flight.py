@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -14,6 +14,7 @@ from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing
+from lightning_gossip.rules.moves import Move
 from lightning_gossip.transport.interface import Posted
 
 
@@ -63,19 +64,29 @@ class InFlight:
         """Return the values in these snapshots of the exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
-    def differences(self, received: Sequence[Tensor], scratch: Scratch) -> mixing.Differences:
-        """Yield chunks of the parameters with their Σ_k (own − received_k), which a GPU may have summed already."""
+    @torch.no_grad()
+    def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:
+        """Mix ``received`` into the parameters. If a difference is not finite, mix nothing in and return False."""
         if self.staged is not None and (summed := self.staged.differences(len(received))) is not None:
             places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
-            yield places, [self.parameters[name] for name in summed.views], list(summed.views.values())
-            return
+            theta = [self.parameters[name] for name in summed.views]
+            move.subtract(places, theta, list(summed.views.values()), alpha=alpha)  # the GPU has summed and checked
+            return True
+        encoded = [segment for segment in self.layout.segments if segment.names[0] in self.layout.encoded]
+        if not all(segment.is_finite(segment.of(each)) for segment in encoded for each in (self.own, *received)):
+            return False  # a payload's scales tell that without decoding it
+        if not (is_mixed := mixing.subtract_differences(self._chunks(received, scratch), alpha, move)):
+            mixing.roll_back(self._chunks(received, scratch), alpha, move)
+        return is_mixed
+
+    def _chunks(self, received: Sequence[Tensor], scratch: Scratch) -> Iterator[mixing.Chunk]:
         for segment in self.layout.segments:
             own, *theirs = map(segment.of, (self.own, *received))
-            yield from segment.differences(self.parameters, own, theirs, scratch)
+            yield from segment.chunks_to_mix(self.parameters, own, theirs, scratch)
 
 
 def new_scratch(dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return a buffer of a fixed size for :meth:`InFlight.differences`."""
+    """Return a buffer of a fixed size for :meth:`InFlight.mix`."""
     # a GPU is waited for once for each buffer full, and mixing holds few others
     size = mixing.CHUNK if device == HOST else 3 * chunk_size(device)
     return torch.empty(size, dtype=dtype, device=device)

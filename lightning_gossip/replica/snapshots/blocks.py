@@ -19,7 +19,7 @@ from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, besid
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
 from lightning_gossip.replica.tensors import wide
-from lightning_gossip.rules.mixing import Differences
+from lightning_gossip.rules import mixing
 
 
 class EncodedSegment(Segment):
@@ -74,22 +74,17 @@ class EncodedSegment(Segment):
         return self.codec.is_finite(payload.view(-1, self.codec.nbytes()))
 
     @override
-    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
-        if not all(map(self.is_finite, (own, *received))):
-            yield None
-            return
+    def chunks_to_mix(
+        self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
+    ) -> Iterator[mixing.Chunk]:
         device = tensors[self.names[0]].device
         with overlapped():
-            for chunk, (moves, mine, other) in self._with_buffers(3, device):
+            for chunk, (difference, mine, other) in self._with_buffers(3, device):
                 self._decode(own, chunk.where, mine)
-                for number, payload in enumerate(received):
-                    self._decode(payload, chunk.where, other)
-                    if number == 0:
-                        torch.sub(mine, other, out=moves)
-                    else:
-                        moves += mine - other  # rounded before it is added, so that the partner adds the negative
+                theirs = (self._decode(payload, chunk.where, other) for payload in received)  # one at a time
                 with Chunks(device) as chunks:
-                    yield chunk.batch, chunks.changed_all(tensors, chunk.batch), chunk.views(moves)
+                    theta = chunks.changed_all(tensors, chunk.batch)
+                    yield mixing.Chunk(theta, chunk.batch, mine, theirs, difference, chunk.views, is_checked=True)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
@@ -110,8 +105,9 @@ class EncodedSegment(Segment):
         with Chunks(values.device) as chunks:
             self.codec.encode_into(values, chunks.overwritten(payload, where).view(len(values), -1), scratch)
 
-    def _decode(self, payload: Tensor, where: slice, values: Tensor) -> None:
+    def _decode(self, payload: Tensor, where: slice, values: Tensor) -> Tensor:
         self.codec.decode_into(Chunks(values.device).read(payload, where).view(len(values), -1), values)
+        return values
 
     def _frames_at_once(self, device: torch.device) -> int:
         return max(1, chunk_size(device) // self.codec.frame_size)

@@ -17,12 +17,11 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, copy_all
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
-from lightning_gossip.rules.mixing import Differences
 
 Named = Mapping[str, Tensor]
 
 Scratch = Callable[[torch.dtype, torch.device], Tensor]
-"""Returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.differences_of`."""
+"""Returns a buffer for differences; see :func:`~lightning_gossip.rules.mixing.chunks_of`."""
 
 AddPayload = Callable[[Tensor, float], None]
 """Adds the current chunk of a payload, times a weight, to the totals of :meth:`Segment.totals`."""
@@ -80,8 +79,10 @@ class Segment(ABC):
         """Return whether all values are finite in a payload, or in whole frames of it."""
 
     @abstractmethod
-    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
-        """Yield chunks of ``tensors`` to change in place, each with its Σ_k (own − received_k)."""
+    def chunks_to_mix(
+        self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
+    ) -> Iterator[mixing.Chunk]:
+        """Yield chunks of ``tensors`` with the values of the payloads. The caller has checked encoded payloads."""
 
     @abstractmethod
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
@@ -129,9 +130,11 @@ class PlainSegment(Segment):
         return mixing.is_finite(payload)
 
     @override
-    def differences(self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch) -> Differences:
+    def chunks_to_mix(
+        self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
+    ) -> Iterator[mixing.Chunk]:
         targets = [tensors[name] for name in self.names]
-        return mixing.differences_of(targets, own, received, scratch(self.dtype, targets[0].device), self.names)
+        return mixing.chunks_of(targets, own, received, scratch(self.dtype, targets[0].device), self.names)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:

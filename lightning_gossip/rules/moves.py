@@ -1,0 +1,29 @@
+"""In-place changes of chunks of the parameters, which ``orthogonalize`` can follow without a pass of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+Places = Sequence[tuple[Any, slice]]
+"""For each of some chunks, the name or index of its tensor and its range of elements."""
+
+
+class Move:
+    """Changes chunks of a replica's parameters. A subclass changes other tensors with them, in the same pass."""
+
+    def add(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
+        """Add ``alpha`` times ``moves`` to ``chunks``, which hold the elements ``batch`` of the parameters."""
+        torch._foreach_add_(list(chunks), list(moves), alpha=alpha)
+
+    def subtract(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
+        """Subtract ``alpha`` times ``moves`` from ``chunks``; see :meth:`add`."""
+        self.add(batch, chunks, moves, -alpha)
+
+    def changing(self, batch: Places, chunks: Sequence[Tensor]) -> AbstractContextManager[None]:
+        """Return the context for any other change of ``chunks``."""
+        return nullcontext()
