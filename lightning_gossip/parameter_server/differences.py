@@ -1,8 +1,9 @@
 """Compression of pushes and pulls (``wire_dtype``), with error feedback in both directions, after arXiv:1910.10929.
 
 A sender encodes the difference between its values and a reference, and advances the reference by what the receiver
-decodes. So the rounding error is part of the next difference. The reference of a push is the worker's base, and that of
-a pull is the link's :class:`Mirror`. A shard does not know where tensors end, so a block can span two of them.
+decodes. So the rounding error is part of the next difference. The reference of a push is the worker's base parameters
+(:mod:`.worker.updates`), and that of a pull is the link's :class:`Mirror`. A shard does not know where tensors end, so
+a quantization block can span two of them.
 """
 
 from __future__ import annotations
@@ -78,10 +79,11 @@ class Coded(NamedTuple):
 
 
 class Mirror:
-    """The shard's parameters as they last crossed one link. Both ends keep the same bits.
+    """A copy of the shard's parameters as one worker last received them. Worker and shard each keep the same bits.
 
-    It ends with its link and its training, and the next pull is then exact. So a lost answer, a join and a resume need
-    no agreement on what the worker has.
+    A compressed pull is the difference from this copy. The copy is discarded when the link is replaced or the server is
+    initialised again, and the next pull is then uncompressed. So after a lost answer, a join or a resume, the two sides
+    need not agree on which parameters the worker has.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -102,7 +104,7 @@ class Mirror:
         return answer
 
     def received(self, header: Header, value: Any, buffer: Sequence[Tensor]) -> Any:
-        """On a shard, return the payload ``value`` of a request as that of the exact request, in ``buffer``."""
+        """On a shard, decode a compressed push into ``buffer`` and return it. Other payloads are returned unchanged."""
         if header.kind == Message.INITIALISE:
             self._reset(header, value)
         elif header.kind in (Message.CODED_PUSH, Message.CODED_PUSH_PULL):

@@ -137,7 +137,7 @@ EXACT: Mapping[int, Message] = {
     Message.CODED_PULL: Message.PULL,
     Message.CODED_PUSH_PULL: Message.PUSH_PULL,
 }
-"""The compressed requests (:mod:`.differences`), each with the exact one that has the same effect."""
+"""Maps each compressed request (:mod:`.differences`) to the uncompressed request with the same effect."""
 
 
 class ProtocolError(LinkError):
@@ -150,7 +150,7 @@ class Answer(NamedTuple):
     Attributes:
         version: number of updates so far, including a push that is being answered.
         others: number of these updates that other workers made.
-        value: its payload, if it has one.
+        value: the payload of the answer, if it has one.
     """
 
     version: int
@@ -200,7 +200,7 @@ class Setup:
 
     @property
     def held(self) -> Setup:
-        """This configuration with the dtypes of the shard's state. 16 bits would round a weighted update away."""
+        """This configuration with the dtypes in which the shard holds its state; 16 bits would lose a small update."""
         if self.reduction == "sum":
             return self
         return replace(self, dtypes=tuple("float32" if DTYPES[name].itemsize < 4 else name for name in self.dtypes))

@@ -44,7 +44,7 @@ _WITHOUT_EFFECT: dict[int, Message] = {
     Message.INITIALISE: Message.PING,
     Message.LOAD: Message.PING,
 }
-"""What a worker asks for if the shard has carried out a request, but the answer was lost."""
+"""The request that a worker repeats in place of each of these, if the shard carried it out but its answer was lost."""
 
 
 @dataclass
@@ -55,7 +55,7 @@ class _Pending:
 
 
 class ShardConnection:
-    """Sends requests in order, so that the shard carries out each one once.
+    """Sends requests to one shard in order, and makes sure that the shard carries out each exactly once.
 
     Args:
         store: the store of the shard.
@@ -63,7 +63,7 @@ class ShardConnection:
 
     Attributes:
         setup: the configuration of the shard; set it before the first request, which is a HELLO.
-        link: the current one.
+        link: the current link to the shard.
     """
 
     setup: Setup
@@ -93,7 +93,7 @@ class ShardConnection:
         return max(self._active_at, self.monitor.own_progress_at) + self._coordinator.timeout.total_seconds()
 
     def submit(self, header: Header, payload: Callable[[], Any]) -> Future[Answer]:
-        """Queue a request. ``payload`` returns what it sends, or the buffer for its answer; it is called once."""
+        """Queue a request. ``payload`` is called once, and returns the data to send or the buffer for the answer."""
         request = _Pending(header, cache(payload), Future())
         with self._lock:
             if not self._pending:

@@ -1,7 +1,7 @@
 """With ``min_replicas``: reconnects gossip partners whose link has broken while both are alive.
 
 The two ends may notice a break in different steps, so they cannot agree by themselves on the step of a new link. All
-ranks therefore meet at a barrier, after which every skipped link is new.
+ranks therefore meet at a barrier, after which they replace every link that has failed.
 
 A link also fails if the partner is busy for longer than ``timeout``, or waits that long for a third rank. The barrier
 would wait for a busy rank, and for a dead one until ``lost_after``. So it is requested only when all ranks have passed
@@ -22,24 +22,24 @@ from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.transport.interface import LinkFailure
 
 RECONNECT = "new connections between gossip partners"
-"""The reason of the barrier, and of the requested action."""
+"""The name of the action that resets broken links, and of its barrier."""
 
 
 def reconnect_partners(run: Run) -> None:
-    """Let this rank take part in reconnecting, and request it if it gossips with scheduled partners."""
+    """Register the action that resets broken links. Under synchronous gossip, this rank may also request it."""
     run.membership.actions.register(RECONNECT, partial(reconnect, run.membership))
     if isinstance(run.exchange, PairwiseExchange):
         run.exchange.after_exchange = BrokenLinks(run.membership).after_exchange
 
 
 def reconnect(membership: Membership) -> None:
-    """Take part in :data:`RECONNECT`."""
+    """Meet all ranks at a barrier, after which the exchange replaces the links that have failed."""
     membership.barrier(RECONNECT)
     membership.actions.finish(RECONNECT)
 
 
 class BrokenLinks:
-    """Requests new links for one rank, and warns if that does not help."""
+    """Requests a reset of the links when one of this rank's links breaks, and warns if a partner stays unreachable."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -56,12 +56,16 @@ class BrokenLinks:
                 self._misses.add(partner, failure.cause)
             elif not actions.called and self._all_have_passed(failure) and partner in coordinator.members:
                 misses = self._misses.add(partner, failure.cause)
-                if misses.bit_count() == 1:  # ever more rarely, since all ranks pause
+                if misses.bit_count() == 1:  # exponential backoff, because a reconnection pauses all ranks
                     actions.request(RECONNECT)
                     coordinator.poll(lambda: actions.called, time.monotonic() + HEARTBEAT)  # else fast steps would pass
 
     def _all_have_passed(self, failure: LinkFailure) -> bool:
-        """Right after a reset, wait until the others have published their steps. After a timeout, do not wait again."""
+        """Return whether all ranks have passed the step of ``failure``.
+
+        A connection reset is noticed at once, so this waits briefly for the others to publish their steps. A failure by
+        timeout has waited long enough.
+        """
         if time.monotonic() < self._next_look:
             return False
         coordinator, deadline = self._membership.coordinator, failure.posted_at + 3 * HEARTBEAT

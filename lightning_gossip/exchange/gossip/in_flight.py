@@ -34,9 +34,9 @@ class InFlight:
             and is applied in every round, even without a partner.
         received_from: ranks of the snapshots in ``received``.
         partner_step: the latest step of the partners' snapshots, if ranks have their own step counters.
-        anchor: anchor of the snapshots (:mod:`~lightning_gossip.replica.snapshots.anchor`).
+        anchor: the weights from which the snapshots encode differences (:mod:`~.snapshots.anchor`).
         staged: the copy of the snapshot to the host, which may also sum the differences; None without one.
-        has_arrived: whether ``posted`` has ended.
+        has_arrived: whether the transfers in ``posted`` have ended.
         drawn: the partners that the topology has drawn.
     """
 
@@ -61,7 +61,7 @@ class InFlight:
         return next(iter(self.parameters.values())).device
 
     def open(self, snapshots: Iterable[Tensor]) -> list[FlatBuffer]:
-        """Return the values in these snapshots of the exchange."""
+        """Return the decoded values of ``snapshots``, which belong to this exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
     @torch.no_grad()

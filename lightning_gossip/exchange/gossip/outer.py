@@ -20,7 +20,7 @@ from lightning_gossip.rules.outer import OuterStep
 
 
 class OuterGossip:
-    """Outer steps of one replica, whose results it exchanges.
+    """Makes the outer steps of one replica. The replica sends its partners their results in place of its weights.
 
     Between :meth:`propose` and :meth:`apply`, the global parameters in :class:`OuterState` are replaced by the change y
     − θ(t) that the outer step makes. The old values are not needed again, and the new ones, y, are in the snapshot. If

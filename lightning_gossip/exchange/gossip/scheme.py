@@ -113,7 +113,7 @@ class PairwiseGossip(Scheme):
         }
 
     def orthogonalize_timing(self) -> dict[str, int] | None:
-        """Return the period, with which ``orthogonalize`` is aligned."""
+        """Return the period of the exchanges, from which ``orthogonalize`` derives its own steps."""
         return {"period": self.schedule.period}
 
     def as_json(self) -> dict[str, Any]:
@@ -121,7 +121,7 @@ class PairwiseGossip(Scheme):
         return self._arguments | {"overlap": self.overlap}
 
     def samples(self, world_size: int) -> dict[str, Any]:
-        """Return results of a user-defined topology and mixing rule, whose names alone may hide a difference."""
+        """Return sample outputs of a custom topology and mixing rule, so that ranks can compare more than names."""
         samples: dict[str, Any] = {}
         if self.schedule.is_custom and self.synchronous:  # asynchronous ranks need not agree on their partners
             choices, error = first_choices(self.schedule, world_size, rounds=16)
@@ -137,7 +137,7 @@ class PairwiseGossip(Scheme):
         """Raise ``ValueError`` if the scheme does not support the requested backend."""
 
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
-        """Return an empty string, because gossip runs on every device, after checking the number of ranks.
+        """Check the number of ranks, and return no reason for a refusal: gossip runs on every device.
 
         Raises:
             ValueError: if the schedule has no partners for this number of ranks; scripts may catch this type.

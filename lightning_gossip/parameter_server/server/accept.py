@@ -32,7 +32,7 @@ class ShardServer:
 
     Args:
         store: connection to the shard's store that nothing else uses.
-        connect: function that returns another connection to it; called once per link.
+        connect: function that returns another connection to that store; called once per link.
         device: gloo device for all links.
         timeout: time after which a silent worker is lost. Also the time that the shard waits for missing workers after
             all others have left or lost their connection.

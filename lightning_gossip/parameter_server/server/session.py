@@ -32,12 +32,12 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class History:
-    """What a worker has asked for on one link, and on those that have replaced it.
+    """The requests that a shard has carried out for one worker, also across reconnections.
 
     Attributes:
-        link: the only one whose requests count; None once it has ended.
-        carried_out: the number of requests.
-        rejection: why a request has failed, which a new link would not change.
+        link: the worker's current link; None once it has ended. Requests on earlier links are rejected.
+        carried_out: the number of requests that the shard has carried out.
+        rejection: the error of a failed request, with which the shard also rejects a reconnection; empty if none.
     """
 
     link: Link | None
@@ -53,7 +53,7 @@ class Session:
         link: link to the worker.
         registry: worker registry of the shard.
         timeout: time after which a silent worker is lost.
-        histories: the histories of the shard, by the name of a worker's first link.
+        histories: the :class:`History` of each worker, by the name of its first link.
     """
 
     def __init__(self, link: Link, registry: WorkerRegistry, timeout: timedelta, histories: dict[str, History]) -> None:

@@ -21,7 +21,7 @@ _DROPPED = "was dropped: the run continues without it"
 
 @dataclass
 class ShardState:
-    """Complete state of a shard, from which another one can continue.
+    """Complete state of a shard, from which another shard can continue.
 
     Attributes:
         version: number of updates.
@@ -69,7 +69,7 @@ class Shard:
 
     @property
     def workers(self) -> set[int]:
-        """Numbers that are not dropped, at most one per rank, whether or not their workers are connected."""
+        """The numbers of the workers that are not dropped, connected or not; at most one per rank."""
         return set(self._latest).difference(self.dropped)
 
     def welcome(self, worker: int) -> None:

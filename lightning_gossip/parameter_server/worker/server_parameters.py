@@ -24,7 +24,7 @@ class ServerParameters:
     Args:
         parameters: parameters of a replica, by name.
         optimizers: returns the optimizers of the replica.
-        loaded: state with the entries of :meth:`state_dict`, or None. The server then holds the same as before.
+        loaded: state with the entries of :meth:`state_dict`, or None. With one, the server holds the saved names.
         averaged: :attr:`averaged` of an earlier training on the same shards, or None.
 
     Attributes:
@@ -67,7 +67,7 @@ class ServerParameters:
         """Check that the trained ones among ``parameters`` are on the server; for those in no optimizer, only warn.
 
         Raises:
-            RuntimeError: if one is not, or one of the server's is missing; the message names it.
+            RuntimeError: if the server lacks a trained parameter, or the replica lacks one of the server's.
         """
         known = self.layout.shapes
         new = [name for name in self.trained.among(parameters) if name not in known]
