@@ -1,7 +1,8 @@
-"""Records in an event file that say where a ``fit`` starts and how far it has come.
+"""Records in a TensorBoard event file that give the step at which a ``fit`` starts, and each step at which it logs.
 
-With them, :mod:`lightning_gossip.tools.logged_steps` can drop exactly the values that a resume has abandoned. A record
-is JSON in the ``log_message`` of an event, which TensorBoard ignores. The event's step is the Trainer's logging step.
+A resume from a checkpoint abandons the values that were logged after the checkpoint was saved. The report uses the
+records to drop exactly those values (:mod:`lightning_gossip.tools.logged_steps`). A record is JSON in the
+``log_message`` of an event, which TensorBoard ignores. The event's step is the Trainer's logging step.
 
 ``{"lightning_gossip": "fit", …}``
     A ``fit`` starts at this step. ``prefix`` is the logger's. ``saves_to`` lists the directories of the Trainer's
@@ -25,7 +26,10 @@ STEP = json.dumps({"lightning_gossip": "step"})
 
 
 def fit_start(trainer: pl.Trainer, prefix: str) -> tuple[str, int] | None:
-    """Return the record of a starting ``fit`` and its step; None if this rank continues a training in progress."""
+    """Return the record of a starting ``fit``, and the logging step at which the ``fit`` starts.
+
+    Return None if this rank joins a running ``fit``, or if the Trainer continues its last ``fit`` without a checkpoint.
+    """
     strategy = trainer.strategy
     joins = isinstance(strategy, RunStrategy) and strategy.running.membership.joining
     step, states = loggers.resumed_state(trainer) or (0, None)

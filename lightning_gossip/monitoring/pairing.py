@@ -1,8 +1,9 @@
 """Keys under which a rank finds rank 0's log folder while no Trainer has the logger.
 
-A Trainer knows which loggers belong together, and its answer overrides this one. Scripts read ``log_dir`` earlier,
-though, and custom loops have no Trainer. A logger then asks for the folder that rank 0 got from the same line of the
-script, or else for the same arguments. The arguments alone would not do, because they may contain a time stamp.
+A running Trainer knows which logger of rank 0 belongs to which logger of another rank. But scripts read ``log_dir``
+before ``fit``, and custom loops have no Trainer. In these cases, a rank asks for the folder of the logger that rank 0
+constructed in the same line of the script, or else with the same arguments. The arguments alone would not do, because
+they may contain a time stamp. The *key* of a logger consists of hashes of its line and its arguments.
 """
 
 from __future__ import annotations

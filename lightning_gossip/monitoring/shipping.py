@@ -1,8 +1,9 @@
 """Sends the scalars of all ranks to rank 0, so that one TensorBoard shows the whole run.
 
-Logging only appends to a bounded queue. A helper thread moves the queue's content into the rank's slot in the run's
-store whenever that slot is empty, and a helper thread of rank 0 empties the slots into event files. If rank 0 is slow
-or has failed, the store therefore holds one batch per rank, and the queues drop their oldest scalars.
+Logging only appends to a bounded queue. Each rank has one key in the run's key-value store, its *slot*. Whenever the
+slot is empty, a helper thread of the rank moves the queued scalars there as one batch. A helper thread of rank 0 moves
+the batches from the slots into event files. If rank 0 is slow or has failed, the store therefore holds one batch per
+rank, and the queues drop their oldest scalars.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from lightning_gossip.host.helper_thread import HelperThread
 log = logging.getLogger(__name__)
 
 INTERVAL = 1.0
-"""Seconds between two transfers. From 16 to 80 ranks it grows with their number, to spare the store."""
+"""Seconds between two transfers. From 16 to 80 ranks, the interval grows in proportion, to limit the store's load."""
 
 QUEUE_LENGTH = 20_000
-"""Maximum number of scalars that wait on one rank."""
+"""Maximum number of unsent scalars in the queue of one rank."""
 
 FLUSH_TIMEOUT = 10.0
 """Seconds that the end of a run waits for the last transfer."""
@@ -49,11 +50,12 @@ class Scalar(NamedTuple):
 
 
 class QueueingWriter(SummaryWriter):
-    """A ``SummaryWriter`` that also queues its scalars.
+    """A ``SummaryWriter`` that also queues its scalars, so that a :class:`Sender` can send them to rank 0.
 
     Attributes:
         queue: the scalars that were not sent yet.
-        unsent_purge_step: the ``purge_step``, until it is sent. A second purge would hide this run's own scalars.
+        unsent_purge_step: the writer's ``purge_step``; None once it is sent to rank 0. If rank 0's copy were purged a
+            second time, TensorBoard would hide this run's own scalars.
     """
 
     def __init__(self, log_dir: str, filename_suffix: str = "", **kwargs: Any) -> None:
@@ -76,7 +78,7 @@ class QueueingWriter(SummaryWriter):
         self._enqueue(main_tag, values, global_step, walltime)
 
     def add_record(self, record: str, step: int) -> None:
-        """Write one of the :mod:`~lightning_gossip.monitoring.fit_records`."""
+        """Write and queue a record of a fit's start or step (:mod:`~lightning_gossip.monitoring.fit_records`)."""
         _write_record(self, record, step, walltime := time.time())
         self._enqueue("", record, step, walltime)
 
@@ -94,20 +96,20 @@ def _as_float(value: Any) -> float:
 
 
 class Endpoint(Protocol):
-    """The sending or the receiving side. Only the helper thread calls it."""
+    """A :class:`Sender` or a :class:`Receiver`. Only the helper thread of :class:`Shipping` calls its methods."""
 
     def transfer(self, store: Store) -> None:
-        """Move the scalars that are waiting."""
+        """Move waiting scalars from the queue to the store, or from the store to event files."""
 
     def finish(self, store: Store) -> None:
-        """Move the last scalars of the run."""
+        """Make the last transfer, when the call of the Trainer ends."""
 
     def close(self) -> None:
         """Release all resources, also after an error."""
 
 
 class Sender:
-    """Sends the scalars that ``rank`` has logged with ``writer``."""
+    """Sends the scalars that ``rank`` has logged with ``writer`` to rank 0, through the run's store."""
 
     def __init__(self, rank: int, writer: QueueingWriter) -> None:
         self._rank, self._writer = rank, writer
@@ -145,14 +147,14 @@ class Sender:
 
 
 class Receiver:
-    """Writes the scalars of the other ranks to ``log_dir/rank_<k>``, unless their own event files are there."""
+    """Writes the scalars of each other rank to ``log_dir/rank_<k>``, unless that rank writes there on a shared disk."""
 
     def __init__(self, log_dir: str, world_size: int) -> None:
         self._log_dir, self._ranks = log_dir, range(1, world_size)
         self._copies: dict[int, _Copy] = {}
 
     def transfer(self, store: Store) -> None:
-        """Write the batches that have arrived."""
+        """Move the batches of scalars that are in the store into event files."""
         for rank in self._ranks:
             keys = f"next/{rank}", f"last/{rank}"
             # read in reverse, so that a sender's last batch is never written before its previous one
@@ -182,7 +184,10 @@ class Receiver:
 
 
 class _Copy:
-    """Rank 0's copy of the event files in ``folder`` whose names end in ``suffix``."""
+    """The event file in ``folder`` in which rank 0 repeats the scalars of another rank's writer.
+
+    The names of that writer's own files, the originals, end in ``suffix``.
+    """
 
     def __init__(self, folder: str, suffix: str) -> None:
         self.suffix, self._folder = suffix, folder
@@ -211,7 +216,7 @@ class _Copy:
             self._writer.close()
 
     def _look_for_original(self) -> None:
-        """Remove the copy if the original is visible. A network file system may show a new file a minute late."""
+        """Delete the copy if the sender's event file is visible. A network file system may show it a minute late."""
         fs, path = url_to_fs(self._folder)
         fs.invalidate_cache(path)
         files = fs.find(path)
@@ -224,12 +229,12 @@ class _Copy:
 
 
 class Shipping:
-    """Runs one endpoint in a helper thread. An error ends the shipping, and never the run.
+    """Runs a :class:`Sender` or a :class:`Receiver` in a helper thread. An error stops the transfers, not training.
 
     Args:
-        endpoint: the side of this rank.
+        endpoint: the receiver on rank 0, and a sender on every other rank.
         connect: returns a new connection to the run's store.
-        prefix: the prefix of the keys; the same on all ranks, and different for each logger.
+        prefix: the prefix of the store keys; the same on all ranks, and different for each logger.
         world_size: number of ranks.
     """
 
