@@ -50,12 +50,12 @@ class ElasticGossipStrategy(ReplicaStrategy):
             You can also pass your own :class:`~lightning_gossip.Codec`.
         shared_memory: if True, ranks on the same Linux node exchange through shared memory.
         outer_lr, outer_momentum: learning rate and momentum of a DiLoCo-style outer optimizer, which each replica
-            applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable it. 0.7 and 0.9 help if
-            ``period`` is 25 or more.
+            applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable that optimizer.
+            ``outer_lr=0.7`` with ``outer_momentum=0.9`` helps if ``period`` is 25 or more.
         outer_warmup: number of initial steps in which the outer momentum rises from 0. Use it to train from scratch.
         overlap: if True, the snapshot is sent during the step, as in the paper. If False, replicas step first and then
-            mix, so s includes u. This tolerates higher learning rates with a short period. Must be True with
-            ``asynchronous=True``.
+            mix, so the snapshot includes the optimizer's update. False tolerates higher learning rates with a short
+            period. Must be True with ``asynchronous=True``.
 
     :class:`~lightning_gossip.trainer.options.CommonOptions` describes the other arguments, which all strategies share.
     """

@@ -1,4 +1,4 @@
-"""The one place that knows the optional features of a strategy. A default run imports none of them."""
+"""Selects a strategy's optional features, such as fault tolerance, and imports each only if it is turned on."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -17,14 +17,14 @@ from lightning_gossip.trainer.start import FixedRanks
 
 @dataclass
 class Features:
-    """The parts of a strategy that options replace or add to. They hold no state, so no pickle contains them.
+    """The components of a strategy that depend on its arguments. They hold no state, so they are never pickled.
 
     Attributes:
-        ranks: connects this process to the others.
-        layout: joins ranks to a replica.
-        tensors: converts the tensors of checkpoints.
-        attachments: wrap the exchange, the innermost first.
-        batches: creates ``strategy.batches``, which distributes the data.
+        ranks: connects this process to the other ranks, with or without fault tolerance.
+        layout: groups the ranks that train one replica together (``replica_size``).
+        tensors: converts between the tensors in a checkpoint and those of a module that FSDP2 has sharded.
+        attachments: functions that wrap the weight exchange, for example to orthogonalize updates; the innermost first.
+        batches: creates ``strategy.batches``, which distributes the training batches over the ranks.
         align: evens out the ranks' evaluation batches, if their batch sizes may differ.
     """
 
