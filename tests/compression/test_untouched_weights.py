@@ -65,7 +65,7 @@ def train(folder, kind, arguments):
 
 
 @pytest.mark.forks
-@pytest.mark.long
+@pytest.mark.cases("signs of 15")
 @pytest.mark.parametrize(("kind", "arguments", "m"), CASES.values(), ids=CASES)
 def test_unused_rows_keep_their_exact_values(tmp_path, monkeypatch, kind, arguments, m):
     if m:

@@ -36,7 +36,7 @@ class Logging(Network):
         return loss
 
 
-@pytest.mark.long
+@pytest.mark.cases("elastic")
 @pytest.mark.parametrize(
     "scheme",
     [

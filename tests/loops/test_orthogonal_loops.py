@@ -388,7 +388,6 @@ def final_loss(orthogonalize, **settings):
     return nn.functional.mse_loss(model(x), y).item()
 
 
-@pytest.mark.long
 def test_the_rule_backs_off_if_the_optimizer_converges_by_itself():
     assert final_loss(4, lr=0.1) < 0.012
 

@@ -277,7 +277,6 @@ def test_a_callbacks_final_average_is_averaged_over_ranks_and_not_pushed(tmp_pat
     assert 0 < behind < after(0)["layer.bias"] - after(2)["layer.bias"]
 
 
-@pytest.mark.long
 def test_the_monitor_logs_downpour_metrics_and_a_validation_ends_the_warm_up(tmp_path: Path) -> None:
     ranks = fit(
         tmp_path,
@@ -404,7 +403,6 @@ def test_resuming_a_finished_run_gives_the_servers_parameters(tmp_path: Path, ev
         assert all(torch.equal(rank["state"][name], value) for name, value in server.items())
 
 
-@pytest.mark.long
 def test_a_resume_restores_the_servers_optimizer(tmp_path: Path) -> None:
     arguments: dict[str, Any] = {
         "devices": 1,

@@ -68,7 +68,6 @@ def check(ranks: list[Any]) -> None:
     assert (ranks[0]["state"]["weight"] < 0).all()
 
 
-@pytest.mark.cases("elastic, period", "pull, period", "asynchronous", "local sgd, auto", "diloco", "downpour")
 @pytest.mark.parametrize("scheme", ALL)
 def test_no_update_is_lost_also_not_by_a_copy_or_a_resume(tmp_path: Path, scheme: str) -> None:
     synchronous = fixed_shares(scheme).scheme.synchronous

@@ -60,7 +60,7 @@ def weight_error(folder, strategy, optimizer, epochs=2, batch_size=16, callbacks
 
 
 @pytest.mark.forks
-@pytest.mark.cases("momentum")
+@pytest.mark.cases("sgd", "momentum")
 @pytest.mark.parametrize(
     ("optimizer", "epochs", "limit"),
     [
@@ -114,7 +114,7 @@ def digits_accuracy(folder, strategy, callbacks=(), epochs=6):
 
 
 @pytest.mark.forks
-@pytest.mark.long
+@pytest.mark.cases("plain")
 @pytest.mark.parametrize(
     ("options", "callbacks"),
     [
@@ -163,7 +163,6 @@ class Warnings(Callback):
 
 
 @pytest.mark.forks
-@pytest.mark.long
 def test_the_default_sum_diverges_and_warns_once(tmp_path):
     optimizer = partial(SGD, lr=0.025, momentum=0.9)
     assert weight_error(tmp_path, downpour(), optimizer, callbacks=[Lockstep(), Warnings()]) > 1

@@ -112,7 +112,7 @@ def test_manual_optimization_counts_one_step_per_batch_and_exchanges_both_networ
         assert (first - second).abs().max() < 0.2
 
 
-@pytest.mark.long
+@pytest.mark.cases("gossip_fork")
 @pytest.mark.parametrize("name", ["gossip_fork", "gossip_notebook", "elastic_gossip_fork", "elastic_gossip_notebook"])
 def test_registered_names_that_fork_fit_and_test(tmp_path: Path, name: str) -> None:
     """The other names need new processes, see test_launch.py."""

@@ -136,7 +136,6 @@ def test_a_port_of_another_machine_exists_as_long_as_it_does_there(run):
 
 
 @pytest.mark.faults
-@pytest.mark.long
 def test_a_rank_on_this_host_may_outlive_its_launcher(run):
     leader = run.lead(PLAIN)
     member = Member(run)
@@ -229,7 +228,6 @@ def test_after_a_long_silence_a_machine_of_an_elastic_run_dials_again_and_restar
 
 
 @pytest.mark.faults
-@pytest.mark.long
 def test_an_elastic_run_gives_the_place_of_a_lost_machine_to_another(run):
     leader, lost = run.lead(PLAIN, "elastic"), run.join(PLAIN, "elastic")
     run.ranks(2)

@@ -127,7 +127,6 @@ def test_a_user_signal_reaches_the_ranks(run):
     assert (leader.wait(), (run.folder / "saved_0").read_text()) == (1, "SIGUSR1")
 
 
-@pytest.mark.long
 def test_a_rank_finishes_saving_after_node_0_and_its_neighbour_are_gone(run):
     run.touch("hold_save_1")
     leader, member = run.lead(*IMPATIENT, STAGED), run.join("--nproc-per-node", 2, STAGED)

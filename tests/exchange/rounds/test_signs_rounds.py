@@ -147,7 +147,6 @@ def test_a_fit_equals_its_replay_and_returns_what_it_has_validated_and_saved(tmp
 
 
 @pytest.mark.forks
-@pytest.mark.long
 def test_a_fast_link_gets_4_bits_after_a_first_round_of_signs(tmp_path, monkeypatch):
     monkeypatch.setattr(sync_interval, "CYCLE", 1e9)
     ranks = train(tmp_path, Pulled(0.005, 0.005))

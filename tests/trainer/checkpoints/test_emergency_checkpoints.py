@@ -84,7 +84,7 @@ def emergency_in(folder):
     return path, torch.load(path, weights_only=True)["global_step"]
 
 
-@pytest.mark.long
+@pytest.mark.cases("preempted")
 @pytest.mark.parametrize(
     ("scheme", "options", "fault"),
     [

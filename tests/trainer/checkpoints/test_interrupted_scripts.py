@@ -43,7 +43,6 @@ class WithMissingValues(Normalized):
         self.recalls.copy_(torch.tensor([1.0, 0.0]) / torch.tensor([2.0, 0.0]))
 
 
-@pytest.mark.long
 def test_buffers_with_missing_values_train_and_are_saved(tmp_path):
     run_nodes(tmp_path, "ab", fitting(at(3, preempt), module=WithMissingValues))
     assert len(emergencies(tmp_path)) == 2
@@ -114,7 +113,6 @@ class AveragesLosses(Normalized):
             self.log("epoch_loss", sum(self.losses) / len(self.losses))
 
 
-@pytest.mark.long
 def test_a_resumed_run_trains_before_it_validates(tmp_path):
     run_nodes(tmp_path, "ab", fitting(at(STEPS, preempt, "on_validation_batch_start"), module=AveragesLosses))
     resumed = run_nodes(tmp_path, "ab", fitting(module=AveragesLosses))
@@ -183,7 +181,7 @@ def test_a_rank_that_hangs_in_native_code_while_it_saves_can_be_ended(tmp_path, 
     assert end == "limit" or (tmp_path / "alive").read_text() == "1"
 
 
-@pytest.mark.long
+@pytest.mark.cases("2")
 @pytest.mark.parametrize("size", [2, 5])
 def test_the_ranks_of_a_preempted_replica_leave_ddps_all_reduce(tmp_path, size):
     in_step, stopped = multiprocessing.Barrier(size), multiprocessing.Barrier(2 * size)

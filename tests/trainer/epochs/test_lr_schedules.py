@@ -217,14 +217,12 @@ class Manual(Scheduled):
         assert scheduler_steps(self.trainer) == due
 
 
-@pytest.mark.long
 def test_scheduler_steps_counts_the_steps_under_manual_optimization(tmp_path: Path) -> None:
     for name, strategy in {"downpour": downpour(), "ddp": "ddp_fork"}.items():
         (folder := tmp_path / name).mkdir()
         check_ends(train(folder, Manual(one_cycle, 80), strategy, devices=2, max_epochs=2), 40)
 
 
-@pytest.mark.long
 def test_scheduler_steps_on_a_rank_that_trains_one_batch_more_than_its_share(tmp_path: Path) -> None:
     """Its last batch of an epoch and its first one of the next have the same `total_batch_idx`."""
     check_ends(train(tmp_path, Manual(one_cycle, 80, pauses=()), devices=2, ticks=(7, 6), max_epochs=8), 160)

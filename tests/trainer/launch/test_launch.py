@@ -201,7 +201,6 @@ def test_sigint_to_the_launching_process_under_spawn_ends_all(ended: Ended) -> N
 
 
 @program("--fault", "SIGKILL:2:10", "--devices", 4)
-@pytest.mark.long
 def test_ranks_that_wait_for_a_killed_rank_name_it(ended: Ended) -> None:
     assert ended.code == 1
     found = ended.endings()

@@ -73,7 +73,6 @@ class Buckets(BatchSampler):
         return (cuts[k] for k in torch.randperm(len(cuts)).tolist())
 
 
-@pytest.mark.long
 def test_a_custom_batch_sampler(tmp_path: Path) -> None:
     class Bucketed(Walk):
         def train_dataloader(self) -> Any:
@@ -143,7 +142,6 @@ def test_reloading_the_loader_frees_the_old_data_fetchers(tmp_path: Path, dealt:
     assert [result["fetchers"] for result in results] == [1] * len(results)
 
 
-@pytest.mark.long
 def test_iterating_the_loader_during_training_takes_no_batches(tmp_path: Path) -> None:
     class IteratesLoader(Walk):
         def on_train_batch_end(self, *args: Any) -> None:
@@ -185,7 +183,6 @@ def test_estimated_steps_assume_equal_shares(tmp_path: Path) -> None:
         assert samples(results, epoch) == list(range(96))
 
 
-@pytest.mark.long
 def test_loaders_that_are_reloaded_every_epoch(tmp_path: Path) -> None:
     results = train(tmp_path, Walk(60), devices=2, max_epochs=3, reload_dataloaders_every_n_epochs=1)
     for epoch in range(3):

@@ -279,7 +279,7 @@ class FindsItsRate(Program):
             super().on_train_end()
 
 
-@pytest.mark.long
+@pytest.mark.cases("local sgd, auto")
 @pytest.mark.parametrize("scheme", OWN_PACE)
 def test_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
     first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme, dealt=True))
