@@ -1,5 +1,5 @@
 # `make demo` and `make test` set up everything they need; a second call installs nothing again.
-# CONTRIBUTING.md says what `test-quick`, `test`, `test-long` and `soak` run.
+# CONTRIBUTING.md says what `test-quick`, `test`, `test-further`, `test-long` and `soak` run.
 # Two tests run at a time on each core, up to four in all, because many wait. `load` hands them out in their order.
 # The first of these that runs, is at least 3.11 and can make virtual environments; `make PYTHON=…` names another.
 CANDIDATES := python3.11 python3.12 python3.13 python3.14 python3 python
@@ -30,7 +30,7 @@ DOCS := $(VENV)/.installed-docs
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis benchmark test test-quick test-long coverage test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
+.PHONY: help demo demo-faults thesis benchmark test test-further test-quick test-long coverage test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -48,11 +48,14 @@ thesis: $(THESIS) ## reproduce the thesis' main comparison in 10 to 30 minutes [
 benchmark: $(THESIS) ## time to 65 % on CIFAR-10: one node against gossip and Downpour on two [DATA_DIR=… RESULTS_DIR=… ARGS=…]
 	$(BIN)/python -m benchmarks.from_scratch.two_nodes --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)") $(ARGS)
 
-test: $(INSTALLED) ## run the standard test suite
-	$(BIN)/python -m pytest $(IN_ORDER)
+test: $(INSTALLED) ## run the short test suite: the cheap cases, and real ranks of each kind
+	$(BIN)/python -m pytest --short $(IN_ORDER) $(ARGS)
 
-test-quick: $(INSTALLED) ## run only the fast tests that start no processes
-	$(BIN)/python -m pytest -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
+test-further: $(INSTALLED) ## run the other standard tests, as CI does after `make test`
+	$(BIN)/python -m pytest --further $(IN_ORDER) $(ARGS)
+
+test-quick: $(INSTALLED) ## run only the part of `make test` that starts no processes
+	$(BIN)/python -m pytest --short -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
 test-long: $(TORCHFT) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
 	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
@@ -88,7 +91,7 @@ soak: $(TORCHFT) ## run randomized and chaos tests for MINUTES=60
 	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
 
 # The oldest versions that are supported, without torchvision and so without the examples.
-test-oldest: $(OLDEST)/.installed ## run the tests with the oldest supported dependencies
+test-oldest: $(OLDEST)/.installed ## run the standard tests with the oldest supported dependencies
 	@$(OLDEST)/bin/python -c '$(VERSIONS)'
 	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks $(IN_ORDER)
 
@@ -99,7 +102,7 @@ $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 
 # Every call upgrades all packages to their newest releases for this Python. uv does so in seconds, and does not
 # read pip's configuration, whose constraints could hold a release back.
-test-newest: ## run the tests with the newest releases of all dependencies
+test-newest: ## run the standard tests with the newest releases of all dependencies
 	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
 	$(NEWEST)/bin/python -m pip install --quiet --upgrade uv
 	$(NEWEST)/bin/python -m uv pip install --python $(NEWEST)/bin/python --upgrade --compile-bytecode --editable '.[dev,huggingface]'

@@ -1,10 +1,7 @@
 """The suite's own rules: nothing runs a second time, marks are what a module says, and no case is hidden."""
 
-import re
-from pathlib import Path
-
 import pytest
-from helpers import suites
+from helpers import short_suite, suites
 
 COMBINED = """
 @pytest.mark.forks
@@ -70,6 +67,36 @@ def test_long_runs_every_case_of_a_slow_test_without_processes(collect):
     assert (collect(source), len(collect(source, "--long"))) == (["test[b-2]"], 6)
 
 
+@pytest.mark.parametrize(
+    ("mark", "seconds", "suite"),
+    [
+        ("faults", None, "--short"),
+        ("faults", 0.9, "--short"),
+        ("faults", 1.0, "--further"),
+        ("slow", None, "--further"),
+        ("slow", 0.9, "--short"),
+        ("forks", None, "--further"),
+        ("launches", None, "--further"),
+        ("forks", 0.5, "--further"),
+        ("forks", 0.01, "--short"),
+        ("device", 0.01, "--further"),
+    ],
+)
+def test_a_standard_case_is_either_short_or_further(collect, monkeypatch, mark, seconds, suite):
+    monkeypatch.setattr(short_suite, "durations", lambda: {} if seconds is None else {"test_it.py::test": seconds})
+    source = f"@pytest.mark.{mark}\ndef test(): pass"
+    assert [option for option in ("--short", "--further") if collect(source, option)] == [suite]
+    assert collect(source) == collect(source, "--long") == ["test"]
+
+
+def test_the_table_moves_a_case_of_any_suite_into_the_short_one(collect, monkeypatch):
+    monkeypatch.setattr(short_suite, "cases_of", lambda kind: [f"test_it.py::test[{id}]" for id in ("a-1", "b-2")])
+    source = COMBINED.format(named="'b-2', 'c-2'")
+    assert collect(source, "--short") == ["test[a-1]", "test[b-2]"]
+    assert collect(source, "--further") == ["test[c-2]"]
+    assert sorted(collect(source, "--soak")) == ["test[a-2]", "test[b-1]", "test[c-1]"]
+
+
 def test_a_case_that_the_command_names_runs_whatever_its_suite(collect):
     assert collect(COMBINED.format(named="'b-2'"), "test_it.py::test[a-2]") == ["test[a-2]"]
 
@@ -87,6 +114,5 @@ def test_wrong_names_of_cases_end_the_run(collect, capsys, source, message):
     assert message in capsys.readouterr().err
 
 
-def test_no_test_asks_for_a_second_try():
-    files = Path(__file__).parent.rglob("*.py")
-    assert [file.name for file in files if re.search(r"mark\.flaky", file.read_text())] == []
+def test_pytest_ends_a_test_that_hangs(pytestconfig):
+    assert pytestconfig._env_timeout == pytestconfig.option.timeout is not None

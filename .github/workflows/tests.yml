@@ -1,4 +1,4 @@
-# The README's two commands on the three systems, the static checks, and a weekly run against pre-releases.
+# The demo and the standard tests on the three systems, the static checks, and a weekly run against pre-releases.
 # Tests that need Linux, or root, skip themselves.
 name: tests
 
@@ -35,7 +35,7 @@ jobs:
       - if: runner.os != 'Windows'
         run: make demo PYTHON=python
       - if: runner.os != 'Windows'
-        run: make test
+        run: make test test-further
       - name: Install on Windows
         if: runner.os == 'Windows'
         run: |
@@ -82,4 +82,4 @@ jobs:
           .venv/bin/pip install --pre torch torchvision --index-url https://download.pytorch.org/whl/nightly/cpu
           make .venv/.installed  # first, because it would replace a Lightning above the upper bound
           .venv/bin/pip install --pre --upgrade lightning pytorch-lightning torchmetrics transformers accelerate
-      - run: make test
+      - run: make test test-further

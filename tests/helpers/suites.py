@@ -1,4 +1,8 @@
-"""Which cases `make test`, `make test-long` and `make soak` run, and in which order. `conftest.py` has these hooks."""
+"""Which cases each suite has, and in which order they run. `conftest.py` has these hooks.
+
+Every case is in one of four suites: short, further, long and soak. Without an option, pytest runs the first two, which
+are the standard cases that CI runs.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,22 @@ from typing import Any
 
 import pytest
 
+from helpers import short_suite
+
 DEADLINE = pytest.StashKey[float]()
+COLLECTED = pytest.StashKey[dict[str, pytest.Item]]()
+"""All cases of the collected files by their ids, also those that do not run."""
 ON_LINUX = sys.platform == "linux"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--long", action="store_true", help="also run what is marked `long`")
-    parser.addoption("--soak", action="store_true", help="run what --long leaves out, in the order of $SEED")
+    for option, suites, text in [
+        ("--short", ["short"], "run only the cheap cases and those that short_suite.py names"),
+        ("--further", ["further"], "run the standard cases that --short leaves out"),
+        ("--long", ["short", "further", "long"], "also run what is marked `long`"),
+        ("--soak", ["soak"], "run what --long leaves out, in the order of $SEED"),
+    ]:
+        parser.addoption(option, dest="suites", action="store_const", const=suites, help=text)
     parser.addoption("--examples", type=int, default=50, help="number of inputs of each property-based test")
     parser.addoption("--minutes", type=float, help="skip the cases that have not begun after this time")
 
@@ -45,11 +58,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     by_name = [argument for argument in config.args if argument.endswith("]")]
     for cases in tests.values() if not by_name else ():  # a case that the command names has no others beside it
         mark_unnamed_as_long(cases)
-        mark_further_combinations_as_soak(cases)
-    suites = ["soak"] if config.getoption("--soak") else ["test", "long"] if config.getoption("--long") else ["test"]
+        mark_spare_combinations_as_soak(cases)
+    config.stash[COLLECTED] = {item.nodeid: item for item in items}
+    suites = config.getoption("suites") or ["short", "further"]
     if not by_name:
-        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in suites])
-        items[:] = [item for item in items if suite_of(item) in suites]
+        named = {case for kind in short_suite.KINDS for case in short_suite.cases_of(kind)}
+        chosen = {item for item in items if ("short" if item.nodeid in named else suite_of(item)) in suites}
+        config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+        items[:] = [item for item in items if item in chosen]
     if suites == ["soak"]:
         random.Random(os.environ.get("SEED", "0")).shuffle(items)
     else:
@@ -76,7 +92,10 @@ def starts_interpreters(item: pytest.Item) -> bool:
 
 
 def suite_of(item: pytest.Item) -> str:
-    return "soak" if has(item, "soak") else "long" if has(item, "long") else "test"
+    """Return the suite of a case, unless the table of the short suite names it."""
+    if has(item, "soak") or has(item, "long"):
+        return "soak" if has(item, "soak") else "long"
+    return "short" if short_suite.is_cheap(item) else "further"
 
 
 def mark_unnamed_as_long(cases: list[Any]) -> None:
@@ -95,17 +114,17 @@ def mark_unnamed_as_long(cases: list[Any]) -> None:
             case.add_marker(pytest.mark.long)
 
 
-def mark_further_combinations_as_soak(cases: list[Any]) -> None:
+def mark_spare_combinations_as_soak(cases: list[Any]) -> None:
     """Of the long cases of one test with processes, keep enough that each value of each parameter runs once."""
     if not has(cases[0], "processes") or not hasattr(cases[0], "callspec"):
         return
-    further = [case for case in cases if suite_of(case) == "long"]
-    missing = values_of(further) - values_of(case for case in cases if suite_of(case) == "test")
+    spare = [case for case in cases if suite_of(case) == "long"]
+    missing = values_of(spare) - values_of(case for case in cases if suite_of(case) in ("short", "further"))
     while missing:
-        best = max(further, key=lambda case: len(values_of([case]) & missing))
-        further.remove(best)
+        best = max(spare, key=lambda case: len(values_of([case]) & missing))
+        spare.remove(best)
         missing -= values_of([best])
-    for case in further:
+    for case in spare:
         case.add_marker(pytest.mark.soak)
 
 
