@@ -1,5 +1,5 @@
-# The checks of `make lint` on the staged files. Enable them with `pre-commit install`.
-# They use the ruff that `make lint` installs, so the two agree.
+# The fast checks of `make lint`. Enable them with `pre-commit install`.
+# They use the programs that `make lint` installs, so the two agree.
 repos:
   - repo: local
     hooks:
@@ -13,3 +13,9 @@ repos:
         entry: .venv/bin/ruff format --force-exclude
         language: system
         types_or: [python, pyi, jupyter]
+      - id: import-linter
+        name: import-linter
+        entry: .venv/bin/lint-imports --no-logo --no-cache
+        language: system
+        files: ^(lightning_gossip/|\.importlinter$)
+        pass_filenames: false

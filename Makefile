@@ -27,6 +27,7 @@ THESIS := $(VENV)/.installed-thesis
 INSTALLED := $(VENV)/.installed
 TORCHFT := $(VENV)/.installed-torchft
 DOCS := $(VENV)/.installed-docs
+PYDOCLINT := $(VENV)/pydoclint
 
 export OMP_NUM_THREADS ?= 1
 
@@ -109,9 +110,18 @@ test-newest: ## run the standard tests with the newest releases of all dependenc
 	@$(NEWEST)/bin/python -c '$(VERSIONS)'
 	$(NEWEST)/bin/python -m pytest $(IN_ORDER)
 
-lint: $(INSTALLED) ## check formatting and lint with ruff
+lint: $(INSTALLED) $(PYDOCLINT)/.installed ## check formatting, imports, docstrings and the manual's pages
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-logo --no-cache
+	$(BIN)/python -m pytest checks
+
+# An environment of its own: pydoclint's fork of docstring-parser would overwrite the files of the one that LightningCLI
+# uses. checks/test_docstrings.py reads its messages, so the version is fixed.
+$(PYDOCLINT)/.installed: | $(INSTALLED)
+	$(BIN)/python -m venv $(PYDOCLINT)
+	$(PYDOCLINT)/bin/python -m pip install 'pydoclint==0.12.*'
+	touch $@
 
 types: $(INSTALLED) ## check types with mypy
 	$(BIN)/mypy

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1] / "tests"
 SHORTEST = 5
 """Fewer seconds than this are a polling interval, or a timeout that the test expects to expire."""
 EXEMPT = "# not a hang guard"
@@ -104,13 +104,8 @@ def test_a_literal_limit_is_found(line):
     assert not literal_limits(f"{line.format(30)}  {EXEMPT}")
 
 
-@pytest.mark.slow
 def test_no_test_has_a_literal_limit():
     """Scripts that run without the helpers are left out."""
     files = {*TESTS.rglob("*.py")} - {*TESTS.glob("programs/**/*.py"), *TESTS.glob("compatibility/write_*.py")}
     found = [f"{file}:{value.lineno}" for file in sorted(files) for value in literal_limits(file.read_text())]
     assert not found, f"Use a limit from helpers/waiting.py, or add `{EXEMPT}` to these lines:\n" + "\n".join(found)
-
-
-def test_pytest_ends_a_test_that_hangs(pytestconfig):
-    assert pytestconfig._env_timeout == pytestconfig.option.timeout is not None

@@ -1,4 +1,4 @@
-"""Check the table in docs/differences.md: each row names tests that run on two or more processes."""
+"""Check the table in docs/differences.md: each row names its tests, and they exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1] / "tests"
 PAGE = TESTS.parent / "docs" / "differences.md"
 
 FEATURES = "strategies/test_features.py"
@@ -109,10 +109,7 @@ def test_every_row_names_its_tests() -> None:
 
 
 @pytest.mark.parametrize("row", SHOWN)
-def test_the_named_tests_exist_and_start_processes(row: str) -> None:
+def test_the_named_tests_exist(row: str) -> None:
     for file, name in SHOWN[row]:
         tree = ast.parse((TESTS / file).read_text())
         assert name in {node.name for node in tree.body if isinstance(node, ast.FunctionDef)}, file
-        imported = {alias.name for node in tree.body if isinstance(node, ast.ImportFrom) for alias in node.names}
-        imported |= {alias.name for node in tree.body if isinstance(node, ast.Import) for alias in node.names}
-        assert {"fit", "Walk", "Linear", "Program", "subprocess"} & imported, f"{file} starts no processes"

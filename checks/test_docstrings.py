@@ -5,16 +5,26 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import timedelta
+from pathlib import Path
 from typing import Unpack, get_type_hints
 
 import pytest
 from helpers.doc_pages import ROOT
+from helpers.waiting import LIMIT
 
 import lightning_gossip
 from lightning_gossip.loops.replicas import LoopOptions, Replicas
 from lightning_gossip.trainer.options import CommonOptions
+
+PYDOCLINT = Path(sys.prefix) / "pydoclint" / "bin" / "pydoclint"
+"""Where `make lint` installs it."""
+
+UNREADABLE = {"fetch_state", "state_of"}
+"""Functions whose docstrings pydoclint cannot parse, because a line under ``Raises`` is not indented."""
 
 STRATEGIES = {
     "elastic gossip": ["ElasticGossip"],
@@ -36,40 +46,60 @@ def documented(docstring: str | None, section: str = "Args") -> list[str]:
     return [name.lstrip("*") for entry in entries for name in entry.split(", ")]
 
 
-def taken(node: ast.ClassDef | ast.FunctionDef) -> set[str] | None:
-    """Return the names of the arguments; None for a class that inherits its constructor."""
-    if isinstance(node, ast.FunctionDef):
-        return {argument.arg for argument in ast.walk(node.args) if isinstance(argument, ast.arg)}
-    for part in node.body:
-        if isinstance(part, ast.FunctionDef) and part.name in ("__init__", "__new__"):
-            return taken(part)
-    fields = {part.target.id for part in node.body if isinstance(part, ast.AnnAssign)}
-    return fields or None
+def unknown_arguments(path: Path) -> list[str]:
+    """Return the documented arguments that pydoclint does not find in their signatures.
+
+    Its rule DOC103 also reports undocumented arguments, and reads ``rank, store:`` as one name. Both are allowed here,
+    and pydoclint has no option for either.
+    """
+    done = subprocess.run([PYDOCLINT, path], capture_output=True, text=True, timeout=LIMIT, cwd=ROOT)
+    printed = done.stdout + done.stderr
+    assert done.returncode == 0 or " DOC" in printed, printed
+    unreadable = set(re.findall(r"DOC00\d: [^`]*`?([\w.]*)", printed))
+    assert unreadable <= UNREADABLE, printed
+    found = []
+    for owner, report in re.findall(r"DOC103: \w+ `(.+?)`(.*)", printed):
+        undocumented, _, unknown = report.partition("Arguments in the docstring but not in the function signature:")
+        taken = re.findall(r"(\w+):", undocumented.partition("but not in the docstring:")[2])
+        found += [f"{owner}({name})" for name in re.findall(r"\w+", unknown) if name not in taken]
+    return found
 
 
-def unknown_arguments(source: str) -> Iterator[str]:
+def unknown_fields(source: str) -> Iterator[str]:
+    """Yield the same for classes without ``__init__``, such as dataclasses, whose arguments pydoclint does not read."""
     for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.ClassDef | ast.FunctionDef) and (names := taken(node)) is not None:
-            yield from (f"{node.name}({name})" for name in documented(ast.get_docstring(node)) if name not in names)
+        if isinstance(node, ast.ClassDef):
+            methods = {part.name: part for part in node.body if isinstance(part, ast.FunctionDef)}
+            names = {part.target.id for part in node.body if isinstance(part, ast.AnnAssign)}
+            if "__new__" in methods:
+                names = {each.arg for each in ast.walk(methods["__new__"].args) if isinstance(each, ast.arg)}
+            if names and "__init__" not in methods:
+                yield from (f"{node.name}({name})" for name in documented(ast.get_docstring(node)) if name not in names)
 
 
 def test_docstrings_name_only_arguments_that_exist():
-    files = (ROOT / "lightning_gossip").rglob("*.py")
-    assert [name for file in files for name in unknown_arguments(file.read_text(encoding="utf-8"))] == []
+    package = ROOT / "lightning_gossip"
+    assert unknown_arguments(package) == []
+    assert [name for file in package.rglob("*.py") for name in unknown_fields(file.read_text(encoding="utf-8"))] == []
 
 
-def test_an_argument_that_does_not_exist_is_reported():
-    source = '''
-class Link:
+def test_an_argument_that_does_not_exist_is_reported(tmp_path):
+    docstring = '''
     """A link.
 
     Args:
         rank, store: the first line,
             timeout: and the second.
     """
-    def __init__(self, rank): ...
 '''
-    assert list(unknown_arguments(source)) == ["Link(store)"]
+    source = f"class Link:{docstring}    def __init__(self, rank: int, size: int): ...\n"
+    source += f"def link(rank: int):{docstring}class Place:{docstring}    rank: int\n"
+    (file := tmp_path / "link.py").write_text(source)
+    assert [*unknown_arguments(file), *unknown_fields(source)] == [
+        "Link.__init__(store)",
+        "link(store)",
+        "Place(store)",
+    ]
 
 
 @pytest.mark.parametrize("name", STRATEGIES["All strategies"])
