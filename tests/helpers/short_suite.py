@@ -16,6 +16,7 @@ KINDS = {
             "test_rules_equal_their_replay[links-elastic-adamw]",
             "test_a_narrow_wire_equals_its_replay[shared memory-elastic-4 bits]",
         ],
+        "rules/test_mixing_laws.py": ["test_elastic_gossip_applies_the_laplacian_and_keeps_the_mean"],
         "exchange/gossip/test_outer_gossip.py": ["test_a_narrow_wire_equals_its_replay[2-4 bits]"],
         "exchange/asynchronous/test_asynchronous.py": ["test_replicas_equal_the_replay_of_their_records[elastic-sgd]"],
     },
@@ -25,6 +26,7 @@ KINDS = {
             "test_rules_equal_their_replay[shared memory-pull-adam]",
             "test_rules_equal_their_replay[shared memory-push-sgd-weight-decay]",
         ],
+        "rules/test_mixing_laws.py": ["test_gossiping_sgd_stays_within_the_range_of_the_replicas[pull]"],
     },
     "replay of LocalSGDStrategy": {
         "exchange/test_orthogonal_fits.py": ["test_a_fit_equals_the_replay_and_resumes_exactly[local sgd]"],
@@ -43,7 +45,9 @@ KINDS = {
         "parameter_server/test_downpour_rule.py": [
             "test_workers_and_shards_equal_an_independent_replay[2-3-sum]",
             "test_workers_and_shards_equal_an_independent_replay[2-3-mean]",
+            "test_late_replies_lose_and_repeat_no_update[5]",
         ],
+        "parameter_server/test_mean_of_workers.py": ["test_the_steps_of_all_workers_weigh_the_same[slow link]"],
         "parameter_server/test_compressed.py": [
             "test_workers_and_shards_equal_the_replay[mean-int4]",
             "test_they_equal_the_replay_across_broken_connections[answer lost]",
@@ -54,6 +58,9 @@ KINDS = {
         "strategies/test_contract.py": [
             "test_no_update_is_lost_also_not_by_a_copy_or_a_resume[elastic, period]",
             "test_no_update_is_lost_also_not_by_a_copy_or_a_resume[asynchronous]",
+        ],
+        "trainer/checkpoints/test_checkpoint.py": [
+            "test_the_checkpoint_holds_the_mean_and_the_replica_files_the_replicas"
         ],
     },
     "resume of GossipStrategy": {
@@ -68,11 +75,13 @@ KINDS = {
     "resume of DownpourStrategy": {
         "strategies/test_contract.py": ["test_no_update_is_lost_also_not_by_a_copy_or_a_resume[downpour]"],
         "parameter_server/test_downpour.py": ["test_a_resume_restores_the_servers_optimizer"],
+        "parameter_server/test_server_state.py": ["test_a_resumed_run_equals_an_uninterrupted_one[adam-3]"],
     },
     "per-rank logs": {
         "monitoring/test_monitor.py": [
             "test_every_rank_logs_its_own_values_without_extra_messages[False]",
             "test_values_are_logged_at_the_same_steps_as_lightnings_metrics",
+            "test_a_parameter_servers_counts_are_logged_under_its_own_tags",
         ],
         "monitoring/test_shipping.py": ["test_rank_0s_folder_has_each_scalar_of_every_node_once[own disks-None]"],
         "monitoring/test_loggers_written.py": ["test_fit_and_test_of_a_trainer_share_the_folder"],
