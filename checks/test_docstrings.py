@@ -23,9 +23,6 @@ from lightning_gossip.trainer.options import CommonOptions
 PYDOCLINT = Path(sys.prefix) / "pydoclint" / "bin" / "pydoclint"
 """Where `make lint` installs it."""
 
-UNREADABLE = {"fetch_state", "state_of"}
-"""Functions whose docstrings pydoclint cannot parse, because a line under ``Raises`` is not indented."""
-
 STRATEGIES = {
     "elastic gossip": ["ElasticGossip"],
     "gossiping SGD": ["Gossip"],
@@ -55,8 +52,7 @@ def unknown_arguments(path: Path) -> list[str]:
     done = subprocess.run([PYDOCLINT, path], capture_output=True, text=True, timeout=LIMIT, cwd=ROOT)
     printed = done.stdout + done.stderr
     assert done.returncode == 0 or " DOC" in printed, printed
-    unreadable = set(re.findall(r"DOC00\d: [^`]*`?([\w.]*)", printed))
-    assert unreadable <= UNREADABLE, printed
+    assert not re.search(r"DOC00\d", printed), printed  # a docstring that it cannot parse
     found = []
     for owner, report in re.findall(r"DOC103: \w+ `(.+?)`(.*)", printed):
         undocumented, _, unknown = report.partition("Arguments in the docstring but not in the function signature:")

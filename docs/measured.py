@@ -8,7 +8,7 @@ functions in ``FUNCTIONS``:
 
     | every 8 steps | 8.6<!-- to_ddp("period 8") --> |
 
-The computed value is rounded like the number in the page. `tests/test_docs.py` fails if a number differs, or if a
+The computed value is rounded like the number in the page. `make lint` fails if a number differs, or if a
 number in a table has no such comment. A table of settings, which are not measured, has ``<!-- settings -->`` before it.
 """
 
