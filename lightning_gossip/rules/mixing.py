@@ -230,7 +230,7 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
 
 def _split_like(tensors: Sequence[Tensor], flat: Tensor) -> list[Tensor]:
     parts = (flat,) if len(tensors) == 1 else flat.split([tensor.numel() for tensor in tensors])
-    return [part.view(tensor.shape) for part, tensor in zip(parts, tensors, strict=True)]
+    return [part if each.dim() == 1 else part.view(each.shape) for part, each in zip(parts, tensors, strict=True)]
 
 
 def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:
