@@ -112,6 +112,17 @@ def path_seconds(path: str, pick: Any = median) -> float:
     return scaling("total_seconds", 8, "paths", pick, strategy="blocking", path=path)
 
 
+def one_machine(column: str, start_method: str, replicas: int, pick: Any = median) -> float:
+    """Return the start-up time or the memory of a run on one machine, by default the median over the rounds."""
+    return middle("one_machine", column, pick, start_method=start_method, replicas=replicas)
+
+
+def popen_on_64(column: str) -> float:
+    """Return the same for 64 replicas with popen, extrapolated from 4 and 16."""
+    few, many = (one_machine(column, "popen", replicas) for replicas in (4, 16))
+    return many + (many - few) / (16 - 4) * (64 - 16)
+
+
 def non_iid(setup: str, split: str, column: str = "consensus", pick: Any = median) -> float:
     """Return a result of the simulated non-IID runs, by default the median over the seeds."""
     return pick([float(row[column]) for row in _rows("non_iid", {"setup": setup, "split": split, "real": False})])
@@ -344,7 +355,7 @@ FUNCTIONS = {
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
-        scaling, path_seconds, non_iid, published, curve_mean, at_98,
+        scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len,
     )
 }  # fmt: skip
 

@@ -1,0 +1,1 @@
+"""The memory and the start-up time of many replicas on one machine."""
