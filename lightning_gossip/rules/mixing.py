@@ -229,8 +229,9 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
 
 
 def _split_like(tensors: Sequence[Tensor], flat: Tensor) -> list[Tensor]:
-    parts = (flat,) if len(tensors) == 1 else flat.split([tensor.numel() for tensor in tensors])
-    return [part if each.dim() == 1 else part.view(each.shape) for part, each in zip(parts, tensors, strict=True)]
+    if tensors[0].shape == flat.shape and len(tensors) == 1:  # most chunks of a large model
+        return [flat]
+    return list(map(Tensor.view_as, flat.split(list(map(Tensor.numel, tensors))), tensors))
 
 
 def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:

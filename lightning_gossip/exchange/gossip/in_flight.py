@@ -72,9 +72,10 @@ class InFlight:
             theta = [self.parameters[name] for name in summed.views]
             move.subtract(places, theta, list(summed.views.values()), alpha=alpha)  # the GPU has summed and checked
             return True
-        encoded = [segment for segment in self.layout.segments if segment.names[0] in self.layout.encoded]
-        if not all(segment.is_finite(segment.of(each)) for segment in encoded for each in (self.own, *received)):
-            return False  # a payload's scales tell that without decoding it
+        for segment in self.layout.segments:
+            is_encoded = segment.names[0] in self.layout.encoded
+            if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):
+                return False  # a payload's scales tell that without decoding it
         if not (is_mixed := mixing.subtract_differences(self._chunks(received, scratch), alpha, move)):
             mixing.roll_back(self._chunks(received, scratch), alpha, move)
         return is_mixed
