@@ -12,7 +12,7 @@ SPLIT = $(if $(PART),--splitting-algorithm least_duration --group $(subst /, --s
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed 6cfa7d43
+RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed 6cfa7d43 3c81d7d9
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
@@ -46,7 +46,7 @@ demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 thesis: $(THESIS) ## reproduce the thesis' main comparison in 10 to 30 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
 	$(BIN)/python -m benchmarks.thesis --table $(TABLE) --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)")
 
-benchmark: $(THESIS) ## time to 65 % on CIFAR-10: one node against gossip and Downpour on two [DATA_DIR=… RESULTS_DIR=… ARGS=…]
+benchmark: $(THESIS) ## time to 60 and 65 % on CIFAR-10: one node against gossip and Downpour on two [DATA_DIR=… RESULTS_DIR=… ARGS=…]
 	$(BIN)/python -m benchmarks.from_scratch.two_nodes --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)") $(ARGS)
 
 test: $(INSTALLED) ## run the short test suite: the cheap cases, and real ranks of each kind
