@@ -1,16 +1,37 @@
-"""Description of the machine that runs a benchmark."""
+"""Description of the machine and the code that run a benchmark."""
 
 from __future__ import annotations
 
 import os
 import platform
+import shutil
+import subprocess
 from pathlib import Path
 
 import torch
 
+from benchmarks import ROOT
 from lightning_gossip import __version__
 
-COLUMNS = ("version", "torch", "cpu")
+COLUMNS = ("version", "torch", "cpu", "commit")
+_CODE = ("lightning_gossip/*.py", "examples/*.py", "benchmarks/*.py")
+
+
+def commit_of(root: Path) -> str:
+    """Return a clone's commit, with ``-dirty`` if its code has changed since; ``unknown`` without git or a clone."""
+    if not (root / ".git").exists() or shutil.which("git") is None:
+        return "unknown"
+    head, changes = (
+        subprocess.run(["git", "--no-optional-locks", *command], cwd=root, capture_output=True, text=True, timeout=60)
+        for command in (("rev-parse", "--short=8", "HEAD"), ("status", "--porcelain", "--", *_CODE))
+    )
+    if head.returncode or changes.returncode:
+        return "unknown"
+    return head.stdout.strip() + ("-dirty" if changes.stdout else "")
+
+
+COMMIT = commit_of(ROOT)
+"""Read on import, like the code itself, because the clone may change during a run of hours."""
 
 
 def cores() -> int:
@@ -26,8 +47,8 @@ def cpu() -> str:
 
 
 def columns() -> dict[str, str]:
-    """Return the columns that say with which versions and on which processor a row was measured."""
-    return dict(zip(COLUMNS, (__version__, torch.__version__, cpu()), strict=True))
+    """Return the columns that say with which code and on which processor a row was measured."""
+    return dict(zip(COLUMNS, (__version__, torch.__version__, cpu(), COMMIT), strict=True))
 
 
 def in_words() -> str:

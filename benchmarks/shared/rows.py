@@ -30,7 +30,7 @@ def without_origin(row: Row) -> Row:
 def append(path: Path, rows: Sequence[Mapping[str, Any]], digits: int = 4) -> None:
     """Append ``rows``, which all have the same columns; floats have ``digits`` significant digits.
 
-    Each row also gets the package's version, torch's and the CPU. These stay empty in earlier rows that lack them.
+    Each row also gets the package's version, torch's, the CPU and the commit. These stay empty in earlier rows.
 
     Raises:
         ValueError: if the file has other columns.

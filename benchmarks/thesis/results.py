@@ -87,7 +87,7 @@ def add(folder: Path, experiment: str, row: Line, curve: Sequence[Line]) -> None
     rows_file, curves_file = _files(folder, experiment)
     for file, columns, lines in (
         (curves_file, CURVE_COLUMNS, curve),
-        (rows_file, [*COLUMNS, "torch", "cpu"], [{**machine.columns(), **row}]),
+        (rows_file, [*COLUMNS, "torch", "cpu", "commit"], [{**machine.columns(), **row}]),
     ):  # the row is written last
         write(file, columns, [*(line for line in read(file) if _key(line) != _key(row)), *lines])
 

@@ -15,7 +15,7 @@ import torch
 from helpers.waiting import LIMIT, until
 
 from benchmarks import ROOT
-from benchmarks.shared.machine import cpu
+from benchmarks.shared.machine import COMMIT, cpu
 from benchmarks.shared.options import at_least, csv_file, listed, one_of
 from benchmarks.shared.ranks import Ranks, environment, run_ranks, watch
 from benchmarks.shared.rows import append, find, read, rounds_missing, without_origin, write
@@ -47,7 +47,7 @@ def test_rows_are_read_as_they_were_written(tmp_path: Path) -> None:
         {"setup": "c", "round": "1", "ms": ""},
     ]
     assert find(read(file), {"setup": "a, b", "ms": 1.235}) == read(file)[:1]
-    origin = "'version', 'torch', 'cpu'"
+    origin = "'version', 'torch', 'cpu', 'commit'"
     with pytest.raises(ValueError, match=rf"columns \['setup', 'round', 'ms', {origin}\], not \['other', {origin}\]"):
         append(file, [{"other": 1}])
 
@@ -58,8 +58,10 @@ def test_a_file_is_written_atomically_and_its_comment_is_skipped(tmp_path: Path)
     assert read(file) == [{"x": "0.30000000000000004"}]
     write(file, ["x"], [{"x": 2.0}], digits=3, comment="two cores")
     append(file, [{"x": 3.0}])
-    assert file.read_text().startswith("# two cores\nx,version,torch,cpu\n2,,,\n3,")
-    assert read(file)[1:] == [{"x": "3", "version": __version__, "torch": torch.__version__, "cpu": cpu()}]
+    assert file.read_text().startswith("# two cores\nx,version,torch,cpu,commit\n2,,,,\n3,")
+    assert read(file)[1:] == [
+        {"x": "3", "version": __version__, "torch": torch.__version__, "cpu": cpu(), "commit": COMMIT}
+    ]
     assert [path.name for path in tmp_path.iterdir()] == ["rows.csv"]
 
 
