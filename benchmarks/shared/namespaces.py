@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import itertools
 import os
 import re
 import select
@@ -45,7 +46,8 @@ LATENCY_MS = 50
 """Longest time that data wait in a bucket's queue before they are dropped."""
 
 _PREFIX = "gossip-bench"
-_NAMESPACE_NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-\w+")
+_NAMESPACE_NAME = re.compile(rf"{_PREFIX}-(\d+)-(\d+)-[\w-]+")
+_NUMBERS = itertools.count()
 _SUBNET = "10.77.0"
 _TOOLS = ("ip", "tc", "setpriv", "unshare")
 _SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")]  # Windows lacks the last
@@ -85,7 +87,7 @@ class Network:
             raise ValueError(f"`ranks` must be from 2 to 250, got {ranks!r}")
         self.ranks = ranks
         owner = os.getpid()
-        self._stem = f"{_PREFIX}-{owner}-{_start_of(owner)}"
+        self._stem = f"{_PREFIX}-{owner}-{_start_of(owner)}-{next(_NUMBERS)}"
         self._switch = f"{self._stem}-switch"
         self._processes: list[subprocess.Popen[bytes]] = []
         self._handlers: dict[int, Any] = {}

@@ -72,6 +72,15 @@ def bucket_rates(namespace: str) -> list[int]:
     return [qdisc["options"]["rate"] for qdisc in json.loads(listed) if qdisc["kind"] == "tbf"]
 
 
+def test_a_process_can_have_two_networks(network: Any) -> None:
+    first = own_namespaces(os.getpid())
+    with Network(2) as second:
+        second.set_rate(8)
+        assert len(own_namespaces(os.getpid())) == 2 * len(first)
+        assert not any(map(bucket_rates, first))
+    assert sorted(own_namespaces(os.getpid())) == sorted(first)
+
+
 def test_the_link_rate_limits_a_transfer(network: Any) -> None:
     megabits, payload = 100, 2_000_000
     network.set_rate(megabits)
