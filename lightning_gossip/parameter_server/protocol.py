@@ -3,8 +3,8 @@
 A worker sends a request, and the shard answers with a header of the same kind. A link has one request at a time. In a
 request, ``step`` is the worker's step counter, ``number`` is the number of the training (the shard counts its
 initialisations), and ``nbytes`` and ``layout`` describe the payload. In a push, ``extra`` is the number of steps that
-it contains, plus :data:`HAS_WAITED` if that applies. In an answer, ``number`` is the shard's version (its number of
-updates so far), and ``extra`` is the number of these updates that other workers made.
+it contains. In an answer, ``number`` is the shard's version (its number of updates so far), and ``extra`` is the number
+of these updates that other workers made.
 
 **Worker numbers.** A process that starts with the run has its rank as its number. If the run continues without lost
 workers, a new process can take over the rank of a lost one. It gets another number, so that messages about the lost
@@ -68,9 +68,6 @@ ARRIVALS = "downpour/arrivals"
 SHARD = "shard"
 """Name of the shard's end of a link."""
 
-HAS_WAITED = 1 << 62
-"""Bit in a push's ``extra``: the worker has waited for others, or has joined, since its previous push."""
-
 Reduction = Literal["sum", "mean"]
 REDUCTIONS: tuple[Reduction, ...] = get_args(Reduction)
 
@@ -130,6 +127,12 @@ class Message(IntEnum):
     CODED_PUSH = 31
     CODED_PULL = 32
     CODED_PUSH_PULL = 33
+
+    PAUSE = 34
+    """The worker has trained until now, and begins to wait for the others. Sent only with ``reduction="mean"``."""
+
+    RESUME = 35
+    """The worker's wait has ended, or it begins its first step. Sent only with ``reduction="mean"``."""
 
 
 EXACT: Mapping[int, Message] = {

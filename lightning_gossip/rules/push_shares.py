@@ -6,7 +6,7 @@ others add little. The weight does not depend on who pushes, so every step count
 
 The weight rises while workers wait, for example for the end of an epoch. If they all returned with that weight, the
 server would move up to n times too fast. Recent steps cannot tell a waiting worker from a slow one, so a worker says
-with its next push that it has waited, and the window of recent steps then restarts with equal shares.
+when a wait begins and ends. If the weight has risen in between, the window of recent steps restarts with equal shares.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ WINDOW = 8
 """The recent steps are as many as this number of pushes of each worker contain."""
 
 RISE = 1.2
-"""A worker that has waited restarts the window if the weight has risen by this factor since it last trained.
+"""A worker that has waited restarts the window if the weight has risen by this factor during its wait.
 
 At most barriers all workers stop together. The window is then still right, and a restart would forget their speeds.
 """
@@ -31,13 +31,10 @@ class PushShares:
         self._sizes = [deque[int](maxlen=WINDOW) for _ in range(workers)]  # the steps of each worker's last pushes
         self._recent: deque[tuple[int, int]] = deque()  # the worker and the steps of each push in the window
         self._steps = [0] * workers  # the sums of `_recent`
-        self._weights = [1 / workers] * workers  # of each worker's last push that followed no wait
+        self._weights = [1 / workers] * workers  # the weight at the start of each worker's wait
 
-    def add(self, worker: int, active: Collection[int], steps: int = 1, has_waited: bool = False) -> float:
-        """Record a push with the updates of ``steps`` steps, and return its weight among the ``active`` workers.
-
-        ``has_waited`` says that the worker has waited for others, or has joined, since its previous push.
-        """
+    def add(self, worker: int, active: Collection[int], steps: int = 1) -> float:
+        """Record a push with the updates of ``steps`` steps, and return its weight among the ``active`` workers."""
         steps = max(steps, 1)  # a hook can change the parameters without a step
         if not self._recent:
             for sizes in self._sizes:
@@ -51,11 +48,17 @@ class PushShares:
             pusher, forgotten = self._recent.popleft()
             self._steps[pusher] -= forgotten
             excess -= forgotten
-        if not has_waited:
-            self._weights[worker] = self._weight(active)
-        elif self._weight(active) > RISE * self._weights[worker]:
-            self.restart()
         return self._weight(active)
+
+    def pause(self, worker: int, active: Collection[int]) -> None:
+        """Record the weight at which ``worker`` begins to wait."""
+        if self._recent:
+            self._weights[worker] = self._weight(active)
+
+    def resume(self, worker: int, active: Collection[int]) -> None:
+        """Restart the window if the weight has risen while ``worker`` waited, or before it joined."""
+        if self._recent and self._weight(active) > RISE * self._weights[worker]:
+            self.restart()
 
     def restart(self) -> None:
         """Fill the window as if all workers had pushed equal steps in turns. Its length stays."""

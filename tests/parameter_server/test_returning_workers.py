@@ -1,12 +1,13 @@
 """The pace of the server with `reduction="mean"`, when workers pause, return, fail, join and differ in speed."""
 
 import math
+import multiprocessing
 from dataclasses import dataclass
 
 import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded, regression
-from helpers.waiting import TIMEOUT
+from helpers.waiting import LIMIT, TIMEOUT
 from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import nn
@@ -23,7 +24,6 @@ class Worker:
     interval: int  # ticks between two pushes
     due: int
     state: str = "trains"
-    has_waited: bool = True
 
 
 def simulate(intervals, story):
@@ -40,21 +40,23 @@ def simulate(intervals, story):
             is_alone = all(other is worker or other.state != "trains" for other in workers)
             if event == "pause" and worker.state == "trains" and not is_alone:
                 worker.state = "waits"
+                shard.pause(worker.number)
             elif event == "fail" and worker.state != "is lost" and not is_alone:
                 worker.state = "is lost"
                 shard.drop(worker.number)
             elif (event, worker.state) in {("return", "waits"), ("join", "is lost")}:
                 worker.number += ranks * (event == "join")
                 shard.welcome(worker.number)
-                worker.state, worker.has_waited, worker.due = "trains", True, len(ticks) + worker.interval
+                shard.resume(worker.number)
+                worker.state, worker.due = "trains", len(ticks) + worker.interval
         training = [worker for worker in workers if worker.state == "trains"]
         slowest = max(worker.interval for worker in training)
         fastest = min(worker.interval for worker in workers if worker.state != "is lost")
         for _ in range(rounds * slowest):
             before = position
             for worker in (worker for worker in training if worker.due <= len(ticks)):
-                shard.push_pull(worker.number, 1, pushed := [torch.ones(1, dtype=torch.float64)], 5, worker.has_waited)
-                position, worker.has_waited, worker.due = float(pushed[0]), False, len(ticks) + worker.interval
+                shard.push_pull(worker.number, 1, pushed := [torch.ones(1, dtype=torch.float64)], 5)
+                position, worker.due = float(pushed[0]), len(ticks) + worker.interval
             ticks.append((position - before, slowest, fastest))
     return ticks
 
@@ -123,3 +125,26 @@ def test_workers_that_have_waited_for_the_end_of_an_epoch_do_not_push_with_a_lon
     in_each_epoch = torch.stack(first["validated"]).diff(dim=0)
     assert (in_each_epoch[:, 1:] / 5).max() < 1.5 / 4
     assert (in_each_epoch[:, 0] / 200).min() > 1 / 4  # rank 0's weight rises while it is alone
+
+
+class ShardsBySpeed(OwnEntries):
+    """Rank 0 makes ten steps for each step of the others, and all end an epoch together."""
+
+    def train_dataloader(self):
+        return DataLoader(regression(40 if self.global_rank == 0 else 4))
+
+    def on_train_batch_end(self, *args):
+        self.trainer.strategy.running.exchange.discard()  # the server has the push before the others go on
+        if self.global_rank or self.global_step % 10 == 0:
+            self.together.wait(LIMIT)
+
+
+@pytest.mark.forks
+def test_slow_workers_with_one_push_in_an_epoch_do_not_restart_the_window(tmp_path):
+    options = {"n_push": 4, "n_pull": 1000, "load_balancing": False, "start_method": "fork", "timeout": TIMEOUT}
+    strategy = DownpourStrategy(reduction="mean", **options)
+    flags = {"max_epochs": 5, "use_distributed_sampler": False, "num_sanity_val_steps": 0}
+    (module := ShardsBySpeed()).together = multiprocessing.Barrier(4)
+    [first, *_] = fit(tmp_path, module, strategy, devices=4, val=DataLoader(regression(1)), **flags)
+    in_last_epoch = first["validated"][-1] - first["validated"][-2]
+    assert in_last_epoch[0] / 40 == pytest.approx((10**2 + 3) / 13**2, abs=0.1)  # a restart gives 1 / 4

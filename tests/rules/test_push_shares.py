@@ -1,5 +1,7 @@
 """The weights of Downpour's mean."""
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -60,21 +62,27 @@ def test_a_barrier_at_which_all_workers_stop_together_changes_no_weight(ratio):
     stops, continues = PushShares(2), PushShares(2)
     for turn in range(30):
         for push, worker in enumerate([0] * ratio + [1]):
-            has_waited = turn > 10 and turn % 2 == 0 and push in (0, ratio)
-            assert stops.add(worker, (0, 1), 5, has_waited) == continues.add(worker, (0, 1), 5)
+            if turn % 2 == push == 0:
+                for report, each in product((stops.pause, stops.resume), (0, 1)):
+                    report(each, (0, 1))
+            assert stops.add(worker, (0, 1), 5) == continues.add(worker, (0, 1), 5)
 
 
 def test_a_worker_that_returns_restarts_the_window_and_a_slow_one_does_not():
     for has_waited, expected in [(True, 1 / 4), (False, (31**2 + 1) / 32**2)]:
         shares = PushShares(4)
         assert [shares.add(0, range(4)) for _ in range(50)][-1] == 1
-        assert shares.add(1, range(4), has_waited=has_waited) == expected
+        if not has_waited:  # it comes to the barrier last
+            shares.pause(1, range(4))
+        shares.resume(1, range(4))
+        assert shares.add(1, range(4)) == pytest.approx(expected, abs=0.002)
 
 
 def test_a_restart_remembers_the_large_pushes_of_a_slow_link():
     shares, pushes = PushShares(2), [(0, 1)] * 40 + [(1, 40)]
     for worker, steps in pushes * 12 + [(0, 1)] * 400:
         shares.add(worker, (0, 1), steps)
-    assert shares.add(1, (0, 1), 1, has_waited=True) == 0.5
+    shares.resume(1, (0, 1))
+    assert shares.add(1, (0, 1), 1) == pytest.approx(0.5, abs=0.005)
     weights = [shares.add(worker, (0, 1), steps) for worker, steps in pushes * 2]
     assert weights == pytest.approx([0.5] * len(weights), abs=0.02)

@@ -12,16 +12,7 @@ from torch import Tensor
 
 from lightning_gossip.parameter_server.differences import Mirror
 from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, receive_json, send
-from lightning_gossip.parameter_server.protocol import (
-    EXACT,
-    HAS_WAITED,
-    Answer,
-    Message,
-    ProtocolError,
-    Setup,
-    fields,
-    require,
-)
+from lightning_gossip.parameter_server.protocol import EXACT, Answer, Message, ProtocolError, Setup, fields, require
 from lightning_gossip.parameter_server.server.shard import Shard
 from lightning_gossip.parameter_server.server.worker_registry import WorkerRegistry
 from lightning_gossip.transport.header import Header, LinkError
@@ -131,17 +122,21 @@ class Session:
         worker, number = self.worker, header.number
         match EXACT.get(header.kind, header.kind):
             case Message.PUSH:
-                return shard.push(worker, number, value, *_steps_and_wait(header)), None
+                return shard.push(worker, number, value, header.extra), None
             case Message.PULL:
                 return shard.pull(worker, number, value), value
             case Message.PUSH_PULL:
-                return shard.push_pull(worker, number, value, *_steps_and_wait(header)), value
+                return shard.push_pull(worker, number, value, header.extra), value
             case Message.INITIALISE:
                 return shard.initialise(number, value, header.extra == 1, worker), None
             case Message.LOAD:
                 return shard.load(number, value, header.extra == 1, worker), None
             case Message.READY:
                 return shard.begin_all(number, worker), None
+            case Message.PAUSE:
+                shard.pause(worker)
+            case Message.RESUME:
+                shard.resume(worker)
             case Message.STATUS:
                 value = asdict(self._registry.status())
             case Message.SAVE:
@@ -180,19 +175,14 @@ class Session:
         header = self._link.receive_header(self._timeout)
         match EXACT.get(header.kind, header.kind):
             case Message.PUSH | Message.PUSH_PULL:
-                extra_fits = 0 <= _steps_and_wait(header)[0] <= header.step
+                extras = range(header.step + 1)  # the steps that it contains
             case Message.INITIALISE | Message.LOAD:
-                extra_fits = header.extra in (0, 1)
+                extras = range(2)
             case _:
-                extra_fits = header.extra == 0
-        require(header.step >= 0 and header.number >= 0 and extra_fits, f"invalid request {header}")
+                extras = range(1)
+        require(header.step >= 0 and header.number >= 0 and header.extra in extras, f"invalid request {header}")
         return header
 
     def _reply(self, header: Header, payload: Payload = "nothing", value: Any = None, layout: int = 0) -> None:
         send(self._link, header, payload, value, layout)
         self._link.flush()
-
-
-def _steps_and_wait(push: Header) -> tuple[int, bool]:
-    """Return the number of steps in a push, and whether its worker has waited."""
-    return push.extra & ~HAS_WAITED, bool(push.extra & HAS_WAITED)

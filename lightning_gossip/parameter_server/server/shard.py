@@ -131,9 +131,7 @@ class Shard:
             self.ready = True
             return self._position(0)
 
-    def push(
-        self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1, has_waited: bool = False
-    ) -> Answer:
+    def push(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
         """Apply an update.
 
         Args:
@@ -141,7 +139,6 @@ class Shard:
             training: number of the training to which it belongs.
             delta: a 1-D tensor per segment. It may be overwritten.
             steps: number of steps whose updates it contains.
-            has_waited: whether the worker has waited for others, or has joined, since its previous push.
 
         Returns:
             The version that results, and the number of updates by other workers so far.
@@ -150,7 +147,7 @@ class Shard:
             ProtocolError: if the shard is not initialised, another worker warms up, or ``worker`` was dropped.
         """
         with self.lock:
-            self._update(worker, training, delta, steps, has_waited)
+            self._update(worker, training, delta, steps)
             return self._position(worker)
 
     def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Answer:
@@ -164,14 +161,24 @@ class Shard:
             self._read(out)
             return self._position(worker)
 
-    def push_pull(
-        self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1, has_waited: bool = False
-    ) -> Answer:
+    def push_pull(self, worker: int, training: int, delta: Sequence[Tensor], steps: int = 1) -> Answer:
         """Apply an update, and copy the resulting parameters to ``delta``; see :meth:`push`."""
         with self.lock:
-            self._update(worker, training, delta, steps, has_waited)
+            self._update(worker, training, delta, steps)
             self._read(delta)
             return self._position(worker)
+
+    def pause(self, worker: int) -> None:
+        """Record for the weights of ``reduction="mean"`` that ``worker`` begins to wait."""
+        with self.lock:
+            if worker not in self.dropped:
+                self._shares.pause(worker % self.setup.workers, self._active_ranks())
+
+    def resume(self, worker: int) -> None:
+        """Record that ``worker`` has joined, or that its wait has ended."""
+        with self.lock:
+            if worker not in self.dropped:
+                self._shares.resume(worker % self.setup.workers, self._active_ranks())
 
     def position(self, worker: int) -> Answer:
         """Return the shard's version and the number of updates by workers other than ``worker``."""
@@ -212,7 +219,7 @@ class Shard:
     def _position(self, worker: int) -> Answer:
         return Answer(self.version, self.version - self.pushes[worker])
 
-    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int, has_waited: bool) -> None:
+    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
         self._check(training)
         name = self.setup.name_of
         require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
@@ -221,7 +228,7 @@ class Shard:
         parameters = [parameter.detach() for parameter in self._parameters]
         delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
         if self.ready:  # until then, the leader trains alone
-            self._weigh(worker, delta, steps, has_waited)
+            self._weigh(worker, delta, steps)
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
@@ -236,11 +243,14 @@ class Shard:
         self.version += 1
         self.pushes[worker] += 1
 
-    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int, has_waited: bool) -> None:
+    def _active_ranks(self) -> set[int]:
+        """Return the workers' ranks. Steps count by rank, so that a restarted worker continues its predecessor's."""
+        return {number % self.setup.workers for number in self.workers}
+
+    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int) -> None:
         """Scale the parts of an update that are averaged over the workers."""
         if self.setup.reduction == "mean":
-            ranks = self.setup.workers  # by rank, so that a restarted worker continues with its predecessor's steps
-            share = self._shares.add(worker % ranks, {number % ranks for number in self.workers}, steps, has_waited)
+            share = self._shares.add(worker % self.setup.workers, self._active_ranks(), steps)
             torch._foreach_mul_(list(delta), share)
         else:
             for change in self._averaged(delta):
