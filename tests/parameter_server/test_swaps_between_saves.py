@@ -97,3 +97,19 @@ def test_a_change_between_the_saves_of_two_hooks_is_pushed(tmp_path, rows):
     [first, _] = fit(tmp_path, Module(), strategy, callbacks=saves, **flags)
     assert first["state"]["layer.bias"] > 150
     assert torch.equal(weights(torch.load(tmp_path / "epoch.ckpt")["state_dict"]), weights(first["state"]))
+
+
+class PrunesBetweenSaves(Constant):
+    def on_train_epoch_end(self):
+        self.trainer.save_checkpoint(self.folder / "dense.ckpt")
+        self.layer.weight.data[0, 0] = 0
+        self.trainer.save_checkpoint(self.folder / "pruned.ckpt")
+
+
+def test_weights_that_a_hook_leaves_between_two_saves_stay_the_servers(tmp_path):
+    (module := PrunesBetweenSaves()).folder = tmp_path
+    strategy = strategy_of("downpour", reduction="sum", n_pull=1000, timeout=TIMEOUT, load_balancing=False)
+    fit(tmp_path, module, strategy, max_epochs=1, limit_val_batches=0)
+    dense, pruned = (torch.load(tmp_path / f"{name}.ckpt")["state_dict"] for name in ("dense", "pruned"))
+    dense["layer.weight"][0, 0] = 0
+    torch.testing.assert_close(pruned, dense)
