@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -41,6 +42,7 @@ def without_abandoned(
     scalars: Mapping[int, pd.DataFrame], records: Mapping[int, Sequence[Record]]
 ) -> dict[int, pd.DataFrame]:
     """Return each rank's scalars without those that a fit logged after a checkpoint that was later resumed."""
+    records = {rank: _with_progress(own) for rank, own in records.items()}
     of_rank_zero = [record for each in records.values() for record in each if "ranks" in record]
     kept = {}
     for rank, frame in scalars.items():
@@ -50,6 +52,12 @@ def without_abandoned(
         if len(frame):
             kept[rank] = frame
     return kept
+
+
+def _with_progress(records: Sequence[Record]) -> list[Record]:
+    """Add ``has_step`` to a rank's records. A resume that fails at its start, or trains no step, abandons nothing."""
+    pairs = pairwise([*sorted(records, key=lambda record: record["time"]), {}])
+    return [{**record, "has_step": following.get("lightning_gossip") == "step"} for record, following in pairs]
 
 
 def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
@@ -66,7 +74,7 @@ def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
             for fit in fits:
                 # a checkpoint can be saved before or after the values of its own step, so these stay
                 later = [step["time"] for step in fit.steps if step["step"] > record["step"]]
-                if fit.training == training and later:
+                if fit.training == training and later and record["has_step"]:
                     spans.append((later[0], fit.end))
             fits.append(_Fit(record, training, []))
     return spans

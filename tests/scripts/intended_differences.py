@@ -184,4 +184,10 @@ INTENDED = [
         r"-emergency checkpoint is last: False|\+emergency checkpoint is last: True|-warning: Resuming from",
     ),
     Change("the same rule with different rounding", lambda s: s["orthogonalize"], ".weights"),
+    # 0.10.0
+    Change(  # the record of a fit's start opens the file of a rank that logs nothing else
+        "only after a resume that the logger has recorded",
+        lambda s: s["interruption"] and not s.is_loop,
+        r"\+file: .*/rank_\w+/events",
+    ),
 ]

@@ -118,3 +118,18 @@ def test_a_further_fit_of_one_trainer_is_part_of_its_training(tmp_path):
     assert steps_of(tmp_path, "a/loss") == [0, 1, 2, 3, 4, 5]
     train(tmp_path, "a", 2, resume=1)
     assert steps_of(tmp_path, "a/loss") == [0, 1]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_resume_that_makes_no_step_abandons_nothing(tmp_path, monkeypatch, fails):
+    train(tmp_path, "train", 5).test(Phase("train"), DataLoader(torch.ones(1, 1)), verbose=False)
+    if fails:
+        with monkeypatch.context() as patch:
+            patch.setattr(Phase, "on_train_start", lambda self: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                train(tmp_path, "train", 5, resume=1)
+    else:
+        train(tmp_path, "train", 1, resume=1)
+    train(tmp_path, "train", 6, resume=5)
+    assert steps_of(tmp_path, "train/loss") == [0, 1, 2, 3, 4, 5]
+    assert steps_of(tmp_path, "test_loss") == [5]
