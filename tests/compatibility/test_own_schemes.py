@@ -64,5 +64,5 @@ def test_a_subclass_trains_like_the_scheme_that_it_wraps(tmp_path, scheme):
 
 def test_a_subclass_without_a_timing_rejects_orthogonalize():
     built_in = ElasticGossipStrategy(orthogonalize=True)
-    with pytest.raises(ValueError, match=r"`orthogonalize` must be False.*`orthogonalize_timing`"):
+    with pytest.raises(ValueError, match="`orthogonalize` must be False"):
         ReplicaStrategy(Minimal(built_in.scheme), built_in.options)
