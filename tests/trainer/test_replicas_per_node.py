@@ -217,6 +217,15 @@ def test_fewer_ranks_from_our_launcher_get_a_warning_that_names_the_argument(mon
     assert "Pass `--nproc-per-node 4` to the launcher, or set `replicas_per_node=3`" in caplog.text
 
 
+@pytest.mark.parametrize("replicas", [2, 4])
+def test_a_later_trainer_cannot_change_the_ranks_that_popen_has_started(monkeypatch, replicas):
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 3)
+    trainer = make_trainer(strategy=ElasticGossipStrategy(replicas_per_node=replicas), max_epochs=1)
+    with pytest.raises(ValueError, match=f"`replicas_per_node={replicas}`.*runs on 3.*spawn"):
+        trainer.fit(Linear(), DataLoader(regression()))
+
+
 def test_ray_keeps_the_choice_of_devices(monkeypatch):
     environment = type("RayLightningEnvironment", (LightningEnvironment,), {})
     monkeypatch.setitem(sys.modules, "ray.train.lightning", SimpleNamespace(RayLightningEnvironment=environment))

@@ -20,6 +20,9 @@ from lightning_gossip.trainer.internals.names import SIGTERMException
 _LOOK = 0.4
 """Seconds between two looks at the rank. It waits for data if both find it in the request for the same batch."""
 
+_STATEFUL_WAIT = 10.0
+"""Seconds after SIGTERM in which a stateful loader may finish its batch. That leaves time to save within SLURM's 30."""
+
 
 def terminated() -> SystemExit:
     """Return Lightning's exception for SIGTERM with the shell's exit code, which only some versions take or set."""
@@ -29,18 +32,21 @@ def terminated() -> SystemExit:
 
 
 @contextmanager
-def interrupting(is_terminated: Callable[[], bool], patience: float) -> Iterator[None]:
+def interrupting(
+    is_terminated: Callable[[], bool], patience: float, has_stateful_loader: Callable[[], bool]
+) -> Iterator[None]:
     """Raise :func:`terminated` in this thread if it is blocked after SIGTERM; not on Windows, nor in native code.
 
     Args:
         is_terminated: returns whether SIGTERM has stopped the run.
         patience: seconds that the rank has to finish its step. A wait for data ends at once, since it loses nothing.
+        has_stateful_loader: returns whether a loader saves its position, which may be past the awaited batch already.
     """
     if not hasattr(signal, "pthread_kill") or not is_main_thread():
         yield
         return
     rank, closing, previous = threading.get_ident(), threading.Event(), signal.getsignal(signal.SIGURG)
-    due = math.inf
+    first_look = math.inf
     request: FrameType | None = None
 
     def wake() -> None:
@@ -49,14 +55,17 @@ def interrupting(is_terminated: Callable[[], bool], patience: float) -> Iterator
                 signal.pthread_kill(rank, signal.SIGURG)
 
     def look(number: int, frame: FrameType | None) -> None:
-        nonlocal due, request
+        nonlocal first_look, request
         if callable(previous):
             previous(number, frame)
         if closing.is_set() or not is_terminated():  # the watchdog uses this signal too
             return
-        due = min(due, time.monotonic() + patience)
+        first_look = min(first_look, now := time.monotonic())
         earlier, request = request, _request_for_data(frame)
-        if (request is not None and request is earlier) or time.monotonic() >= due:
+        limit = patience
+        if request is not None and request is earlier:
+            limit = min(patience, _STATEFUL_WAIT) if has_stateful_loader() else 0.0
+        if now >= first_look + limit:
             closing.set()
             raise terminated()
 

@@ -86,6 +86,10 @@ class SigtermHandler:
         if callable(self._earlier):
             self._earlier(number, frame)
 
+    def is_overdue(self, patience: float) -> bool:
+        """Whether the signal was repeated, or arrived more than ``patience`` seconds ago."""
+        return self.was_repeated or time.monotonic() > self._first_at + patience
+
     def uninstall(self) -> None:
         """Restore the earlier handler."""
         is_installed = signal.getsignal(signal.SIGTERM) is self

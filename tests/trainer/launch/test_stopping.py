@@ -1,5 +1,6 @@
 """`kill` and Ctrl-C stop a script in the same way, however it has started its ranks."""
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -25,7 +26,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.checkpointing.emergency import is_emergency
 from lightning_gossip.trainer import start
-from lightning_gossip.trainer.launch import termination
+from lightning_gossip.trainer.launch import blocked_ranks, launchers, termination
 
 pytestmark = pytest.mark.faults
 
@@ -180,7 +181,9 @@ def is_running(pid):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
 
 
-def set_grace(monkeypatch, seconds):
+def set_grace(monkeypatch, seconds, patience=LIMIT):
+    fixed = property(lambda self: patience, lambda self, timeout: None)
+    monkeypatch.setattr(launchers.ReplicaMultiProcessingLauncher, "patience", fixed)
     monkeypatch.setattr(start, "grace_of", lambda timeout: seconds)
 
 
@@ -199,7 +202,7 @@ def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, m
 @pytest.mark.forks
 @pytest.mark.parametrize("min_replicas", [None, 1])
 def test_a_rank_that_is_blocked_in_a_hook_is_interrupted_in_time_to_save(tmp_path, monkeypatch, caplog, min_replicas):
-    set_grace(monkeypatch, SOON / 2)
+    set_grace(monkeypatch, LIMIT, patience=1)
     blocking = Blocking(tmp_path)
     blocking.end(blocking, min_replicas=min_replicas)
     assert emergency_steps(tmp_path)
@@ -215,9 +218,36 @@ def test_ranks_that_cannot_be_interrupted_are_killed_with_their_workers(tmp_path
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as in native code, where no handler runs
         next(iter(DataLoader([0], num_workers=1, collate_fn=lambda rows: blocking())))
 
-    set_grace(monkeypatch, 1 if by == "deadline" else LIMIT)
+    seconds = 1 if by == "deadline" else LIMIT
+    set_grace(monkeypatch, seconds, patience=seconds)
     blocking = Blocking(tmp_path, repeats=by == "second signal")
     blocking.end(train=DataLoader(Stream(load)), min_replicas=min_replicas)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("hook-None", "stateful loader-1")
+@pytest.mark.parametrize("min_replicas", [None, 1])
+@pytest.mark.parametrize("place", ["hook", "stateful loader"])
+def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, min_replicas):
+    both = multiprocessing.Barrier(2)
+
+    def work(*_):
+        if both.wait(LIMIT) == 0:
+            kill_the_script()
+        time.sleep(2.5)
+        (tmp_path / f"finished_{os.getpid()}").touch()
+        both.wait(LIMIT)
+
+    class Stateful(DataLoader):
+        state_dict = load_state_dict = lambda *_: {}
+
+    monkeypatch.setattr(start, "grace_of", lambda timeout: 1)
+    monkeypatch.setattr(blocked_ranks, "_STATEFUL_WAIT", LIMIT)
+    where = {"callbacks": [LambdaCallback(on_train_end=work)]} if place == "hook" else {"train": Stateful(Stream(work))}
+    strategy = ElasticGossipStrategy(start_method="fork", min_replicas=min_replicas)
+    with pytest.raises(SystemExit, match="143"):
+        fit(tmp_path, Linear(), strategy, max_epochs=1, limit_val_batches=0, **where)
+    assert len(list(tmp_path.glob("finished_*"))) == 2
 
 
 def test_signals_within_a_second_count_as_one(tmp_path, monkeypatch):
