@@ -9,6 +9,7 @@ Without --reduction mean, Downpour's server sums the workers' updates, and the r
 
 --model preact_resnet18 trains as in arXiv:1812.02407: 50 epochs with Nesterov momentum 0.9, and random crops and flips
 (the thesis also augments the validation images). The milestones schedule halves its 0.01 at epochs 15, 30 and 40.
+With --width 8 --channels-last, it is small enough for a CPU.
 """
 
 from __future__ import annotations
@@ -153,6 +154,8 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def default_to_model(args: argparse.Namespace) -> None:
     """Fill in the options that were left out."""
+    if (width := getattr(args, "width", None)) is not None and (width < 1 or args.model != "preact_resnet18"):
+        raise ValueError(f"--width must be at least 1 and needs preact_resnet18, got {width} for {args.model}")
     lr = command_line.downpour_lr(0.1, args.n_push) if command_line.sums_updates(args) else 0.1
     defaults = {
         "alexnet": {"lr": lr, "momentum": 0.0, "epochs": 20, "schedule": "plateau", "augment": False},
@@ -167,10 +170,14 @@ def main() -> None:
     add = command_line.add_image_options(parser, validation=5200, models=tuple(MODELS)).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")
+    add("--width", type=int, help="channels of the ResNet's first stage; None: 64")
+    add("--channels-last", action="store_true", help="use torch.channels_last, which speeds up convolutions")
     args = command_line.parse(parser, default_to_model, make_strategy, share_gpus=True)
 
     pl.seed_everything(args.seed, verbose=False)
-    network = MODELS[args.model]()
+    network = MODELS[args.model]() if args.width is None else models.preact_resnet18(args.width)
+    if args.channels_last:
+        network.to(memory_format=torch.channels_last)
     model = Classifier(network, args.lr, args.momentum, args.seed, args.augment, make_schedule(args.schedule))
     data = CIFAR10(args)
     training.prepare_before_launch(data)

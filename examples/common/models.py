@@ -49,17 +49,20 @@ class PreActivationBlock(nn.Module):
         return self.conv2(torch.relu(self.norm2(self.conv1(active)))) + carried
 
 
-def preact_resnet18() -> nn.Sequential:
-    """Return the pre-activation ResNet-18 for 32×32 images: 11.2 million parameters."""
+def preact_resnet18(width: int = 64) -> nn.Sequential:
+    """Return the pre-activation ResNet-18 for 32×32 images.
+
+    Its first stage has ``width`` channels. The default has 11.2 million parameters, and a width of 8 has 176,000.
+    """
     layers: list[nn.Module] = [
         Normalize((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010)),
-        nn.Conv2d(3, 64, 3, padding=1, bias=False),
+        nn.Conv2d(3, width, 3, padding=1, bias=False),
     ]
-    channels = 64
-    for outputs, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
+    channels = width
+    for outputs, stride in ((width, 1), (2 * width, 2), (4 * width, 2), (8 * width, 2)):
         layers += [PreActivationBlock(channels, outputs, stride), PreActivationBlock(outputs, outputs, 1)]
         channels = outputs
-    layers += [nn.BatchNorm2d(512), nn.ReLU(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10)]
+    layers += [nn.BatchNorm2d(channels), nn.ReLU(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, 10)]
     return nn.Sequential(*layers)
 
 
