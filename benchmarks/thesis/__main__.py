@@ -6,7 +6,7 @@
 
 A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose log begins with its command line. Existing rows in
 ``thesis_<experiment>.csv`` are not run again, and an interrupted run resumes from its last epoch. The ResNet-18
-rows of CIFAR-10 need a GPU. With fewer GPUs than workers, the workers share them.
+of full width needs a GPU. With fewer GPUs than workers, the workers share them.
 """
 
 from __future__ import annotations

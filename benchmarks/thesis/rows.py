@@ -84,6 +84,8 @@ class Experiment:
         options: the example's options for all rows. Its defaults are the thesis' hyper-parameters.
         epochs: the number of epochs of a complete row.
         reference: beginning of the name of the file with the published numbers; None if there are none.
+        baseline: for another network than the thesis', the row from which both tables measure distances, because their
+            accuracies are not comparable.
     """
 
     name: str
@@ -92,6 +94,7 @@ class Experiment:
     options: tuple[str, ...]
     epochs: int
     reference: str | None
+    baseline: str | None = None
 
 
 EXPERIMENTS = {
@@ -105,6 +108,15 @@ EXPERIMENTS = {
             ("--model", "preact_resnet18", "--accelerator", "cuda"),
             50,
             "thesis_cifar10",
+        ),
+        Experiment(
+            "cifar10_resnet18_width8",
+            "CIFAR-10, pre-activation ResNet-18 of width 8 (thesis: 64)",
+            "cifar10.py",
+            ("--model", "preact_resnet18", "--width", "8", "--channels-last"),
+            50,
+            "thesis_cifar10",
+            baseline="AR-4",
         ),
         Experiment("cifar10_alexnet", "CIFAR-10, AlexNet", "cifar10.py", ("--model", "alexnet"), 20, None),
     )
@@ -122,6 +134,10 @@ TABLES: dict[str, tuple[str, list[str]]] = {
     "mnist-delay-w4": ("mnist", ["EG-4-tau8", "EG-4-tau8d7"]),
     "mnist-period-w4": ("mnist", ["GS-4-tau8", "GS-4-tau32", "GS-4-tau128", "GS-4-tau512"]),
     "cifar10-resnet18-w4": ("cifar10_resnet18", _GOSSIP_W4 + _RARE_W4),
+    "cifar10-resnet18-width8-w4": (
+        "cifar10_resnet18_width8",
+        ["AR-4", *(f"{m}-4-{p}" for p in ("0.031", "0.002", "0.125", "0.008") for m in ("EG", "GS"))],
+    ),
     "cifar10-alexnet-w4": ("cifar10_alexnet", ["AR-4", "NC-4", "EG-4-0.031", "GS-4-0.031"]),
 }
 """The experiment and row ids of each table, with the most important rows first."""

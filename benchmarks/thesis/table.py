@@ -33,12 +33,17 @@ def published(results: Results, row_id: str) -> tuple[float, float]:
 
 def as_markdown(experiment: Experiment, results: Results) -> str:
     """Return a table for each number of epochs; test accuracies in percent, differences in points."""
-    head = [*_OURS, *(_THEIRS if results.compared else ()), _BYTES]
+    base = experiment.baseline
+    compared = (
+        _THEIRS if base is None else (f"ours − {base}: mean", "consensus", f"thesis − {base}: rank 0", "consensus")
+    )
+    head = [*_OURS, *(compared if results.compared else ()), _BYTES]
     lines = [f"## {experiment.title}", ""]
     for epochs, rows in sorted(results.rows.groupby("epochs"), key=lambda group: -group[0]):
         whole = epochs == experiment.epochs
         lines += [f"### {epochs} epochs" + ("" if whole else f", of {experiment.epochs} in the whole rows"), ""]
-        lines += markdown(head, (_cells(results, row, whole) for _, row in in_order(rows).iterrows()), words=(0, 2))
+        cells = (_cells(results, row, whole, base) for _, row in in_order(rows).iterrows())
+        lines += markdown(head, cells, words=(0, 2))
         lines += [""]
     lines += [
         "Test accuracy in percent: mean, smallest and largest of the replicas, and of their mean, the consensus model."
@@ -49,11 +54,21 @@ def as_markdown(experiment: Experiment, results: Results) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _cells(results: Results, row: pd.Series, whole: bool) -> list[str]:
+def distances(results: Results, row: pd.Series, baseline: str) -> list[float]:
+    """Return a row's mean and consensus accuracy less those of ``baseline``, over all its seeds; then the thesis'."""
+    base = results.rows[(results.rows["id"] == baseline) & (results.rows["epochs"] == row["epochs"])]
+    ours = [row[column] - base[column].mean() for column in ("mean_over_ranks", "consensus_test_accuracy")]
+    pairs = zip(published(results, row["id"]), published(results, baseline), strict=True)
+    return ours + [theirs - of_baseline for theirs, of_baseline in pairs]
+
+
+def _cells(results: Results, row: pd.Series, whole: bool, baseline: str | None) -> list[str]:
     """Return a row's cells, one for each column of the table."""
     mean, consensus = row["mean_over_ranks"], row["consensus_test_accuracy"]
     compared = []
-    if results.compared:
+    if baseline is not None:
+        compared = [percent(each if whole else math.nan, "+.2f") for each in distances(results, row, baseline)]
+    elif results.compared:
         theirs = published(results, row["id"]) if whole else (math.nan, math.nan)
         differences = (ours - other for ours, other in zip((mean, consensus), theirs, strict=True))
         compared = [*map(percent, theirs), *(percent(difference, "+.2f") for difference in differences)]

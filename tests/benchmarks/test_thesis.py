@@ -143,6 +143,16 @@ def test_tables_mention_the_thesis_only_next_to_its_numbers() -> None:
         assert ("thesis" in text) == (cells == 9)
 
 
+def test_the_narrow_resnet_has_the_nine_rows_and_is_compared_by_distances_to_all_reduce() -> None:
+    name, ids = TABLES["cifar10-resnet18-width8-w4"]
+    results = load(RESULTS, "cifar10_resnet18", "thesis_cifar10")  # EG-4-0.031, with 88.17 and 88.53 %
+    assert sorted(ids) == sorted(results.reference.index)
+    assert "| 88.53 | – | – | -0.71 | -0.54 |" in as_markdown(EXPERIMENTS[name], results)
+    all_reduce = {"id": "AR-4", "mean_over_ranks": 0.90175, "consensus_test_accuracy": 0.9}
+    results.rows.loc[1] = dict(results.rows.loc[0]) | all_reduce
+    assert "| 88.53 | -2.00 | -1.47 | -0.71 | -0.54 |" in as_markdown(EXPERIMENTS[name], results)
+
+
 def test_the_tables_cover_every_row_of_the_figures() -> None:
     drawn = {row_id for panels in FIGURES.values() for panel in panels.values() for row_id in panel.ids}
     assert drawn <= {row_id for name, ids in TABLES.values() if name == "mnist" for row_id in ids}
