@@ -42,12 +42,13 @@ def gpus_to_share(args: argparse.Namespace, by_default: bool) -> int:
     """
     found = torch.cuda.device_count()
     wants_gpus = args.accelerator in ("cuda", "gpu") or (by_default and args.accelerator == "auto")
-    if not (wants_gpus and 0 < found < args.devices):
+    ranks = min(args.devices, int(os.environ.get("LOCAL_WORLD_SIZE", args.devices)))  # a launcher may start fewer
+    if not (wants_gpus and 0 < found < ranks):
         return 0
     # without the flag, a node that has enough GPUs would select NCCL
     if args.process_group_backend == "nccl" or (args.process_group_backend is None and args.num_nodes > 1):
         raise ValueError(
-            f"{args.devices} ranks would share {found} GPU(s), which NCCL does not allow. Give"
+            f"{ranks} ranks would share {found} GPU(s), which NCCL does not allow. Give"
             f" --process-group-backend gloo on all nodes, or --devices {found}"
         )
     return found

@@ -121,6 +121,16 @@ def test_ranks_of_a_launcher_share_and_only_the_first_says_so(with_gpus, strateg
     assert "ranks share" not in capsys.readouterr().err
 
 
+def test_a_node_whose_launcher_starts_a_rank_for_each_gpu_shares_none(with_gpus, strategy_of, monkeypatch, capsys):
+    with_gpus(1)
+    place = {"GROUP_WORLD_SIZE": 2, "GROUP_RANK": 0, "LOCAL_WORLD_SIZE": 1, "WORLD_SIZE": 5, "LOCAL_RANK": 0, "RANK": 0}
+    for variable, value in (place | {"TORCHELASTIC_RUN_ID": "run"}).items():
+        monkeypatch.setenv(variable, str(value))
+    strategy = strategy_of("mnist.py --accelerator cuda --devices 4")
+    assert (str(strategy.root_device), strategy.replicas_per_node) == ("cuda:0", None)
+    assert "ranks share" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("name", ["gossip", "all-reduce"])
 @pytest.mark.parametrize("options", ["--process-group-backend nccl", "--accelerator cuda --num-nodes 2"])
 def test_sharing_in_a_run_that_may_use_nccl_is_a_usage_error(with_gpus, strategy_of, capsys, name, options):
