@@ -142,7 +142,7 @@ def test_nodes_with_different_numbers_of_gpus_choose_the_same_backend(with_gpus)
 def test_what_needs_nccl_needs_a_gpu_for_each_rank(with_gpus, option):
     [(name, value)] = option.items()
     with_gpus(3)
-    with pytest.raises(ValueError, match=f"`{name}={value!r}` uses NCCL.*`replicas_per_node=4`.* to at most 3"):
+    with pytest.raises(ValueError, match=f"`{name}={value!r}` needs a GPU.*NCCL.*`replicas_per_node=4`.* to at most 3"):
         connected(ElasticGossipStrategy(replicas_per_node=4, **option))
     with pytest.raises(ValueError, match=r"needs a GPU for each rank.* to at most 1"):
         ElasticGossipStrategy(replicas_per_node=2, parallel_devices=gpus(1, 1), **option)
