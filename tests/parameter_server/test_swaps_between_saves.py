@@ -5,7 +5,7 @@ import torch
 from helpers.forked_fit import Linear, fit, recorded, regression
 from helpers.schemes import strategy_of
 from helpers.waiting import TIMEOUT
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
@@ -95,6 +95,29 @@ def test_a_change_between_the_saves_of_two_hooks_is_pushed(tmp_path, rows):
     flags = {"max_epochs": 1, "enable_checkpointing": True, "use_distributed_sampler": False, "limit_val_batches": 0}
     strategy = strategy_of("downpour", reduction="sum", timeout=TIMEOUT, load_balancing=False)
     [first, _] = fit(tmp_path, Module(), strategy, callbacks=saves, **flags)
+    assert first["state"]["layer.bias"] > 150
+    assert torch.equal(weights(torch.load(tmp_path / "epoch.ckpt")["state_dict"]), weights(first["state"]))
+
+
+@pytest.mark.cases("module")
+@pytest.mark.parametrize("owner", ["module", "callback"])
+def test_a_change_before_the_save_of_another_owner_of_the_same_hook_is_pushed(tmp_path, owner):
+    def save_and_shift(trainer, module):
+        trainer.save_checkpoint(tmp_path / "before.ckpt")
+        module.layer.bias.data += 100
+
+    class Module(Constant):
+        def on_train_epoch_end(self):
+            if owner == "module":
+                save_and_shift(self.trainer, self)
+
+    after = LambdaCallback(on_train_epoch_end=lambda trainer, _: trainer.save_checkpoint(tmp_path / "epoch.ckpt"))
+    callbacks = [ModelCheckpoint(tmp_path, "epoch")]
+    if owner == "callback":
+        callbacks = [LambdaCallback(on_train_epoch_end=save_and_shift), after]
+    strategy = strategy_of("downpour", reduction="sum", n_pull=1000, timeout=TIMEOUT, load_balancing=False)
+    flags = {"max_epochs": 1, "enable_checkpointing": owner == "module", "limit_val_batches": 0}
+    [first, _] = fit(tmp_path, Module(), strategy, callbacks=callbacks, **flags)
     assert first["state"]["layer.bias"] > 150
     assert torch.equal(weights(torch.load(tmp_path / "epoch.ckpt")["state_dict"]), weights(first["state"]))
 
