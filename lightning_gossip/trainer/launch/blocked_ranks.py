@@ -20,8 +20,11 @@ from lightning_gossip.trainer.internals.names import SIGTERMException
 _LOOK = 0.4
 """Seconds between two looks at the rank. It waits for data if both find it in the request for the same batch."""
 
-_STATEFUL_WAIT = 10.0
-"""Seconds after SIGTERM in which a stateful loader may finish its batch. That leaves time to save within SLURM's 30."""
+_WAIT_FOR_DATA = 5.0
+"""Seconds after SIGTERM in which a loader may finish its batch. That leaves time to save within Docker's 10.
+
+An interruption skips the hooks that would have seen the signal, and a loader may already have moved past the batch.
+"""
 
 
 def terminated() -> SystemExit:
@@ -32,15 +35,12 @@ def terminated() -> SystemExit:
 
 
 @contextmanager
-def interrupting(
-    is_terminated: Callable[[], bool], patience: float, has_stateful_loader: Callable[[], bool]
-) -> Iterator[None]:
+def interrupting(is_terminated: Callable[[], bool], patience: float) -> Iterator[None]:
     """Raise :func:`terminated` in this thread if it is blocked after SIGTERM; not on Windows, nor in native code.
 
     Args:
         is_terminated: returns whether SIGTERM has stopped the run.
-        patience: seconds that the rank has to finish its step. A wait for data ends at once, since it loses nothing.
-        has_stateful_loader: returns whether a loader saves its position, which may be past the awaited batch already.
+        patience: seconds that the rank has to finish its step. A wait for data ends after ``_WAIT_FOR_DATA``.
     """
     if not hasattr(signal, "pthread_kill") or not is_main_thread():
         yield
@@ -62,10 +62,8 @@ def interrupting(
             return
         first_look = min(first_look, now := time.monotonic())
         earlier, request = request, _request_for_data(frame)
-        limit = patience
-        if request is not None and request is earlier:
-            limit = min(patience, _STATEFUL_WAIT) if has_stateful_loader() else 0.0
-        if now >= first_look + limit:
+        waits_for_data = request is not None and request is earlier
+        if now >= first_look + (min(patience, _WAIT_FOR_DATA) if waits_for_data else patience):
             closing.set()
             raise terminated()
 

@@ -14,7 +14,6 @@ from lightning_gossip.host.shutdown import announcing_save
 from lightning_gossip.trainer.checkpoints.directory import without_worse_emergencies
 from lightning_gossip.trainer.internals import counters, interruptions
 from lightning_gossip.trainer.internals.hooks import is_fitting
-from lightning_gossip.trainer.internals.loaders import has_stateful_loader
 from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
 from lightning_gossip.trainer.launch.blocked_ranks import interrupting
 
@@ -35,7 +34,7 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
     try:
         with (
             interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies),
-            interrupting(partial(_is_terminated, strategy), patience, partial(has_stateful_loader, trainer)),
+            interrupting(partial(_is_terminated, strategy), patience),
         ):
             return _rerun_after_loss(function, trainer)
     except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded

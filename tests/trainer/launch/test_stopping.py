@@ -193,6 +193,7 @@ def set_grace(monkeypatch, seconds, patience=LIMIT):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, min_replicas):
     set_grace(monkeypatch, LIMIT)
+    monkeypatch.setattr(blocked_ranks, "_WAIT_FOR_DATA", 1)
     blocking = Blocking(tmp_path)
     blocking.end(train=DataLoader(Stream(blocking), num_workers=workers), min_replicas=min_replicas)
     assert emergency_steps(tmp_path)
@@ -225,9 +226,9 @@ def test_ranks_that_cannot_be_interrupted_are_killed_with_their_workers(tmp_path
 
 
 @pytest.mark.forks
-@pytest.mark.cases("hook-None", "stateful loader-1")
+@pytest.mark.cases("hook-None", "loader-1")
 @pytest.mark.parametrize("min_replicas", [None, 1])
-@pytest.mark.parametrize("place", ["hook", "stateful loader"])
+@pytest.mark.parametrize("place", ["hook", "loader"])
 def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, min_replicas):
     both = multiprocessing.Barrier(2)
 
@@ -238,12 +239,10 @@ def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, 
         (tmp_path / f"finished_{os.getpid()}").touch()
         both.wait(LIMIT)
 
-    class Stateful(DataLoader):
-        state_dict = load_state_dict = lambda *_: {}
-
     monkeypatch.setattr(start, "grace_of", lambda timeout: 1)
-    monkeypatch.setattr(blocked_ranks, "_STATEFUL_WAIT", LIMIT)
-    where = {"callbacks": [LambdaCallback(on_train_end=work)]} if place == "hook" else {"train": Stateful(Stream(work))}
+    monkeypatch.setattr(blocked_ranks, "_WAIT_FOR_DATA", LIMIT)
+    in_hook, in_loader = {"callbacks": [LambdaCallback(on_train_end=work)]}, {"train": DataLoader(Stream(work))}
+    where = in_hook if place == "hook" else in_loader
     strategy = ElasticGossipStrategy(start_method="fork", min_replicas=min_replicas)
     with pytest.raises(SystemExit, match="143"):
         fit(tmp_path, Linear(), strategy, max_epochs=1, limit_val_batches=0, **where)
