@@ -1,0 +1,1 @@
+"""The time of a whole epoch if some steps are slow."""
