@@ -9,7 +9,10 @@ from benchmarks.from_scratch.ratios import grouped
 from benchmarks.shared.rows import Row, find
 
 TARGET, CHANCE = 0.65, 0.1
-LEAD = 0.05
+TARGETS = (0.60, TARGET)
+"""The curves are flat near the last target, so its times are noisy."""
+
+SLOWER, SHORTEST = 1.5, 45.0
 
 
 def curves(rows: list[Row], method: str, link: str = "") -> list[list[Row]]:
@@ -29,15 +32,17 @@ def to_target(curve: list[Row], column: str = "seconds", target: float = TARGET)
 
 
 def is_slower(point: Row, alone: list[Row]) -> bool:
-    """Whether a single node had the accuracy of ``point`` earlier, by more than ``LEAD`` of its time to the target."""
-    return float(point["seconds"]) - to_target(alone, target=float(point["accuracy"])) > LEAD * to_target(alone)
+    """Whether a run has taken ``SLOWER`` times a single node's time for its accuracy, and ``SHORTEST`` seconds."""
+    return float(point["seconds"]) >= max(SHORTEST, SLOWER * to_target(alone, target=float(point["accuracy"])))
 
 
-def speedups(rows: list[Row], method: str, link: str, baseline: str) -> list[float]:
+def speedups(rows: list[Row], method: str, link: str, baseline: str, target: float = TARGET) -> list[float]:
     """Return the time of a single node over that of a method, for each seed with which the node reached the target.
 
     A run that did not reach it counts as 0.
     """
-    alone = {curve[0]["seed"]: to_target(curve) for curve in curves(rows, baseline)}
-    pairs = ((alone.get(curve[0]["seed"], math.inf), to_target(curve)) for curve in curves(rows, method, link))
-    return [one / own for one, own in pairs if math.isfinite(one)]
+    alone, own = (
+        {curve[0]["seed"]: to_target(curve, target=target) for curve in runs}
+        for runs in (curves(rows, baseline), curves(rows, method, link))
+    )
+    return [alone[seed] / seconds for seed, seconds in own.items() if math.isfinite(alone.get(seed, math.inf))]

@@ -1,4 +1,4 @@
-"""One run of :mod:`.two_nodes`: a ``fit`` of AlexNet that this process suspends whenever it evaluates the model.
+"""One run of :mod:`.two_nodes`: a ``fit`` of AlexNet that this process suspends between its turns.
 
 The learning rate is constant, and the first node keeps a moving average of its weights. Like a decay, that removes the
 noise of the last steps. Unlike a decay, it needs no length of the run, which would predetermine the result.
@@ -42,21 +42,26 @@ WARMUP_STEPS = 100
 AVERAGE_EVERY, AVERAGE_POWER = 4, 8
 """The average takes the weights of every fourth step, with a weight that grows as this power of the step."""
 
-TIMEOUT = timedelta(minutes=2)
+TIMEOUT = timedelta(minutes=15)
+"""A rank's waits include the turns of all other runs."""
+
 LINKS = {"loopback": "Loopback", "1000": "1 Gbit/s", "100": "100 Mbit/s"}
 
-_GOSSIP = LINES["gossip-between"].keywords | {"shared_memory": False}  # two real nodes share none
+_GOSSIP = LINES["gossip-between"].keywords | {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share none
+_elastic, _downpour = partial(ElasticGossipStrategy, **_GOSSIP), partial(LINES["downpour-between"], timeout=TIMEOUT)
 METHODS: dict[str, tuple[str, Callable[[], Any]]] = {
     "alone": ("one node", lambda: "auto"),
     "alone-orthogonalized": (
         "one node, orthogonalize=True",
-        partial(ElasticGossipStrategy, period=8, orthogonalize=True),
+        partial(ElasticGossipStrategy, period=8, orthogonalize=True, timeout=TIMEOUT),
     ),
-    "elastic": ("gossip", partial(ElasticGossipStrategy, **_GOSSIP)),
-    "downpour": ("Downpour", LINES["downpour-between"]),
+    "elastic-plain": ("gossip", partial(_elastic, orthogonalize=False)),
+    "downpour-plain": ("Downpour", partial(_downpour, orthogonalize=False)),
+    "elastic": ("gossip, orthogonalize=True", _elastic),
+    "downpour": ("Downpour, orthogonalize=True", _downpour),
     "ddp": ("DDP", partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)),
     "power-sgd": ("DDP with PowerSGD, rank 4", partial(power_sgd, 4, start=2, timeout=TIMEOUT)),
-    "pull": ("gossiping SGD", partial(GossipStrategy, variant="pull", **_GOSSIP)),
+    "pull": ("gossiping SGD, orthogonalize=True", partial(GossipStrategy, variant="pull", **_GOSSIP)),
 }
 """The label of each method, and a function that returns its strategy."""
 

@@ -1,6 +1,7 @@
 """`make benchmark`: its arithmetic against values computed by hand, and a whole run on a tiny task."""
 
 import math
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -32,13 +33,35 @@ def test_speedups_pair_equal_seeds_and_count_a_miss():
     for seed, accuracy in (("1", 0.65), ("0", 0.65), ("2", 0.6)):
         rows += curve({50: accuracy}, "elastic", "100", seed)
     assert speedups(rows, "elastic", "100", "alone") == pytest.approx([6, 2, 0])
+    assert speedups(rows, "elastic", "100", "alone", target=0.6) == pytest.approx([6, 2, 4 / 1.1])
 
 
 def test_only_a_run_that_is_clearly_behind_one_node_is_cut_off():
     alone = curve({20: 0.5, 100: 0.65})
-    points = curve({24: 0.5, 26: 0.5, 30: 0.6})
-    assert [is_slower(point, alone) for point in points] == [False, True, False]
+    points = curve({40: 0.5, 50: 0.5, 105: 0.6, 115: 0.6})
+    assert [is_slower(point, alone) for point in points] == [False, True, False, True]
     assert not any(is_slower(point, []) for point in points)
+
+
+def test_runs_take_turns_until_each_has_reached_the_target_or_is_cut_off(monkeypatch):
+    gain_per_turn = {"alone": 0.15, "elastic": 0.3, "ddp": 0.01, "downpour": 0.01}
+
+    class Fit:
+        def __init__(self, run):
+            self.run, self.seconds, self.batches, self.has_diverged = run, 0, 0, False
+
+        def advance(self, batches, seconds):
+            self.seconds = seconds
+
+        def accuracy(self, data):
+            return 0.1 + gain_per_turn[self.run.method] * self.seconds / 15
+
+    data = (Labelled(torch.zeros(2), torch.zeros(2)),) * 2
+    monkeypatch.setattr(two_nodes, "TASK", replace(timed_runs.TASK, data=lambda _: data))
+    monkeypatch.setattr(two_nodes, "training", lambda run, _: nullcontext(Fit(run)))
+    rows = two_nodes.measure([timed_runs.TimedRun(method, "", 0.1, 0) for method in gain_per_turn], [], 70, None)
+    assert [row["seconds"] for row in rows] == [15] * 4 + [30] * 4 + [45] * 3 + [60] * 2 + [70]
+    assert {row["method"]: row["seconds"] for row in rows} == {"alone": 60, "elastic": 30, "ddp": 45, "downpour": 70}
 
 
 @pytest.mark.parametrize("best", [0.0025, 0.02, 0.16])
@@ -62,7 +85,7 @@ def test_runs_reach_the_target_and_leave_no_rank(tmp_path, monkeypatch):
     task = replace(timed_runs.TASK, model=partial(torch.nn.Linear, 4, 4), data=lambda _: data)
     monkeypatch.setattr(two_nodes, "TASK", task)
     monkeypatch.setattr(two_nodes, "training", partial(timed_runs.training, task=task))
-    monkeypatch.setattr(two_nodes, "FIRST_EVALUATION", 0.5)
+    monkeypatch.setattr(two_nodes, "TURN", 0.5)
     arguments = ["--methods=elastic,alone", "--links=loopback", f"--seconds={LIMIT}", f"--results-dir={tmp_path}"]
     children = set(psutil.Process().children())
     two_nodes.main(arguments)
