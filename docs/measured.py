@@ -182,6 +182,11 @@ def straggler(setup: str) -> float:
     return median(own[round_] / alone[round_] for round_ in own.keys() & alone.keys())
 
 
+def slow_epoch(setup: str, condition: str, pick: Any = median) -> float:
+    """Return the time of an epoch with slow steps over one without them and without exchanges."""
+    return pick(float(row["ratio"]) for row in _rows("stragglers", {"setup": setup, "condition": condition}))
+
+
 def updates_to_97(setup: str) -> float:
     """Return the updates until the consensus model first has 97 % validation accuracy on MNIST."""
     return min(
@@ -355,7 +360,7 @@ FUNCTIONS = {
         value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
-        scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len,
+        scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len, slow_epoch,
     )
 }  # fmt: skip
 
