@@ -132,7 +132,8 @@ class Training:
     @property
     def has_diverged(self) -> bool:
         """Whether a replica has NaN or infinite weights."""
-        return bool(self._not_finite) or not next(self._average.parameters()).isfinite().all()
+        # `isfinite` compares each element with itself, which can fail while a rank writes it. A sum reads it once.
+        return bool(self._not_finite) or not next(self._average.parameters()).sum().isfinite()
 
     def start(self, data: Labelled, folder: str) -> None:
         """Fork the ranks."""
