@@ -2,10 +2,10 @@
 
     python -m benchmarks.downpour.accuracy mnist --data-dir DIR [--workers 1 2 3] [--plot] --results-dir logs/results
 
-A worker's learning rate is that of the single process divided by n_push, as in the DistBelief project. With MNIST and
-CIFAR-10 every worker uses the whole training set in each epoch, in its own order. With Iris each worker has a fixed,
-equal shard of it, and the batch is divided too. In both cases a worker makes as many steps per epoch as the single
-process.
+A worker's learning rate is that of the single process divided by n_push, as in the DistBelief project. With
+``--reduction mean`` the server averages the updates, and the rate is not divided. With MNIST and CIFAR-10 every worker
+uses the whole training set in each epoch, in its own order. With Iris each worker has a fixed, equal shard of it, and
+the batch is divided too. In both cases a worker makes as many steps per epoch as the single process.
 
 If the learning rate falls on a plateau, the validation loss is checked after each pass of all workers together over the
 training set, so as often per epoch as there are workers: an epoch of three workers is three passes. With ``--checks 1``
@@ -27,6 +27,7 @@ import shutil
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
+from typing import get_args
 
 import lightning.pytorch as pl
 import torch
@@ -41,7 +42,8 @@ from benchmarks.downpour.training import Training
 from benchmarks.shared.machine import cores
 from benchmarks.shared.options import at_least, make_parser
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.rows import Row, append, find, read, write
+from lightning_gossip.parameter_server.protocol import Reduction
 
 WORK_DIR = ROOT / "logs" / "downpour"
 
@@ -57,6 +59,17 @@ class Setting:
     epochs: int
     checks: int
     seed: int
+    reduction: Reduction
+
+    @property
+    def worker_lr(self) -> float:
+        """The initial learning rate of each process."""
+        return self.lr / max(self.n_push, 1) if self.reduction == "sum" else self.lr
+
+    @property
+    def folder_name(self) -> str:
+        """The settings as text. It leaves out the sum, so that runs from before ``--reduction`` resume."""
+        return "-".join(f"{key}{value}" for key, value in asdict(self).items() if value != "sum")
 
 
 def train(
@@ -71,7 +84,8 @@ def train(
         batch=experiment.batch // (setting.workers if experiment.shares == "fixed" else 1),
         workers=setting.workers,
         n_push=setting.n_push,
-        lr=setting.lr / max(setting.n_push, 1),
+        reduction=setting.reduction,
+        lr=setting.worker_lr,
         momentum=setting.momentum,
         schedule=experiment.schedule,
         epochs=setting.epochs,
@@ -97,10 +111,11 @@ def make_options() -> argparse.ArgumentParser:
             "--lr",
             type=float,
             default=experiment.lr,
-            help="learning rate of the single process; a worker has this / n_push",
+            help="learning rate of the single process; with --reduction sum, a worker has this / n_push",
         )
         add("--momentum", type=float, default=experiment.momentum, help="Nesterov momentum")
         add("--n-push", type=int, default=experiment.n_push, help="steps between two pushes, and between two pulls")
+        add("--reduction", choices=get_args(Reduction), default="sum", help="how the server combines the updates")
         add(
             "--checks",
             type=at_least(1),
@@ -130,16 +145,26 @@ def checks_of(experiment: Experiment, workers: int, checks: int | None) -> int:
     return checks or (workers if experiment.schedule else 1)
 
 
-def main() -> None:
+def add_reduction(path: Path) -> None:
+    """Add the column ``reduction`` to a file of version 0.9 or earlier, in which every server summed."""
+    if (rows := read(path)) and "reduction" not in rows[0]:
+        columns = list(rows[0])
+        columns.insert(columns.index("seed") + 1, "reduction")
+        write(path, columns, [row | {"reduction": "sum"} for row in rows])
+
+
+def main(arguments: list[str] | None = None) -> None:
     """Run the missing parts of an experiment and print the results, or draw them."""
     parser = make_options()
-    args = parser.parse_args()
-    curves = args.out / f"downpour_{args.name}_curves.csv"
+    args = parser.parse_args(arguments)
+    out, curves = (args.out / f"downpour_{args.name}{ending}.csv" for ending in ("", "_curves"))
+    add_reduction(out)
+    add_reduction(curves)
     try:
         if args.plot:
             show(args, curves)
         else:
-            run(args, args.out / f"downpour_{args.name}.csv", curves)
+            run(args, out, curves)
     except (DataNotFoundError, NothingToDrawError) as error:
         parser.error(str(error))
     if not args.plot:
@@ -184,14 +209,14 @@ def run(args: argparse.Namespace, out: Path, curves: Path) -> None:
     for seed in args.seeds:
         sets = experiment.load(seed, args.data_dir)
         for workers in args.workers:
-            n_push = args.n_push if workers > 1 else 0
+            n_push, reduction = (args.n_push, args.reduction) if workers > 1 else (0, "sum")
             checks = checks_of(experiment, workers, args.checks)
-            given = asdict(Setting(workers, n_push, args.lr, args.momentum, args.epochs, checks, seed))
-            if find(read(out), given):
+            setting = Setting(workers, n_push, args.lr, args.momentum, args.epochs, checks, seed, reduction)
+            if find(read(out), given := asdict(setting)):
                 continue
             print(f"{args.name}: {given}", flush=True)
-            folder = args.work_dir / "-".join([args.name, *(f"{key}{value}" for key, value in given.items())])
-            result, points = train(experiment, Setting(**given), sets, timedelta(seconds=args.timeout), folder)
+            folder = args.work_dir / f"{args.name}-{setting.folder_name}"
+            result, points = train(experiment, setting, sets, timedelta(seconds=args.timeout), folder)
             if points:
                 append(curves, [given | point for point in points])
                 result |= {key: float(points[-1][key]) for key in ("seconds", "cpu_seconds", "staleness")}

@@ -12,6 +12,9 @@ from benchmarks.shared.tables import markdown
 Runs = dict[str, list[Row]]
 """The points of the curves of one setting, by seed; all curves have the same length."""
 
+SINGLE = {"workers": 1, "n_push": 0, "checks": 1, "reduction": "sum"}
+"""The columns in which the row of a single process differs from that of Downpour with the same options."""
+
 
 def print_summary(rows: Sequence[Row], names: Sequence[str]) -> None:
     """Print means over seeds for each setting, and the differences to the single process of the same seed.
@@ -24,7 +27,7 @@ def print_summary(rows: Sequence[Row], names: Sequence[str]) -> None:
         given = dict(zip(names, found, strict=True))
         runs = find(rows, given)
         print(", ".join(f"{name} {value}" for name, value in given.items()), f"({len(runs)} seeds):")
-        alone = {row["seed"]: row for row in find(rows, given | {"workers": 1, "n_push": 0, "checks": 1})}
+        alone = {row["seed"]: row for row in find(rows, given | SINGLE)}
         for accuracy in ("validation_accuracy", "test_accuracy"):
             line = f"    {accuracy} {mean_and_error(percent(runs, accuracy))} %"
             if given["workers"] != "1" and (less := differences(runs, alone, accuracy)):
@@ -39,11 +42,11 @@ def gather(rows: Sequence[Row], lr: float) -> dict[str, Runs]:
     learning rate does not depend on the number of later epochs.
 
     Args:
-        rows: the rows of curves, which differ in workers, n_push, lr, epochs and seeds only.
+        rows: the rows of curves, which differ in workers, reduction, n_push, lr, epochs and seeds only.
         lr: the single process', not named in a line's name.
     """
     lines: dict[str, Runs] = {}
-    for row in sorted(rows, key=lambda row: (int(row["workers"]), int(row["n_push"]), -float(row["lr"]), row["seed"])):
+    for row in sorted(rows, key=_order):
         lines.setdefault(name_of(row, lr), {}).setdefault(row["seed"], []).append(row)
     for runs in lines.values():
         for seed, points in runs.items():
@@ -52,6 +55,10 @@ def gather(rows: Sequence[Row], lr: float) -> dict[str, Runs]:
         for points in runs.values():
             del points[length:]
     return lines
+
+
+def _order(row: Row) -> tuple[int, bool, int, float, str]:
+    return int(row["workers"]), row["reduction"] != "sum", int(row["n_push"]), -float(row["lr"]), row["seed"]
 
 
 def table(lines: dict[str, Runs]) -> str:
@@ -85,7 +92,7 @@ def name_of(row: Row, lr: float) -> str:
     other = "" if math.isclose(float(row["lr"]), lr, rel_tol=1e-5) else f", lr {float(row['lr']):.3g}"
     if row["workers"] == "1":
         return f"single process{other}"
-    return f"{row['workers']} workers, n_push {row['n_push']}{other}"
+    return f"{row['workers']} workers, {row['reduction']}, n_push {row['n_push']}{other}"
 
 
 def percent(rows: Sequence[Row], column: str) -> list[float]:
