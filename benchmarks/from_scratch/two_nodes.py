@@ -42,7 +42,7 @@ TURN = 15.0
 """Seconds for which a run trains while the others are suspended. It is evaluated after each turn."""
 
 PANELS = {
-    "Default update rules": {
+    "Without orthogonalize": {
         "alone": "0.1",
         "elastic-plain": COLOURS[0],
         "downpour-plain": COLOURS[1],
@@ -115,6 +115,8 @@ def figure(rows: list[Row]) -> Figure | None:
         axes.set_ylabel("held-out accuracy (%)")
         axes.label_outer()
     grid[0, 0].set_xlim(left=0)
+    ends = {(row["method"], row["link"], row["seed"]): float(row["accuracy"]) for row in rows}
+    grid[0, 0].set_ylim(100 * min(ends.values()) - 2, 100 * max(TARGET, *ends.values()) + 1)
     plot.suptitle("AlexNet on CIFAR-10: two nodes against one, with a CPU core each. A line is a run, and × a cut-off.")
     return plot
 
@@ -127,7 +129,8 @@ def _draw_panel(axes: Axes, rows: list[Row], link: str, colours: dict[str, str])
         label = METHODS[method][0].removesuffix(", orthogonalize=True")
         for curve in curves(rows, method, "" if method in ALONE else link):
             points = [float(row["seconds"]) for row in curve], [100 * float(row["accuracy"]) for row in curve]
-            (legend[label],) = axes.plot(*points, "--" if method in ALONE else "-", color=colour, linewidth=1.3)
+            style: dict[str, Any] = {"linestyle": "--", "zorder": 3} if method in ALONE else {}
+            (legend[label],) = axes.plot(*points, color=colour, linewidth=1.1, **style)
             if math.isinf(to_target(curve)):
                 axes.plot(points[0][-1], points[1][-1], "x", color=colour)
     if legend:
