@@ -310,15 +310,19 @@ def drop_in(task: str, method: str, nodes: int) -> float:
     return 1 + fmean(gaps[0])
 
 
-def timed(method: str, link: str = "", pick: Any = median) -> float:
-    """Return the seconds until AlexNet reaches its target, by default the median over seeds."""
-    return pick(curves.to_target(run) for run in curves.curves(_file("time_to_accuracy"), method, link))
+def timed(method: str, percent: int, pick: Any = median, column: str = "seconds") -> float:
+    """Return the seconds until AlexNet reaches an accuracy at 100 Mbit/s, by default the median over seeds."""
+    runs = curves.curves(_file("time_to_accuracy"), method, _link_of(method))
+    return pick(curves.to_target(run, column, percent / 100) for run in runs)
 
 
-def timed_speedup(method: str, link: str, against_rule: bool = False, pick: Any = median) -> float:
-    """Return how many times longer one node, without or with ``orthogonalize``, needs; by default the median."""
-    baseline = "alone-orthogonalized" if against_rule else "alone"
-    return pick(curves.speedups(_file("time_to_accuracy"), method, link, baseline))
+def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "alone") -> float:
+    """Return how many times longer a single node needs, by default the median over seeds."""
+    return pick(curves.speedups(_file("time_to_accuracy"), method, _link_of(method), over, percent / 100))
+
+
+def _link_of(method: str) -> str:
+    return "" if method.startswith("alone") else "100"
 
 
 def step_cost(line: str, task: str) -> float:
