@@ -92,7 +92,8 @@ def name_of(row: Row, lr: float) -> str:
     other = "" if math.isclose(float(row["lr"]), lr, rel_tol=1e-5) else f", lr {float(row['lr']):.3g}"
     if row["workers"] == "1":
         return f"single process{other}"
-    return f"{row['workers']} workers, {row['reduction']}, n_push {row['n_push']}{other}"
+    other += "" if row["reduction"] == "sum" else f', reduction="{row["reduction"]}"'
+    return f"{row['workers']} workers, n_push {row['n_push']}{other}"
 
 
 def percent(rows: Sequence[Row], column: str) -> list[float]:

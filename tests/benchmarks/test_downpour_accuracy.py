@@ -61,4 +61,4 @@ def test_an_interrupted_sum_keeps_its_folder():
 def test_each_reduction_has_its_own_line():
     common = {"workers": "3", "n_push": "3", "lr": "0.1", "epochs": "6", "seed": "0"}
     lines = tables.gather([common | {"reduction": reduction} for reduction in ("mean", "sum")], 0.1)
-    assert list(lines) == ["3 workers, sum, n_push 3", "3 workers, mean, n_push 3"]
+    assert list(lines) == ["3 workers, n_push 3", '3 workers, n_push 3, reduction="mean"']
