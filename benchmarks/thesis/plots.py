@@ -23,7 +23,7 @@ from benchmarks.thesis.table import in_order, published
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
-_SHOWN_FROM = {"mnist": 96.0}
+_SHOWN_FROM = {"mnist": 96.0, "cifar10_resnet18_width8": 65.0}
 """Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
 _METHOD_NAMES = {"EG": "elastic gossip", "GS": "gossiping SGD", "AR": "all-reduce", "NC": "no communication"}
 BAND = "mean over the replicas (line), min–max (band)"
@@ -77,28 +77,38 @@ def draw(experiment: Experiment, results: Results, folder: Path) -> list[Path]:
 
 
 def _table(experiment: Experiment, results: Results) -> Figure | None:
-    """Plot the test accuracy of each complete row, with every seed, next to the thesis'."""
+    """Plot the test accuracy of each complete row, with every seed, next to the thesis'.
+
+    If the experiment has a baseline, plot the distances from it instead.
+    """
     rows = in_order(results.rows[results.rows["epochs"] == experiment.epochs])
-    if rows.empty:
+    our_zero, their_zero, ordinate = 0.0, 0.0, "Test accuracy (%)"
+    if (baseline := experiment.baseline) is not None:
+        our_zero = rows.loc[rows["id"] == baseline, "mean_over_ranks"].mean()
+        their_zero = published(results, baseline)[0]
+        ordinate = f"Test accuracy − {_METHOD_NAMES[parse(baseline).method]}'s (points)"
+        rows = rows[rows["id"] != baseline]
+    if rows.empty or math.isnan(our_zero):
         return None
     ids = list(dict.fromkeys(rows["id"]))
     title, labels = describe([parse(row_id) for row_id in ids])
-    figure = plots.new_figure(max(4.0, 0.55 * len(ids) + 1.5), 5.0)
-    axes = figure.add_subplot(ylabel="Test accuracy (%)")
+    figure = plots.new_figure(max(6.0, 0.55 * len(ids) + 1.5), 5.0)
+    axes = figure.add_subplot(ylabel=ordinate)
     axes.set_title(title, fontsize=9)
     for place, row_id in enumerate(ids):
         seeds, gossips = rows[rows["id"] == row_id], parse(row_id).probability is not None
         for nth, (_, row) in enumerate(seeds.iterrows()):
             x = place - 0.26 + 0.1 * nth
-            low, mean, high = (100 * row[f"{name}_over_ranks"] for name in ("min", "mean", "max"))
+            low, mean, high = (100 * (row[f"{name}_over_ranks"] - our_zero) for name in ("min", "mean", "max"))
             spread = [[mean - low], [high - mean]]
             axes.errorbar(x, mean, spread, fmt="o", color=COLOURS[0], elinewidth=1, label="ours: mean, min–max")
             if gossips:
-                consensus = 100 * row["consensus_test_accuracy"]
+                consensus = 100 * (row["consensus_test_accuracy"] - our_zero)
                 axes.plot(x + 0.04, consensus, "D", color=COLOURS[1], label="ours: consensus")
         if results.compared:
-            mean, consensus = (100 * value for value in published(results, row_id))
-            axes.plot(place + 0.18, mean, "o", color=COLOURS[0], mfc="none", label="thesis: mean (one run)")
+            mean, consensus = (100 * (value - their_zero) for value in published(results, row_id))
+            of = "rank 0" if pd.isna(results.reference["mean_over_ranks"]).all() else "mean"
+            axes.plot(place + 0.18, mean, "o", color=COLOURS[0], mfc="none", label=f"thesis: {of} (one run)")
             axes.plot(place + 0.26, consensus, "D", color=COLOURS[1], mfc="none", label="thesis: consensus")
     axes.set_xticks(range(len(ids)), labels, rotation=45, ha="right")
     axes.set_xlim(-0.5, len(ids) - 0.5)
@@ -124,9 +134,9 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
                 axes, curve, curve["updates"], label, color=_METHOD_COLOURS[row.method], lw=1.4 if gossips else 0.8
             )
             if gossips:
-                _mark_test(axes, results, row, experiment.epochs, curve["updates"].min() * experiment.epochs)
+                _mark_test(axes, experiment, results, row, curve["updates"].min() * experiment.epochs)
         axes.plot([], [], "o", color="0.35", label="test accuracy, ours")
-        if results.compared:
+        if results.compared and experiment.baseline is None:
             axes.plot([], [], "o", color="0.35", mfc="none", label="test accuracy, thesis")
         axes.set_title(f"{workers} ranks, gossip with p = 1/{1 / rate:g}", fontsize=9)
         _finish(axes, experiment, "Updates of each replica")
@@ -135,13 +145,14 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
     return figure
 
 
-def _mark_test(axes: Axes, results: Results, row: Row, epochs: int, last: float) -> None:
-    """Mark the mean test accuracy after all epochs, ours and the thesis', right of update ``last``."""
-    rows = results.rows
+def _mark_test(axes: Axes, experiment: Experiment, results: Results, row: Row, last: float) -> None:
+    """Mark the mean test accuracy after all epochs, and the thesis' if comparable, right of update ``last``."""
+    rows, epochs = results.rows, experiment.epochs
     ours = rows.loc[(rows["id"] == row.id) & (rows["seed"] == SEED) & (rows["epochs"] == epochs), "mean_over_ranks"]
     style: dict[str, Any] = {"color": _METHOD_COLOURS[row.method], "marker": "o", "ls": "none", "zorder": 4}
     axes.plot([1.03 * last] * len(ours), 100 * ours, **style)
-    axes.plot(1.06 * last, 100 * published(results, row.id)[0], mfc="none", **style)
+    if experiment.baseline is None:
+        axes.plot(1.06 * last, 100 * published(results, row.id)[0], mfc="none", **style)
 
 
 def _together(experiment: Experiment, results: Results) -> Figure | None:

@@ -153,6 +153,19 @@ def test_the_narrow_resnet_has_the_nine_rows_and_is_compared_by_distances_to_all
     assert "| 88.53 | -2.00 | -1.47 | -0.71 | -0.54 |" in as_markdown(EXPERIMENTS[name], results)
 
 
+def test_plots_of_the_narrow_resnet_show_distances_and_not_the_thesis_accuracies(tmp_path, monkeypatch) -> None:
+    pictures = {}
+    monkeypatch.setattr("benchmarks.shared.plots.draw", pictures.update)
+    results = load(RESULTS, "cifar10_resnet18", "thesis_cifar10")  # EG-4-0.031, with 88.17 and 88.53 %
+    draw(EXPERIMENTS["cifar10_resnet18_width8"], results, tmp_path)
+    table, evolution = (pictures[tmp_path / f"thesis_cifar10_resnet18_width8_{n}.png"] for n in ("table", "evolution"))
+    assert max(y for line in evolution().axes[0].lines for y in line.get_ydata()) < 91.2  # the thesis has 91.22 %
+    assert table() is None  # all-reduce has not run
+    results.rows.loc[1] = dict(results.rows.loc[0]) | {"id": "AR-4", "mean_over_ranks": 0.90175}
+    points = [line.get_ydata()[0] for line in table().axes[0].lines]
+    assert points == pytest.approx([-2.0, -1.645, -0.71, -0.54], abs=0.006)
+
+
 def test_the_tables_cover_every_row_of_the_figures() -> None:
     drawn = {row_id for panels in FIGURES.values() for panel in panels.values() for row_id in panel.ids}
     assert drawn <= {row_id for name, ids in TABLES.values() if name == "mnist" for row_id in ids}
