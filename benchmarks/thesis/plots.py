@@ -23,7 +23,7 @@ from benchmarks.thesis.table import in_order, published
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
-_SHOWN_FROM = {"mnist": 96.0, "cifar10_resnet18_width8": 65.0}
+_SHOWN_FROM = {"mnist": 96.0, "cifar10_resnet18_width8": 55.0}
 """Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
 _METHOD_NAMES = {"EG": "elastic gossip", "GS": "gossiping SGD", "AR": "all-reduce", "NC": "no communication"}
 BAND = "mean over the replicas (line), min–max (band)"
@@ -140,7 +140,7 @@ def _evolution(experiment: Experiment, results: Results) -> Figure | None:
             axes.plot([], [], "o", color="0.35", mfc="none", label="test accuracy, thesis")
         axes.set_title(f"{workers} ranks, gossip with p = 1/{1 / rate:g}", fontsize=9)
         _finish(axes, experiment, "Updates of each replica")
-    figure.suptitle(f"{experiment.title}: {BAND}", fontsize=9)
+    figure.suptitle(f"{experiment.title}: {BAND}", fontsize=9, wrap=True)
     _legend(figure, all_axes[0], columns=3, title=KEY_TO_P)
     return figure
 
@@ -308,7 +308,8 @@ def _finish(axes: Axes, experiment: Experiment, abscissa: str) -> None:
     axes.set_xlabel(abscissa)
     ends = [float(line.get_ydata()[-1]) for line in axes.lines if len(line.get_ydata())]  # type: ignore[arg-type,index]
     if experiment.name in _SHOWN_FROM:
-        axes.set_ylim(min(_SHOWN_FROM[experiment.name], *(end - 1.0 for end in ends)), max(ends) + 0.25)
+        top = max(max(ends) + 0.25, axes.dataLim.ymax + 0.1)
+        axes.set_ylim(min(_SHOWN_FROM[experiment.name], *(end - 1.0 for end in ends)), top)
 
 
 def _legend(figure: Figure, axes: Axes, *, columns: int, title: str) -> None:
