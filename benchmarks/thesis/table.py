@@ -65,6 +65,7 @@ def distances(results: Results, row: pd.Series, baseline: str) -> list[float]:
 def _cells(results: Results, row: pd.Series, whole: bool, baseline: str | None) -> list[str]:
     """Return a row's cells, one for each column of the table."""
     mean, consensus = row["mean_over_ranks"], row["consensus_test_accuracy"]
+    sent = row["bytes_sent_per_rank"] / 1e9
     compared = []
     if baseline is not None:
         compared = [percent(each if whole else math.nan, "+.2f") for each in distances(results, row, baseline)]
@@ -78,7 +79,7 @@ def _cells(results: Results, row: pd.Series, whole: bool, baseline: str | None) 
         f"{percent(mean)} ({percent(row['min_over_ranks'])}–{percent(row['max_over_ranks'])})",
         percent(consensus),
         *compared,
-        f"{row['bytes_sent_per_rank'] / 1e9:.1f}",
+        f"{sent:.2f}" if 0 < sent < 0.1 else f"{sent:.1f}",
     ]
 
 
