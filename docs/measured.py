@@ -209,6 +209,23 @@ def published(row: str, column: str) -> float:
     return 100 * value("reference_thesis_mnist", column, id=row)
 
 
+def narrow(row: str, column: str = "mean_over_ranks", seed: int = 1234) -> float:
+    """Return an accuracy of the ResNet-18 of width 8 on CIFAR-10, in percent."""
+    return 100 * value("thesis_cifar10_resnet18_width8", column, id=row, seed=seed, epochs=50)
+
+
+def behind(row: str, column: str = "mean_over_ranks", seed: int = 1234) -> float:
+    """Return the points by which that accuracy is below all-reduce's, which has one seed."""
+    return narrow("AR-4") - narrow(row, column, seed)
+
+
+def published_behind(row: str, column: str = "rank0_test_accuracy") -> float:
+    """Return the points by which an accuracy on CIFAR-10 is below all-reduce's in the thesis."""
+    return 100 * (
+        value("reference_thesis_cifar10", column, id="AR-4") - value("reference_thesis_cifar10", column, id=row)
+    )
+
+
 def curve_mean(*runs: str) -> float:
     """Return the validation accuracy on MNIST in percent, averaged over the 100 epochs of these runs."""
     return 100 * fmean(float(epoch["mean"]) for run in runs for epoch in _thesis_curve(run))
@@ -365,6 +382,7 @@ FUNCTIONS = {
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
         scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len, slow_epoch,
+        narrow, behind, published_behind,
     )
 }  # fmt: skip
 
