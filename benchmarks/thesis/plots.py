@@ -24,7 +24,7 @@ from benchmarks.thesis.table import in_order, published
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
 _SHOWN_FROM = {"mnist": 96.0, "cifar10_resnet18_width8": 55.0}
-"""Percent at which the vertical axis begins, as in the thesis' plots, unless a row ends below."""
+"""Percent at which the vertical axis begins, unless a row ends below. MNIST's is that of the thesis' plots."""
 _METHOD_NAMES = {"EG": "elastic gossip", "GS": "gossiping SGD", "AR": "all-reduce", "NC": "no communication"}
 BAND = "mean over the replicas (line), min–max (band)"
 KEY_TO_P = "p: the probability that a rank starts an exchange in a step"
