@@ -79,7 +79,15 @@ class Command:
         return self._file.read_text(errors="replace")
 
     def last_line(self):
+        """Return the line with which the command has ended."""
+        assert not self.process.is_alive(), "torch or a rank can write another line at any time"
         return self.output().splitlines()[-1].removeprefix("lightning-gossip run: ")
+
+    def join_command(self):
+        """Wait for the line that node 0 prints for the other nodes, and return it."""
+        self.await_text("@HOST:")
+        [line] = (line for line in self.output().splitlines() if "@HOST:" in line)
+        return line
 
     def await_text(self, text, seconds=LIMIT):
         try:

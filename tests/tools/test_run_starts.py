@@ -93,7 +93,7 @@ def test_a_console_script_is_found_on_the_path(run, monkeypatch):
 def test_the_join_command_has_the_options_that_each_node_needs(run, monkeypatch, given, printed):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
     leader = run.lead(*given.split(), "-m", "train", "a b", machines=3)
-    assert leader.last_line() == f"{JOIN}=SECRET@HOST:{run.port} lightning-gossip run {printed} -m train 'a b'"
+    assert leader.join_command() == f"{JOIN}=SECRET@HOST:{run.port} lightning-gossip run {printed} -m train 'a b'"
 
 
 @pytest.mark.parametrize(
