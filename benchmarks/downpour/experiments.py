@@ -59,6 +59,11 @@ def load_images(source: str, held_out: int, seed: int, data_dir: Path | None) ->
     return data.load()
 
 
+def fast_alexnet() -> nn.Module:
+    """Return AlexNet in ``torch.channels_last``, in which its convolutions take less time on a CPU."""
+    return alexnet().to(memory_format=torch.channels_last)
+
+
 EXPERIMENTS = {
     "iris": Experiment(
         load=load_iris,
@@ -87,7 +92,7 @@ EXPERIMENTS = {
     ),
     "cifar10": Experiment(
         load=partial(load_images, "cifar10", 5000),
-        network=alexnet,
+        network=fast_alexnet,
         shares="whole",
         batch=64,
         lr=0.1,
