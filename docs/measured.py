@@ -226,6 +226,13 @@ def published_behind(row: str, column: str = "rank0_test_accuracy") -> float:
     )
 
 
+def alexnet(workers: int, reduction: str = "sum") -> float:
+    """Return the test accuracy in percent at the end of a curve in Downpour's figure, as the mean over seeds."""
+    points = _rows("downpour_cifar10_curves", {"workers": workers, "reduction": reduction})
+    last = {point["seed"]: point for point in points}
+    return 100 * fmean(float(point["test_accuracy"]) for point in last.values())
+
+
 def curve_mean(*runs: str) -> float:
     """Return the validation accuracy on MNIST in percent, averaged over the 100 epochs of these runs."""
     return 100 * fmean(float(epoch["mean"]) for run in runs for epoch in _thesis_curve(run))
@@ -382,7 +389,7 @@ FUNCTIONS = {
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
         scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len, slow_epoch,
-        narrow, behind, published_behind,
+        narrow, behind, published_behind, alexnet,
     )
 }  # fmt: skip
 
