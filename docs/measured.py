@@ -19,7 +19,7 @@ import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any
@@ -216,7 +216,8 @@ def narrow(row: str, column: str = "mean_over_ranks", seed: int = 1234) -> float
 
 def behind(row: str, column: str = "mean_over_ranks", seed: int = 1234) -> float:
     """Return the points by which that accuracy is below all-reduce's, which has one seed."""
-    return narrow("AR-4") - narrow(row, column, seed)
+    accuracy = partial(value, "thesis_cifar10_resnet18_width8", column, epochs=50)
+    return 100 * (accuracy(id="AR-4") - accuracy(id=row, seed=seed))  # scaled last, to round as the stored table does
 
 
 def published_behind(row: str, column: str = "rank0_test_accuracy") -> float:
