@@ -9,7 +9,17 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from public_interface import EVERY_STRATEGY, FILE, STRATEGIES, commands, constructed, find, registered, signature
+from public_interface import (
+    EVERY_STRATEGY,
+    FILE,
+    STRATEGIES,
+    commands,
+    constructed,
+    find,
+    members_of,
+    registered,
+    signature,
+)
 
 import lightning_gossip
 
@@ -152,6 +162,12 @@ def test_documented_members_accept_the_recorded_arguments(group: str) -> None:
 def test_undocumented_members_accept_the_recorded_arguments(group: str) -> None:
     """Users' subclasses may need them. To remove one on purpose, delete its entry in the file in the same commit."""
     assert list(lost_members(group, RECORDED["undocumented members"][group])) == []
+
+
+@pytest.mark.parametrize("name", [name for name in lightning_gossip.__all__ if name[0].isupper()])
+def test_the_annotations_of_public_classes_resolve_at_run_time(name: str) -> None:
+    """A release records them, also those of members that no release has had yet."""
+    assert all(text == "read" or parsed(text) for text in members_of(name).values())
 
 
 # -- paths, names, commands and metadata ----------------------------------------------------------------------------
