@@ -171,7 +171,8 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 @pytest.mark.cases("28c5d22")
 @pytest.mark.forks
 @pytest.mark.parametrize(
-    "version", ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e", "0.9.0", "3c81d7d"]
+    "version",
+    ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e", "0.9.0", "3c81d7d", "0.10.0"],
 )
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
@@ -293,12 +294,12 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
 
 
 @pytest.mark.forks
-@pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4", "3c81d7d-mean")
+@pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4", "3c81d7d-mean", "0.10.0-mean")
 @pytest.mark.parametrize(
     ("version", "case"),
     [
         *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
-        *((version, case) for version in ("0.9.0", "3c81d7d") for case in write_update_rules.CASES),
+        *((version, case) for version in ("0.9.0", "3c81d7d", "0.10.0") for case in write_update_rules.CASES),
     ],
 )
 def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_path):
