@@ -22,7 +22,7 @@ class WithMetrics(Network):
 
     def __init__(self):
         super().__init__()
-        self.mean, self.ranks = MeanMetric(nan_strategy="disable"), CatMetric(nan_strategy="disable")
+        self.mean, self.ranks = MeanMetric(), CatMetric()
 
     def validation_step(self, batch, index):
         super().validation_step(batch, index)
