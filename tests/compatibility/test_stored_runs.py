@@ -171,8 +171,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 @pytest.mark.cases("28c5d22")
 @pytest.mark.forks
 @pytest.mark.parametrize(
-    "version",
-    ["0.3.0", "6b72598", "83a04ab", "fc192f1", "a7c8162", "28c5d22", "0.8.0", "70a2a8e", "0.9.0", "3c81d7d", "0.10.0"],
+    "version", sorted(file.stem.removeprefix("strategies_") for file in STORED.glob("strategies_*"))
 )
 def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
     """Some libraries pickle the Trainer's arguments into their checkpoints."""
