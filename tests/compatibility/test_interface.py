@@ -164,9 +164,10 @@ def test_undocumented_members_accept_the_recorded_arguments(group: str) -> None:
     assert list(lost_members(group, RECORDED["undocumented members"][group])) == []
 
 
-@pytest.mark.parametrize("name", [name for name in lightning_gossip.__all__ if name[0].isupper()])
+@pytest.mark.parametrize("name", [*(name for name in lightning_gossip.__all__ if name[0].isupper()), "ReplicaCallback"])
 def test_the_annotations_of_public_classes_resolve_at_run_time(name: str) -> None:
     """A release records them, also those of members that no release has had yet."""
+    named(name)  # skips without its extra
     assert all(text == "read" or parsed(text) for text in members_of(name).values())
 
 
