@@ -77,6 +77,8 @@ def command(
         options += ["--data-dir", f"{data_dir}"]
     options += ["--log-dir", f"{work_dir}", "--run-id", run_id(key), "--summary", f"{summary_file(work_dir, key)}"]
     options += [] if "--accelerator" in experiment.options else ["--accelerator", "cpu"]
+    if row.method == "OM":
+        options += experiment.without_momentum
     return [sys.executable, str(EXAMPLES / experiment.script), *row.options, *experiment.options, *options, "--resume"]
 
 
@@ -165,6 +167,14 @@ def check_gpu(experiment: Experiment) -> None:
         sys.exit(f"{experiment.title}: the rows need a GPU, and torch sees none")
 
 
+def check_outer_momentum(experiment: Experiment, rows: Sequence[Row]) -> None:
+    """Exit with a message if a row needs an optimizer without momentum, and the experiment has none."""
+    for row in rows:
+        if row.method == "OM" and experiment.without_momentum is None:
+            allowed = ", ".join(name for name, other in EXPERIMENTS.items() if other.without_momentum)
+            sys.exit(f"row {row.id!r} needs one of the experiments {allowed}, got {experiment.name}")
+
+
 def fetch_data(experiment: Experiment, data_dir: Path | None) -> None:
     """Download the data if needed, or exit with a message that a row would leave only in its log."""
     try:
@@ -214,6 +224,7 @@ def main() -> None:
     name, ids = TABLES[arguments.table] if arguments.table else (arguments.experiment, [])
     rows = [parse(row_id) for row_id in ids] if arguments.table else arguments.rows
     check_gpu(EXPERIMENTS[name])
+    check_outer_momentum(EXPERIMENTS[name], rows)
     try:
         if not run(EXPERIMENTS[name], rows, arguments):
             sys.exit(1)

@@ -3,6 +3,7 @@
 An id is method-workers[-probability][-alpha]: ``AR-4`` all-reduce, ``NC-4`` no communication, ``EG-4-0.031`` elastic
 gossip at probability 1/32 and α = 0.5, ``EG-4-0.031-0.25`` at α = 0.25, ``GS-4-0.125`` gossiping SGD (pull),
 ``GS-4-tau8`` the same every 8 steps, ``EG-4-tau8d7`` elastic gossip every 8 steps and applied 7 steps late (ours).
+``OM-4-tau8d3`` is ours too: elastic gossip with the momentum in the exchange, as the manual recommends it.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ METHODS = {
     "NC": ("no-communication", "none"),
     "EG": ("elastic-gossip", "elastic-gossip"),
     "GS": ("gossiping-sgd-pull", "gossip"),
+    "OM": ("elastic-gossip-outer-momentum", "elastic-gossip"),
 }
 """The thesis' name of each method and the examples' ``--strategy``."""
 DEFAULT_ALPHA = 0.5
 _ID = re.compile(
-    r"(?P<method>AR|NC|EG|GS)-(?P<workers>[1-9]\d*)(-(?P<rate>\d+\.\d+|tau[1-9]\d*(d[1-9]\d*)?))?(-(?P<alpha>\d+(\.\d+)?))?"
+    r"(?P<method>AR|NC|EG|GS|OM)-(?P<workers>[1-9]\d*)(-(?P<rate>\d+\.\d+|tau[1-9]\d*(d[1-9]\d*)?))?(-(?P<alpha>\d+(\.\d+)?))?"
 )
 
 
@@ -64,7 +66,9 @@ class Row:
     def options(self) -> list[str]:
         """The examples' options for this row."""
         options = ["--strategy", METHODS[self.method][1], "--devices", str(self.workers)]
-        if self.probability is not None:
+        if self.method == "OM":
+            options += ["--period", f"{self.period}", "--wire-dtype", "int8", "--outer-momentum", "0.8"]
+        elif self.probability is not None:
             options += ["--probability", f"{self.probability}", "--period", f"{self.period}", "--peers", "uniform"]
         if self.alpha is not None:
             options += ["--alpha", f"{self.alpha}"]
@@ -86,6 +90,7 @@ class Experiment:
         reference: beginning of the name of the file with the published numbers; None if there are none.
         baseline: for another network than the thesis', the row from which both tables measure distances, because their
             accuracies are not comparable.
+        without_momentum: the optimizer's options for rows with an outer momentum; None if there are no such rows.
     """
 
     name: str
@@ -95,8 +100,10 @@ class Experiment:
     epochs: int
     reference: str | None
     baseline: str | None = None
+    without_momentum: tuple[str, ...] | None = None
 
 
+_RESNET_WITHOUT_MOMENTUM = ("--momentum", "0", "--lr", "0.02")
 EXPERIMENTS = {
     experiment.name: experiment
     for experiment in (
@@ -108,6 +115,7 @@ EXPERIMENTS = {
             ("--model", "preact_resnet18", "--accelerator", "cuda"),
             50,
             "thesis_cifar10",
+            without_momentum=_RESNET_WITHOUT_MOMENTUM,
         ),
         Experiment(
             "cifar10_resnet18_width8",
@@ -117,6 +125,7 @@ EXPERIMENTS = {
             50,
             "thesis_cifar10",
             baseline="AR-4",
+            without_momentum=_RESNET_WITHOUT_MOMENTUM,
         ),
         Experiment("cifar10_alexnet", "CIFAR-10, AlexNet", "cifar10.py", ("--model", "alexnet"), 20, None),
     )
@@ -138,6 +147,7 @@ TABLES: dict[str, tuple[str, list[str]]] = {
         "cifar10_resnet18_width8",
         ["AR-4", *(f"{m}-4-{p}" for p in ("0.031", "0.002", "0.125", "0.008") for m in ("EG", "GS"))],
     ),
+    "cifar10-resnet18-width8-outer-w4": ("cifar10_resnet18_width8", ["OM-4-tau8d3", "OM-4-tau32d3"]),
     "cifar10-alexnet-w4": ("cifar10_alexnet", ["AR-4", "NC-4", "EG-4-0.031", "GS-4-0.031"]),
 }
 """The experiment and row ids of each table, with the most important rows first."""
@@ -157,7 +167,7 @@ def parse(row_id: str) -> Row:
             f"no row {row_id!r}: ids are like AR-4, NC-4, EG-4-0.031, EG-4-0.031-0.25, GS-4-0.125, GS-4-tau8"
         )
     method, rate, alpha = match["method"], match["rate"], match["alpha"]
-    gossips = method in ("EG", "GS")
+    gossips = method in ("EG", "GS", "OM")
     if (rate is not None) != gossips:
         raise ValueError(f"row {row_id!r}: {method} {'needs a' if gossips else 'has no'} probability or period")
     if alpha is not None and (method != "EG" or not 0 < float(alpha) <= 1):
@@ -170,6 +180,8 @@ def parse(row_id: str) -> Row:
         probability, period, delay = 1.0, int(steps), int(late or 0)
         if delay >= period:
             raise ValueError(f"row {row_id!r}: the delay must be below the period, {period}, got {delay}")
+    elif method == "OM":
+        raise ValueError(f"row {row_id!r}: OM needs a period, such as tau8d3, got {rate}")
     elif rate in PROBABILITIES:
         probability, period, delay = PROBABILITIES[rate], 1, 0
     else:
