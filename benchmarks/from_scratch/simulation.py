@@ -116,19 +116,19 @@ def with_muon(model: nn.Module, task: Task) -> list[Optimizer]:
 
 
 class Simulation:
-    """A case on a task.
+    """A case on a task. A ``method`` replaces the case's way to communicate.
 
     Attributes:
         batches: the indices of the samples, by step and node.
     """
 
-    def __init__(self, task: Task, case: Case, data_dir: Path | None = None) -> None:
+    def __init__(self, task: Task, case: Case, data_dir: Path | None = None, method: Method | None = None) -> None:
         self.task, self.case = task, case
         self.train_set, self.held_out = task.data(data_dir)
         self.steps = max(1, round(task.batches * case.work / case.nodes))
         torch.manual_seed(case.seed)
         model = task.model()
-        self.simulator = Simulator(lambda: self._replica(copy.deepcopy(model)), case.as_method())
+        self.simulator = Simulator(lambda: self._replica(copy.deepcopy(model)), method or case.as_method())
         needed, samples = self.steps * case.nodes * task.batch_size, len(self.train_set.labels)
         order = torch.cat([torch.randperm(samples) for _ in range(math.ceil(needed / samples))])
         self.batches = order[:needed].view(self.steps, case.nodes, -1)

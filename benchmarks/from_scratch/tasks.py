@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import sysconfig
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from torch.nn.functional import avg_pool2d, mse_loss
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from benchmarks.shared.models import CONTEXT, FACTORS, ITEMS, USERS, VOCABULARY, Factorization, gpt, resnet
+from benchmarks.shared.recommended import ADAM_LR, SGD_LR
 from benchmarks.shared.workloads import loss as classification_loss
 
 HELD_OUT_SEQUENCES = 1500
@@ -61,6 +62,14 @@ class Task:
         model.eval()
         batches = zip(*(tensor.split(100) for tensor in held_out), strict=True)
         return sum(len(y) * self.loss(model, x, y).item() for x, y in batches) / len(held_out.labels)
+
+    def without_momentum(self) -> Task:
+        """Return the task with the optimizer that gossip's recipe asks for."""
+        defaults = self.optimizer([torch.zeros(1)], lr=self.lr).defaults
+        if "betas" in defaults:
+            betas = (0.0, defaults["betas"][1])
+            return replace(self, optimizer=partial(self.optimizer, betas=betas), lr=ADAM_LR * self.lr)
+        return replace(self, optimizer=partial(self.optimizer, momentum=0.0), lr=SGD_LR * self.lr)
 
 
 @cache
