@@ -4,18 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.anchor import Anchor
-from lightning_gossip.replica.snapshots.chunks import HOST, chunk_size
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, chunk_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing
 from lightning_gossip.rules.moves import Move
 from lightning_gossip.transport.interface import Posted
+
+
+class Decoded(NamedTuple):
+    """The values of the snapshots, 1-D, for the range ``where`` of the elements of one parameter."""
+
+    name: str
+    where: slice
+    own: Tensor
+    received: list[Tensor]
 
 
 @dataclass(kw_only=True)
@@ -63,6 +73,21 @@ class InFlight:
     def open(self, snapshots: Iterable[Tensor]) -> list[FlatBuffer]:
         """Return the decoded values of ``snapshots``, which belong to this exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
+
+    def decoded(self, received: Sequence[Tensor]) -> Iterator[Decoded]:
+        """Yield the values of :meth:`open` chunk by chunk, on the parameters' device; each is valid until the next."""
+        anchor = self.anchor.tensors
+        snapshots = [FlatBuffer(self.layout, snapshot).chunks(self.device) for snapshot in (self.own, *received)]
+        for chunks in zip(*snapshots, strict=True):
+            batches, values = zip(*chunks, strict=True)
+            batch = batches[0]
+            first_name, _ = batch[0]
+            if anchor and first_name in self.layout.encoded:
+                anchored = Chunks(self.device).read_all(anchor, batch)
+                for of_snapshot in values:
+                    torch._foreach_add_(of_snapshot, anchored)
+            for (name, where), own, *theirs in zip(batch, *values, strict=True):
+                yield Decoded(name, where, own, theirs)
 
     @torch.no_grad()
     def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import islice
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.exchange.gossip.in_flight import InFlight
+from lightning_gossip.exchange.gossip.in_flight import Decoded, InFlight
 from lightning_gossip.exchange.outer_state import OuterState
-from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chunk_size, ranges
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chunk_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.trained import Trained
@@ -89,43 +90,43 @@ class OuterGossip:
         Returns:
             Whether all differences were finite. If not, nothing is mixed in, but the outer step is applied.
         """
-        snapshots = [buffer.views for buffer in exchange.open((exchange.own, *received))]
-        parameters, proposal, exchange.proposal = exchange.parameters, exchange.proposal, None
-        proposed = None if proposal is None else proposal.views
+        parameters = exchange.parameters
+        proposed = None if exchange.proposal is None else exchange.proposal.views
+        exchange.proposal = None
         others = self._trained.without_optimizer(parameters)
         replaced = self.state.new_among(parameters)  # since the snapshot
 
-        def change(name: str, where: slice, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
+        def decoded() -> Iterator[Decoded]:
+            return (chunk for chunk in exchange.decoded(received) if chunk.name not in replaced)
+
+        def change(chunk: Decoded, proposals: Mapping[str, Tensor] | None, weight: float | None) -> bool:
             """Apply the outer step to a chunk, and then the mixing if that is finite; None leaves either out."""
-            with Chunks(parameters[name].device) as chunks, ExitStack() as stack:
-                theta = chunks.changed(parameters[name], where)
-                stack.enter_context(move.changing([(name, where)], [theta]))
-                [start], [velocity] = self.state.changed(chunks, [(name, where)])
+            place = [(chunk.name, chunk.where)]
+            with Chunks(exchange.device) as chunks, ExitStack() as stack:
+                [theta] = chunks.changed_all(parameters, place)
+                stack.enter_context(move.changing(place, [theta]))
+                [start], [velocity] = self.state.changed(chunks, place)
                 if proposals is not None:
                     theta.add_(start)
-                    start.copy_(chunks.read(proposals[name], where))
+                    start.copy_(chunks.read(proposals[chunk.name], chunk.where))
                 if weight is None:
                     return False
-                mine, *theirs = (chunks.read(views[name], where) for views in snapshots)
-                mixing = sum_of_differences(mine, theirs, torch.empty_like(start)).mul_(weight)
-                if finite := is_finite(mixing):
-                    self.state.step.absorb(mixing, theta, start, None if name in others else velocity)
-                return finite
+                mixing = sum_of_differences(chunk.own, chunk.received, torch.empty_like(start)).mul_(weight)
+                if not is_finite(mixing):
+                    return False
+                self.state.step.absorb(mixing, theta, start, None if chunk.name in others else velocity)
+                return True
 
-        places = [
-            (name, where)
-            for name, view in snapshots[0].items()
-            if name not in replaced
-            for where in ranges(view.numel(), parameters[name].device)
-        ]
         mixed = 0  # chunks before the first one that is not finite
+        is_mixing = bool(received)
         with overlapped():
-            for number, place in enumerate(places):
-                mixed += change(*place, proposed, -weight if received and mixed == number else None)
-        if not received or mixed == len(places):
+            for chunk in decoded():
+                is_mixing = change(chunk, proposed, -weight if is_mixing else None)
+                mixed += is_mixing
+        if is_mixing or not received:
             return True
-        for place in places[:mixed]:
-            change(*place, None, weight)
+        for chunk in islice(decoded(), mixed):
+            change(chunk, None, weight)
         return False
 
     @torch.no_grad()
