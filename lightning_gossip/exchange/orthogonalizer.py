@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from lightning_gossip.exchange.outer_state import for_saving
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.replica.momenta import momenta_of
 from lightning_gossip.replica.origins import MoveWithOrigins, Origins
 from lightning_gossip.replica.sharding import local, whole
 from lightning_gossip.replica.snapshots.chunks import alone_in_storage, chunk_size, host_copy
@@ -216,7 +216,8 @@ class Orthogonalizer(ExchangeWrapper):
 
     def _stacks(self) -> Iterator[tuple[float, list[_Block]]]:
         """Yield the blocks that are corrected together, with the factor for their optimizer's momentum."""
-        momenta, origins = _momenta(self._optimizers()), self._origins.on_host()
+        momenta = momenta_of(self._optimizers())
+        origins = self._origins.on_host()
         heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
         alike: dict[tuple[float, torch.device, torch.dtype, torch.Size], list[_Block]] = {}
         for name, p in self._parameters.items():
@@ -280,17 +281,6 @@ def _at_once(block: _Block) -> int:
     # the update and two iterates, the Gram matrix and its polynomial, and the damping's samples
     nbytes = (3 * origin.numel() + 2 * short**2 + 2 * len(block.damping)) * origin.itemsize
     return max(1, (4 if device.type == "cpu" else 40) * chunk_size(device) // nbytes)
-
-
-def _momenta(optimizers: Iterable[Optimizer]) -> dict[int, float]:
-    """Return the momentum or β₁ of each optimized tensor, by its id."""
-    momenta: dict[int, float] = {}
-    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-        momentum = group["betas"][0] if group.get("betas") else group.get("momentum")
-        momenta |= dict.fromkeys(
-            map(id, group["params"]), float(momentum) if isinstance(momentum, float | Tensor) else 0.0
-        )
-    return momenta
 
 
 def _version(parameter: Tensor) -> tuple[int, int]:

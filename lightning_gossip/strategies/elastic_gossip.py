@@ -26,6 +26,12 @@ class ElasticGossipStrategy(ReplicaStrategy):
 
         Trainer(strategy=ElasticGossipStrategy(alpha=0.5, period=8, replicas_per_node=4))
 
+    To train from scratch, move the momentum from the optimizer into the exchange. Set the optimizer's momentum (or
+    Adam's β₁) to 0, and double SGD's learning rate, or halve Adam's::
+
+        torch.optim.SGD(parameters, lr=0.2, momentum=0)  # in place of lr=0.1, momentum=0.9
+        ElasticGossipStrategy(period=8, delay=3, wire_dtype="int8", outer_momentum=0.8)
+
     The update is θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k). Here u is the optimizer's update, s is a snapshot of the
     weights from the start of the step, and K_i contains the peer that rank i chose and the peers that chose it.
 
@@ -51,8 +57,10 @@ class ElasticGossipStrategy(ReplicaStrategy):
         shared_memory: if True, ranks on the same Linux node exchange through shared memory.
         outer_lr, outer_momentum: learning rate and momentum of a DiLoCo-style outer optimizer, which each replica
             applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable that optimizer.
-            ``outer_lr=0.7`` with ``outer_momentum=0.9`` helps if ``period`` is 25 or more.
-        outer_warmup: number of initial steps in which the outer momentum rises from 0. Use it to train from scratch.
+            ``outer_lr=0.7`` with ``outer_momentum=0.9`` helps if ``period`` is 25 or more. With an outer momentum, an
+            optimizer whose own momentum or β₁ to the power of ``period`` exceeds 0.1 causes a warning.
+        outer_warmup: number of initial steps in which the outer momentum rises from 0. It helps ``outer_momentum=0.9``
+            with a long period to train from scratch.
         overlap: if True, the snapshot is sent during the step, as in the paper. If False, replicas step first and then
             mix, so the snapshot includes the optimizer's update. False tolerates higher learning rates with a short
             period. Must be True with ``asynchronous=True``.
