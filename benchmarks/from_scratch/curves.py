@@ -5,6 +5,9 @@ from __future__ import annotations
 import math
 from itertools import pairwise
 
+import numpy as np
+from numpy.typing import NDArray
+
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.shared.rows import Row, find
 
@@ -36,13 +39,27 @@ def is_slower(point: Row, alone: list[Row]) -> bool:
     return float(point["seconds"]) >= max(SHORTEST, SLOWER * to_target(alone, target=float(point["accuracy"])))
 
 
-def speedups(rows: list[Row], method: str, link: str, baseline: str, target: float = TARGET) -> list[float]:
-    """Return the time of a single node over that of a method, for each seed with which the node reached the target.
+def speedups(rows: list[Row], method: str, link: str, *baselines: str, target: float = TARGET) -> list[float]:
+    """Return the time of the fastest baseline over that of a method, for each seed with which one reached the target.
 
     A run that did not reach it counts as 0.
     """
-    alone, own = (
-        {curve[0]["seed"]: to_target(curve, target=target) for curve in runs}
-        for runs in (curves(rows, baseline), curves(rows, method, link))
-    )
-    return [alone[seed] / seconds for seed, seconds in own.items() if math.isfinite(alone.get(seed, math.inf))]
+    ratios = []
+    for curve in curves(rows, method, link):
+        of_seed = find(rows, {"seed": curve[0]["seed"]})
+        times = [to_target(alone, target=target) for baseline in baselines for alone in curves(of_seed, baseline)]
+        fastest = min(times, default=math.inf)
+        if math.isfinite(fastest):
+            ratios.append(fastest / to_target(curve, target=target))
+    return ratios
+
+
+def median_curve(runs: list[list[Row]]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the median seconds after which the runs first reach each accuracy, and those accuracies.
+
+    It ends at ``TARGET``, or at the accuracy that most runs have not reached.
+    """
+    accuracies = np.linspace(CHANCE, TARGET, 551)
+    seconds = np.median([[to_target(run, target=accuracy) for accuracy in accuracies] for run in runs], axis=0)
+    is_reached = np.isfinite(seconds)
+    return seconds[is_reached], accuracies[is_reached]

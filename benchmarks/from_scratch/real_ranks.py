@@ -29,7 +29,7 @@ from benchmarks.from_scratch.wall_clock import TaskModule
 from benchmarks.second_machine.nodes import Link, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.recommended import LINES
+from benchmarks.shared.recommended import LINES, WITHOUT_MOMENTUM
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
@@ -69,6 +69,8 @@ class RealRun:
 def fit(run: RealRun, data_dir: Path | None, options: dict[str, Any], seconds: float = 0.0) -> dict[str, float]:
     """Train for one epoch without validation, with ``options`` of the Trainer."""
     task = TASKS[run.task]
+    if run.line in WITHOUT_MOMENTUM:
+        task = task.without_momentum()
     train, held_out = task.data(data_dir)
     strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork")
     pl.seed_everything(run.seed, verbose=False)

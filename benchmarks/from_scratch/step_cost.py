@@ -19,7 +19,7 @@ from common.command_line import Nobody
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.from_scratch.timed_runs import METHODS, TIMEOUT, TimedRun, training
+from benchmarks.from_scratch.timed_runs import METHODS, TIMEOUT, TimedMethod, TimedRun, training
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
 from benchmarks.shared.quartiles import ratios
 from benchmarks.shared.recommended import LINES
@@ -31,11 +31,17 @@ from lightning_gossip import ElasticGossipStrategy
 STEPS = 16
 """Steps of each rank in a block: a multiple of every line's period."""
 
+_outer = partial(LINES["gossip-outer"], shared_memory=False)
 SETUPS = {
-    "none": partial(ElasticGossipStrategy, peers=Nobody()),
-    "ddp": METHODS["ddp"][1],
-    **LINES,
-    "gossip-between": METHODS["elastic"][1],
+    "none": TimedMethod("no communication", partial(ElasticGossipStrategy, peers=Nobody())),
+    "ddp": METHODS["ddp"],
+    "gossip-outer": TimedMethod("gossip's recipe", _outer, momentum=0.0),
+    "gossip-no-outer": TimedMethod("… without the outer step", partial(_outer, outer_momentum=0.0), momentum=0.0),
+    "gossip-outer-orthogonalized": TimedMethod("… orthogonalize=2", partial(_outer, orthogonalize=2), momentum=0.0),
+    "gossip-within": TimedMethod("gossip within a node", LINES["gossip-within"]),
+    "gossip-between": TimedMethod("… between nodes", partial(LINES["gossip-between"], shared_memory=False)),
+    "downpour-within": TimedMethod("Downpour within a node", LINES["downpour-within"]),
+    "downpour-between": TimedMethod("… between nodes", LINES["downpour-between"]),
 }
 
 
@@ -44,9 +50,9 @@ def measure(name: str, rounds: int, data_dir: Path | None) -> Iterator[dict[str,
     task = TASKS[name]
     with ExitStack() as stack:
         fits = {}
-        for setup, strategy in SETUPS.items():
+        for setup, method in SETUPS.items():
             run = TimedRun(setup, "loopback", lr=0.003, seed=0)
-            fits[setup] = stack.enter_context(training(run, task.data(data_dir)[0], task, strategy))
+            fits[setup] = stack.enter_context(training(run, task.data(data_dir)[0], task, method))
             fits[setup].advance(2 * (STEPS + 6), TIMEOUT.total_seconds())  # blocks end between two exchanges
         for round_ in range(rounds):
             print(f"{name}: round {round_ + 1} of {rounds}", flush=True)
@@ -57,10 +63,13 @@ def measure(name: str, rounds: int, data_dir: Path | None) -> Iterator[dict[str,
                 yield {"task": name, "setup": setup, "round": round_, "step_ms": step_ms}
 
 
-def against_ddp(rows: list[Row], task: str, setup: str) -> str:
+def against(rows: list[Row], task: str, setup: str, baseline: str = "ddp") -> str:
     """Return the median and the quartiles of the ratios within a round."""
-    blocks = (find(rows, {"task": task, "setup": each}) for each in (setup, "ddp"))
-    low, median, high = ratios(*(np.array([float(row["step_ms"]) for row in each]) for each in blocks))
+    blocks = (find(rows, {"task": task, "setup": each}) for each in (setup, baseline))
+    times = [np.array([float(row["step_ms"]) for row in each]) for each in blocks]
+    if not all(map(len, times)):  # the results of an earlier version lack some lines
+        return ""
+    low, median, high = ratios(*times)
     return f"{median:.2f} ({low:.2f} to {high:.2f})"
 
 
@@ -79,8 +88,10 @@ def main() -> None:
             append(args.out, list(measure(task, args.rounds, args.data_dir)))
     rows = read(args.out)
     tasks = list(dict.fromkeys(row["task"] for row in rows))
-    cells = [(setup, *(against_ddp(rows, task, setup) for task in tasks)) for setup in SETUPS]
+    cells = [(method.label, *(against(rows, task, setup) for task in tasks)) for setup, method in SETUPS.items()]
     show("Step time over DDP's", ("line", *tasks), cells)
+    outer_step = [(task, against(rows, task, "gossip-outer", "gossip-no-outer")) for task in tasks]
+    show("The outer step", ("task", "step time with it / without"), outer_step)
     if not args.table:
         report_if_all_skipped(args.out)
 

@@ -47,25 +47,58 @@ TIMEOUT = timedelta(minutes=15)
 
 LINKS = {"loopback": "Loopback", "1000": "1 Gbit/s", "100": "100 Mbit/s"}
 
-_GOSSIP = LINES["gossip-between"].keywords | {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share none
-_elastic, _downpour = partial(ElasticGossipStrategy, **_GOSSIP), partial(LINES["downpour-between"], timeout=TIMEOUT)
-METHODS: dict[str, tuple[str, Callable[[], Any]]] = {
-    "alone": ("one node", lambda: "auto"),
-    "alone-orthogonalized": (
-        "one node, orthogonalize=True",
-        partial(ElasticGossipStrategy, period=8, orthogonalize=True, timeout=TIMEOUT),
-    ),
-    "elastic-plain": ("gossip", partial(_elastic, orthogonalize=False)),
-    "downpour-plain": ("Downpour", partial(_downpour, orthogonalize=False)),
-    "elastic": ("gossip, orthogonalize=True", _elastic),
-    "downpour": ("Downpour, orthogonalize=True", _downpour),
-    "ddp": ("DDP", partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)),
-    "power-sgd": ("DDP with PowerSGD, rank 4", partial(power_sgd, 4, start=2, timeout=TIMEOUT)),
-    "pull": ("gossiping SGD, orthogonalize=True", partial(GossipStrategy, variant="pull", **_GOSSIP)),
-}
-"""The label of each method, and a function that returns its strategy."""
 
-ALONE = ("alone", "alone-orthogonalized")
+@dataclass(frozen=True)
+class TimedMethod:
+    """A way to train.
+
+    Attributes:
+        label: its name in tables and plots.
+        strategy: returns its strategy.
+        momentum: the momentum of SGD.
+    """
+
+    label: str
+    strategy: Callable[[], Any]
+    momentum: float = 0.9
+
+
+FITTED = {"period": 10, "delay": 9}
+"""The model's 2.5 MB need 0.21 s at 100 Mbit/s, which are nine steps on the host of the stored runs."""
+
+_BETWEEN_NODES = FITTED | {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share no memory
+_elastic = partial(LINES["gossip-between"], **_BETWEEN_NODES)
+_pull = partial(GossipStrategy, variant="pull", **_elastic.keywords)
+_outer = partial(LINES["gossip-outer"], **_BETWEEN_NODES)
+_outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_BETWEEN_NODES)
+_downpour = partial(LINES["downpour-between"], timeout=TIMEOUT)
+_ddp = partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)
+_alone = partial(ElasticGossipStrategy, period=8, timeout=TIMEOUT)
+_alone_outer = partial(_alone, outer_momentum=_outer.keywords["outer_momentum"])
+METHODS = {
+    "alone": TimedMethod("one node", lambda: "auto"),
+    "alone-outer": TimedMethod("one node, outer momentum", _alone_outer, momentum=0.0),
+    "alone-orthogonalized": TimedMethod("one node, orthogonalize=True", partial(_alone, orthogonalize=True)),
+    "alone-outer-orthogonalized": TimedMethod(
+        "one node, outer momentum, orthogonalize=2", partial(_alone_outer, orthogonalize=2), momentum=0.0
+    ),
+    "elastic-outer": TimedMethod("gossip, outer momentum", _outer, momentum=0.0),
+    "elastic-plain": TimedMethod("gossip", partial(_elastic, orthogonalize=False)),
+    "downpour-plain": TimedMethod("Downpour", partial(_downpour, orthogonalize=False)),
+    "elastic-outer-orthogonalized": TimedMethod(
+        "gossip, outer momentum, orthogonalize=2", _outer_orthogonalized, momentum=0.0
+    ),
+    "elastic": TimedMethod("gossip, orthogonalize=True", _elastic),
+    "downpour": TimedMethod("Downpour, orthogonalize=True", _downpour),
+    "ddp": TimedMethod("DDP", _ddp),
+    "power-sgd": TimedMethod("DDP with PowerSGD, rank 4", partial(power_sgd, 4, start=2, timeout=TIMEOUT)),
+    "pull": TimedMethod("gossiping SGD, orthogonalize=True", _pull),
+}
+
+PLAIN_NODE = ("alone", "alone-outer")
+ORTHOGONALIZED_NODE = ("alone-orthogonalized", "alone-outer-orthogonalized")
+ALONE = (*PLAIN_NODE, *ORTHOGONALIZED_NODE)
+"""The single nodes. A speedup is over the faster one of a pair."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +108,7 @@ class TimedRun:
     Attributes:
         method: a key of ``METHODS``.
         link: a key of ``LINKS``; empty for a single node.
-        lr: the learning rate of SGD with a momentum of 0.9.
+        lr: the learning rate of SGD.
         seed: the random seed of the initial weights and the order of the samples.
     """
 
@@ -93,12 +126,16 @@ class TimedRun:
 class Classifier(pl.LightningModule):
     """Trains a task's model with SGD, and passes it to ``after_step`` after each step."""
 
-    def __init__(self, task: Task, lr: float, after_step: Callable[[nn.Module], None]) -> None:
+    def __init__(self, task: Task, lr: float, momentum: float, after_step: Callable[[nn.Module], None]) -> None:
         super().__init__()
-        self.task, self.network, self.lr, self.after_step = task, task.model(), lr, after_step
+        self.task = task
+        self.network = task.model()
+        self.lr = lr
+        self.momentum = momentum
+        self.after_step = after_step
 
     def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.SGD(self.parameters(), self.lr, momentum=0.9, fused=True)
+        optimizer = torch.optim.SGD(self.parameters(), self.lr, self.momentum, fused=True)
         warmup = LambdaLR(optimizer, lambda step: min(1.0, (step + 1) / WARMUP_STEPS))
         return [optimizer], [{"scheduler": warmup, "interval": "step"}]
 
@@ -116,9 +153,9 @@ class Training:
         seconds: the time for which they have run, including the start of ``fit``.
     """
 
-    def __init__(self, run: TimedRun, task: Task, strategy: Callable[[], Any], ranks: Ranks) -> None:
+    def __init__(self, run: TimedRun, task: Task, method: TimedMethod, ranks: Ranks) -> None:
         self.run, self.seconds = run, 0.0
-        self._task, self._strategy = task, strategy
+        self._task, self._method = task, method
         self._ranks = ranks
         self._average = task.model().eval().requires_grad_(False).share_memory()
         self._steps = torch.zeros(run.nodes, dtype=torch.int64).share_memory_()
@@ -178,14 +215,14 @@ class Training:
         logging.disable(logging.INFO)
         pl.seed_everything(self.run.seed, verbose=False)
         trainer = make_trainer(
-            strategy=self._strategy(),
+            strategy=self._method.strategy(),
             devices=1,
             num_nodes=self.run.nodes,
             max_epochs=-1,
             use_distributed_sampler=True,
             default_root_dir=folder,
         )
-        module = Classifier(self._task, self.run.lr, partial(self._after_step, rank))
+        module = Classifier(self._task, self.run.lr, self._method.momentum, partial(self._after_step, rank))
         try:
             trainer.fit(module, DataLoader(TensorDataset(*data), self._task.batch_size, shuffle=True))
         except NotFinite:  # a result of tuning, as a NaN is under DDP
@@ -201,12 +238,10 @@ class Training:
 
 
 @contextmanager
-def training(
-    run: TimedRun, data: Labelled, task: Task = TASK, strategy: Callable[[], Any] | None = None
-) -> Iterator[Training]:
+def training(run: TimedRun, data: Labelled, task: Task = TASK, method: TimedMethod | None = None) -> Iterator[Training]:
     """Start a run, in network namespaces if its link is limited, and end it afterwards.
 
-    ``strategy`` is needed for a method that is not in ``METHODS``.
+    ``method`` is needed for one that is not in ``METHODS``.
 
     Raises:
         NetworkUnavailable: if namespaces cannot be created.
@@ -218,6 +253,6 @@ def training(
             network = stack.enter_context(Network(2))
             network.set_rate(float(run.link))
         ranks = stack.enter_context(Ranks(run.nodes, run.nodes, network, {"TORCHELASTIC_RUN_ID": "two-nodes"}))
-        started = Training(run, task, strategy or METHODS[run.method][1], ranks)
+        started = Training(run, task, method or METHODS[run.method], ranks)
         started.start(data, folder)
         yield started

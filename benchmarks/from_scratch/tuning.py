@@ -8,7 +8,8 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.from_scratch.timed_runs import ALONE, TASK, TimedRun, training
+from benchmarks.from_scratch.timed_runs import ALONE, METHODS, TASK, TimedRun, training
+from benchmarks.shared.recommended import SGD_LR
 from benchmarks.shared.rows import append, find, read
 
 SEED, FIRST_LR, BATCHES = 100, 0.02, 1600
@@ -35,7 +36,7 @@ def tuned_lr(method: str, file: Path, data_dir: Path | None) -> float:
             append(file, [asdict(run) | trial(run, data_dir)])
         return float(find(read(file), asdict(run))[0]["accuracy"])
 
-    return best_lr(accuracy)
+    return best_lr(accuracy, FIRST_LR if METHODS[method].momentum else SGD_LR * FIRST_LR)
 
 
 def trial(run: TimedRun, data_dir: Path | None) -> dict[str, float]:

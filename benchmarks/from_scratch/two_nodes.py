@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import asdict
-from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -25,8 +24,18 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch import tuning
-from benchmarks.from_scratch.curves import TARGET, TARGETS, curves, is_slower, speedups, to_target
-from benchmarks.from_scratch.timed_runs import ALONE, LINKS, METHODS, TASK, TimedRun, training
+from benchmarks.from_scratch.curves import TARGET, TARGETS, curves, is_slower, median_curve, speedups, to_target
+from benchmarks.from_scratch.ratios import grouped
+from benchmarks.from_scratch.timed_runs import (
+    ALONE,
+    LINKS,
+    METHODS,
+    ORTHOGONALIZED_NODE,
+    PLAIN_NODE,
+    TASK,
+    TimedRun,
+    training,
+)
 from benchmarks.shared.namespaces import check_requirements, exiting
 from benchmarks.shared.options import csv_file, listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Axes, Figure, draw, new_figure
@@ -34,29 +43,21 @@ from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
-SHORT = [*ALONE, "elastic-plain", "downpour-plain", "elastic", "downpour"]
+SHORT = [*ALONE, "elastic-outer", "downpour-plain", "elastic-outer-orthogonalized", "downpour"]
 BASELINES = ["ddp", "power-sgd"]
 HEAD = ("method", "link", "lr", "reached", "seconds", "batches", "speedup", "vs node with orthogonalize")
 TUNING = "time_to_accuracy_tuning.csv"
 TURN = 15.0
 """Seconds for which a run trains while the others are suspended. It is evaluated after each turn."""
 
-PANELS = {
-    "Without orthogonalize": {
-        "alone": "0.1",
-        "elastic-plain": COLOURS[0],
-        "downpour-plain": COLOURS[1],
-        "ddp": COLOURS[2],
-        "power-sgd": COLOURS[3],
-    },
-    "With orthogonalize=True": {
-        "alone-orthogonalized": "0.1",
-        "elastic": COLOURS[0],
-        "downpour": COLOURS[1],
-        "pull": COLOURS[4],
-    },
+PLOTTED = {
+    "alone": ("One node", "0.1"),
+    "elastic-outer": ("Gossip with outer momentum", COLOURS[0]),
+    "downpour-plain": ("Downpour", COLOURS[1]),
+    "power-sgd": ("DDP with PowerSGD", COLOURS[3]),
+    "ddp": ("DDP", COLOURS[2]),
 }
-"""The methods in each panel of the plot, with their colours."""
+"""The label and the colour of each method in the plot. The first stands for the faster node of ``PLAIN_NODE``."""
 
 
 def measure(runs: list[TimedRun], stored: list[Row], limit: float, data_dir: Path | None) -> list[dict[str, Any]]:
@@ -74,7 +75,7 @@ def measure(runs: list[TimedRun], stored: list[Row], limit: float, data_dir: Pat
             fit = waiting.popleft()
             fit.advance(math.inf, min(fit.seconds + TURN, limit))
             accuracy, method = fit.accuracy(held_out), fit.run.method
-            print(f"{fit.seconds:6.0f} s {fit.batches:6} batches {accuracy:6.1%}  {METHODS[method][0]}", flush=True)
+            print(f"{fit.seconds:6.0f} s {fit.batches:6} batches {accuracy:6.1%}  {METHODS[method].label}", flush=True)
             rows.append(asdict(fit.run) | {"seconds": fit.seconds, "batches": fit.batches, "accuracy": accuracy})
             is_behind = method in BASELINES and is_slower(rows[-1], find(stored + rows, {"method": "alone"}))
             if not (accuracy >= TARGET or fit.has_diverged or fit.seconds >= limit or is_behind):
@@ -94,47 +95,55 @@ def lines(rows: list[Row], target: float = TARGET) -> Iterator[tuple[str, ...]]:
         if not (runs := curves(rows, method, link)):
             continue
         reached = sum(math.isfinite(to_target(curve, target=target)) for curve in runs)
-        name = METHODS[method][0], LINKS.get(link, ""), runs[0][0]["lr"], f"{reached} of {len(runs)}"
+        name = METHODS[method].label, LINKS.get(link, ""), runs[0][0]["lr"], f"{reached} of {len(runs)}"
         if reached:
             costs = ([to_target(run, column, target) for run in runs] for column in ("seconds", "batches"))
-            ratios = (speedups(rows, method, link, one, target) for one in ALONE)
+            ratios = (
+                speedups(rows, method, link, *nodes, target=target) for nodes in (PLAIN_NODE, ORTHOGONALIZED_NODE)
+            )
             yield *name, *(median_and_range(cost, ".0f") for cost in costs), *map(median_and_range, ratios)
         else:
             yield *name, f"cut off after {median(float(curve[-1]['seconds']) for curve in runs):.0f}", "", "", ""
 
 
 def figure(rows: list[Row]) -> Figure | None:
-    """Return the accuracy of all runs against time, with a row of ``PANELS`` for each link."""
+    """Return the median accuracy of the ``PLOTTED`` methods against time, with a panel for each link."""
     if not (links := [link for link in LINKS if find(rows, {"link": link})]):
         return None
-    plot = new_figure(10, 0.6 + 3.6 * len(links))
-    grid = plot.subplots(len(links), len(PANELS), sharex=True, sharey=True, squeeze=False)
-    for axes, (link, (title, colours)) in zip(grid.flat, product(links, PANELS.items()), strict=True):
-        _draw_panel(axes, rows, link, colours)
-        axes.set(title=f"{title}, {LINKS[link]}", xlabel="wall-clock time since the start of fit (s)")
+    plot = new_figure(7.5, 4.2 * len(links))
+    grid = plot.subplots(len(links), sharex=True, squeeze=False)
+    for axes, link in zip(grid.flat, links, strict=True):
+        _draw_panel(axes, rows, link)
+        axes.set_title(f"AlexNet on CIFAR-10: one node against two, {LINKS[link]}")
+        axes.set_xlabel("wall-clock time since the start of fit (s)")
         axes.set_ylabel("held-out accuracy (%)")
-        axes.label_outer()
-    grid[0, 0].set_xlim(left=0)
-    ends = {(row["method"], row["link"], row["seed"]): float(row["accuracy"]) for row in rows}
-    grid[0, 0].set_ylim(100 * min(ends.values()) - 2, 100 * max(TARGET, *ends.values()) + 1)
-    plot.suptitle("AlexNet on CIFAR-10: two nodes against one, with a CPU core each. A line is a run, and × a cut-off.")
     return plot
 
 
-def _draw_panel(axes: Axes, rows: list[Row], link: str, colours: dict[str, str]) -> None:
-    legend = {}
-    for target in TARGETS:
-        axes.axhline(100 * target, color="0.3", linewidth=0.8, linestyle=":")
-    for method, colour in colours.items():
-        label = METHODS[method][0].removesuffix(", orthogonalize=True")
-        for curve in curves(rows, method, "" if method in ALONE else link):
-            points = [float(row["seconds"]) for row in curve], [100 * float(row["accuracy"]) for row in curve]
-            style: dict[str, Any] = {"linestyle": "--", "zorder": 3} if method in ALONE else {}
-            (legend[label],) = axes.plot(*points, color=colour, linewidth=1.1, **style)
-            if math.isinf(to_target(curve)):
-                axes.plot(points[0][-1], points[1][-1], "x", color=colour)
-    if legend:
-        axes.legend(legend.values(), legend, loc="lower right")
+def _fastest_node(rows: list[Row]) -> list[list[Row]]:
+    """Return the curve of the faster plain node for each seed."""
+    nodes = [row for row in rows if row["method"] in PLAIN_NODE]
+    return [min(grouped(of_seed, "method"), key=to_target) for of_seed in grouped(nodes, "seed")]
+
+
+def _draw_panel(axes: Axes, rows: list[Row], link: str) -> None:
+    axes.axhline(100 * TARGET, color="0.3", linewidth=0.8, linestyle=":")
+    lowest = 0.4
+    for method, (label, colour) in PLOTTED.items():
+        runs = _fastest_node(rows) if method in ALONE else curves(rows, method, link)
+        if not runs:
+            continue
+        seconds, accuracies = median_curve(runs)
+        axes.plot(seconds, 100 * accuracies, "--" if method in ALONE else "-", color=colour, label=label)
+        end = seconds[-1], 100 * accuracies[-1]
+        text = f"{seconds[-1]:.0f} s" if accuracies[-1] >= TARGET else "cut off"
+        axes.plot(*end, "o" if accuracies[-1] >= TARGET else "x", color=colour)
+        axes.annotate(text, end, xytext=(0, 6), textcoords="offset points", ha="center", color=colour)
+        lowest = min(lowest, accuracies[-1] - 0.05)
+    axes.set_xlim(left=0)
+    axes.set_ylim(100 * lowest, 100 * TARGET + 4)
+    if axes.get_legend_handles_labels()[0]:
+        axes.legend(loc="lower right")
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -7,8 +7,9 @@ from common.tensor_data import Labelled
 from torch import nn
 
 from benchmarks.non_iid.training import SETUPS, Case, accuracy, batches_of, make_model, make_optimizer
-from benchmarks.shared.simulation import Method, Replica, Simulator
+from benchmarks.shared.simulation import Method, Orthogonalization, Replica, Simulator
 from lightning_gossip.compression.select import codec_for
+from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.outer import OuterStep
 
 
@@ -17,6 +18,10 @@ def method_of(case: Case) -> Method:
     if (setup := SETUPS[case.setup]) is None:
         return Method(exchange=case.setup, nodes=case.ranks)
     options = setup.keywords
+    gain = options.get("orthogonalize", False)
+    if gain is True:
+        gain = orthogonal.default_gain(case.ranks, options.get("outer_momentum", 0.0))
+    rule = Orthogonalization(gain, orthogonal.WARMUP, orthogonal.INTERVAL, nn.Module.parameters)
     return Method(
         exchange="gossip" if "peers" in options else "rounds",
         nodes=case.ranks,
@@ -25,6 +30,7 @@ def method_of(case: Case) -> Method:
         codec=codec_for(options.get("wire_dtype")),
         outer=OuterStep(options.get("outer_lr", 1.0), options.get("outer_momentum", 0.0)),
         peers=options.get("peers", "all"),
+        orthogonalization=rule if gain else None,
     )
 
 

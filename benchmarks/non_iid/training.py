@@ -17,10 +17,14 @@ from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR
 
 from benchmarks.shared.ranks import run_ranks
+from benchmarks.shared.recommended import LINES, SGD_LR
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
 BATCH_SIZE, LR, MOMENTUM, HIDDEN = 32, 0.2, 0.9, 64
 OUTER = {"outer_lr": 1.0, "outer_momentum": 0.5, "outer_warmup": 0}
+_recipe = partial(
+    Gossip, period=8, peers="exponential", outer_momentum=LINES["gossip-outer"].keywords["outer_momentum"]
+)
 
 SETUPS: dict[str, partial[Any] | None] = {
     "ddp": None,
@@ -33,6 +37,10 @@ SETUPS: dict[str, partial[Any] | None] = {
     "exponential+outer": partial(Gossip, period=8, peers="exponential", **OUTER),
     "exponential-2-int8": partial(Gossip, period=2, peers="exponential", wire_dtype="int8"),
     "local-sgd-2-int4": partial(LocalSGD, period=2, wire_dtype="int4"),
+    "exponential+orthogonalize": partial(Gossip, period=8, peers="exponential", orthogonalize=True),
+    "exponential+recipe": _recipe,
+    "exponential+recipe+gain2": partial(_recipe, orthogonalize=2),
+    "local-sgd+orthogonalize": partial(LocalSGD, period=8, orthogonalize=True),
 }
 
 
@@ -95,8 +103,11 @@ def make_model(case: Case, data: Labelled) -> nn.Module:
 
 
 def make_optimizer(case: Case, weights: list[Any]) -> tuple[torch.optim.SGD, OneCycleLR]:
-    optimizer = torch.optim.SGD(weights, LR, MOMENTUM, nesterov=True, fused=True)
-    return optimizer, OneCycleLR(optimizer, LR, case.steps, pct_start=0.1, cycle_momentum=False)
+    if "+recipe" in case.setup:
+        optimizer = torch.optim.SGD(weights, SGD_LR * LR, fused=True)
+    else:
+        optimizer = torch.optim.SGD(weights, LR, MOMENTUM, nesterov=True, fused=True)
+    return optimizer, OneCycleLR(optimizer, optimizer.defaults["lr"], case.steps, pct_start=0.1, cycle_momentum=False)
 
 
 def batches_of(rank: int, case: Case, labels: torch.Tensor) -> torch.Tensor:
