@@ -21,11 +21,17 @@ from benchmarks.thesis.results import Results
 from benchmarks.thesis.rows import DEFAULT_ALPHA, SEED, Experiment, Row, parse
 from benchmarks.thesis.table import in_order, published
 
-_METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55"}
+_METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55", "OM": COLOURS[2]}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
 _SHOWN_FROM = {"mnist": 96.0, "cifar10_resnet18_width8": 55.0}
 """Percent at which the vertical axis begins, unless a row ends below. MNIST's is that of the thesis' plots."""
-_METHOD_NAMES = {"EG": "elastic gossip", "GS": "gossiping SGD", "AR": "all-reduce", "NC": "no communication"}
+_METHOD_NAMES = {
+    "EG": "elastic gossip",
+    "GS": "gossiping SGD",
+    "AR": "all-reduce",
+    "NC": "no communication",
+    "OM": "outer momentum",
+}
 BAND = "mean over the replicas (line), min–max (band)"
 KEY_TO_P = "p: the probability that a rank starts an exchange in a step"
 
@@ -82,6 +88,7 @@ def _table(experiment: Experiment, results: Results) -> Figure | None:
     If the experiment has a baseline, plot the distances from it instead.
     """
     rows = in_order(results.rows[results.rows["epochs"] == experiment.epochs])
+    rows = rows[~rows["id"].str.startswith("OM")]  # not a method of the thesis
     our_zero, their_zero, ordinate = 0.0, 0.0, "Test accuracy (%)"
     if (baseline := experiment.baseline) is not None:
         our_zero = rows.loc[rows["id"] == baseline, "mean_over_ranks"].mean()
