@@ -64,7 +64,6 @@ class Recipe:
 
 _plain = Recipe(method="gossip", period=_GOSSIP["period"], delay=_GOSSIP["delay"])
 _outer = replace(_plain, outer_momentum=_OUTER_MOMENTUM, has_momentum=False)
-_diloco = Recipe(method="local-sgd", outer_momentum=_OUTER_MOMENTUM, has_momentum=False)
 RECIPES = {
     "ddp": Recipe(method="ddp"),
     "ddp-lr2": Recipe(method="ddp", lr=2.0),
@@ -76,11 +75,21 @@ RECIPES = {
     "both-momenta": replace(_outer, has_momentum=True),
     "local-sgd-orthogonalized": Recipe(method="local-sgd", orthogonalize=True),
     "local-sgd-period2": Recipe(method="local-sgd", period=2),
-    "diloco": _diloco,
-    "diloco-gain2": replace(_diloco, orthogonalize=2),
+    "diloco-gain2": Recipe(method="local-sgd", outer_momentum=_OUTER_MOMENTUM, has_momentum=False, orthogonalize=2),
     "downpour": Recipe(method="downpour", period=16),
     "downpour-orthogonalized": Recipe(method="downpour", period=16, orthogonalize=True),
 }
+_ROUNDS = ("local-sgd-orthogonalized", "diloco-gain2")
+_BY_CLASS = (
+    "ddp",
+    "gossip",
+    "gossip-orthogonalized",
+    "outer",
+    "outer-gain2",
+    "local-sgd-period2",
+    "downpour",
+    "downpour-orthogonalized",
+)
 
 
 @dataclass(frozen=True)
@@ -95,20 +104,26 @@ class Run:
 
 
 def planned(seeds: list[int]) -> Iterator[Run]:
-    """Yield all runs, one seed after the other."""
+    """Yield the recipe and DDP with each seed, and with the first one also what they are compared with."""
     tasks = ("resnet", "gpt-small")
     for seed in seeds:
+        is_first = seed == seeds[0]
         for nodes, task in product((4, 2, 8, 16), tasks):
-            second_step = "outer-gain4" if nodes == 16 else "outer-gain2"
-            for recipe in ("outer", second_step, "gossip", "gossip-orthogonalized", "ddp", "ddp-lr2"):
-                yield Run(task, "iid", nodes, recipe, seed)
-        for task, recipe in product(tasks, ("local-sgd-orthogonalized", "diloco-gain2")):
-            yield Run(task, "iid", 4, recipe, seed)
-        yield Run("resnet", "iid", 4, "both-momenta", seed)
-        for recipe in ("ddp", "gossip", "gossip-orthogonalized", "outer", "outer-gain2", "local-sgd-period2"):
-            yield Run("resnet", "classes", 4, recipe, seed)
-        for recipe in ("downpour", "downpour-orthogonalized"):
-            yield Run("resnet", "classes", 4, recipe, seed)
+            recipes = ["outer", "outer-gain4" if nodes == 16 else "outer-gain2"]
+            if is_first:
+                recipes += ["gossip", "gossip-orthogonalized", "ddp", "ddp-lr2"]
+            else:
+                recipes.append(better_ddp(task, nodes))
+            yield from (Run(task, "iid", nodes, recipe, seed) for recipe in recipes)
+        if is_first:
+            yield from (Run(task, "iid", 4, recipe, seed) for task, recipe in product(tasks, _ROUNDS))
+            yield Run("resnet", "iid", 4, "both-momenta", seed)
+            yield from (Run("resnet", "classes", 4, recipe, seed) for recipe in _BY_CLASS)
+
+
+def better_ddp(task: str, nodes: int) -> str:
+    """Return DDP with the learning rate that was better with the first of ``SEEDS``."""
+    return "ddp-lr2" if nodes >= (4 if task == "resnet" else 8) else "ddp"
 
 
 def simulation_of(run: Run, data_dir: Path | None) -> Simulation:

@@ -63,14 +63,15 @@ class TimedMethod:
     momentum: float = 0.9
 
 
-FITTED = {"period": 10, "delay": 9}
-"""The model's 2.5 MB need 0.21 s at 100 Mbit/s, which are nine steps on the host of the stored runs."""
+_BETWEEN_NODES = {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share no memory
+_INT8 = _BETWEEN_NODES | {"wire_dtype": "int8", "delay": 7}
+_INT4 = _BETWEEN_NODES | {"wire_dtype": "int4", "delay": 4}
+"""At 100 Mbit/s, a transfer takes 0.21 s or 0.11 s: about nine or five steps on the host of the stored runs."""
 
-_BETWEEN_NODES = FITTED | {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share no memory
 _elastic = partial(LINES["gossip-between"], **_BETWEEN_NODES)
 _pull = partial(GossipStrategy, variant="pull", **_elastic.keywords)
-_outer = partial(LINES["gossip-outer"], **_BETWEEN_NODES)
-_outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_BETWEEN_NODES)
+_outer = partial(LINES["gossip-outer"], **_INT4)
+_outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_INT4)
 _downpour = partial(LINES["downpour-between"], timeout=TIMEOUT)
 _ddp = partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)
 _alone = partial(ElasticGossipStrategy, period=8, timeout=TIMEOUT)
@@ -83,6 +84,7 @@ METHODS = {
         "one node, outer momentum, orthogonalize=2", partial(_alone_outer, orthogonalize=2), momentum=0.0
     ),
     "elastic-outer": TimedMethod("gossip, outer momentum", _outer, momentum=0.0),
+    "elastic-outer-int8": TimedMethod("gossip, outer momentum, int8", partial(_outer, **_INT8), momentum=0.0),
     "elastic-plain": TimedMethod("gossip", partial(_elastic, orthogonalize=False)),
     "downpour-plain": TimedMethod("Downpour", partial(_downpour, orthogonalize=False)),
     "elastic-outer-orthogonalized": TimedMethod(

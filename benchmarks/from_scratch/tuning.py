@@ -14,8 +14,13 @@ from benchmarks.shared.rows import append, find, read
 
 SEED, FIRST_LR, BATCHES = 100, 0.02, 1600
 TIME_LIMIT = 3600.0
-TUNED_WITH = {"pull": "elastic"}
-"""Between two ranks, these compute the same."""
+TUNED_WITH = {
+    "pull": "elastic",
+    "elastic-outer-int8": "elastic-outer",
+    "elastic-outer-orthogonalized": "elastic-outer",
+    "alone-outer-orthogonalized": "alone-outer",
+}
+"""Between two ranks, the first pair computes the same. ``orthogonalize`` has changed no other method's best rate."""
 
 
 def best_lr(score: Callable[[float], float], lr: float = FIRST_LR) -> float:

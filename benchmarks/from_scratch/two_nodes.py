@@ -149,7 +149,7 @@ def _draw_panel(axes: Axes, rows: list[Row], link: str) -> None:
 def main(arguments: list[str] | None = None) -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--all", action="store_true", help="default to three seeds at 100 Mbit/s, and also DDP and PowerSGD")
+    add("--all", action="store_true", help="default to three seeds at 100 Mbit/s, and also int8, DDP and PowerSGD")
     add("--methods", type=listed(one_of(METHODS)), help=f"in place of {','.join(SHORT)}")
     add("--links", type=listed(one_of(LINKS)), help="loopback, or Mbit/s; in place of 100 for root and else loopback")
     add("--seeds", type=listed(int), help="seeds of the initial weights and the data order, in place of 0")
@@ -160,7 +160,7 @@ def main(arguments: list[str] | None = None) -> None:
     add_results_dir(parser)
     add("--table", action="store_true", help="print and plot existing results without training")
     args = parser.parse_args(arguments)
-    methods = args.methods or (SHORT + BASELINES if args.all else SHORT)
+    methods = args.methods or ([*SHORT, "elastic-outer-int8", *BASELINES] if args.all else SHORT)
     links = args.links or ["100" if args.all or os.geteuid() == 0 else "loopback"]
     search = (args.out.parent if args.tune else RESULTS) / TUNING
     with exiting():
