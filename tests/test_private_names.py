@@ -20,6 +20,7 @@ LIGHTNING: dict[str, str] = {
     "fabric.loggers.csv_logs": "_ExperimentWriter _check_log_dir_exists _rewrite_with_new_header",
     "fabric.loggers.logger": "_DummyExperiment",
     "fabric.loggers.tensorboard": "_experiment _fs _kwargs _name _prefix _root_dir _sub_dir _version",
+    "fabric.plugins.environments.lightning": "_main_port",
     "fabric.strategies.ddp": """
         _backward_sync_control _configure_launcher _ddp_kwargs _get_process_group_backend _launcher _set_world_ranks
         _setup_distributed _timeout

@@ -76,7 +76,12 @@ def check_folder(argument: str, folder: str) -> None:
         raise ValueError(f"`{argument}` cannot be a URL on Windows, got {folder!r}. Give a local folder, or use WSL.")
 
 
+def has_fork() -> bool:
+    """Whether a process can be forked."""
+    return not WINDOWS
+
+
 def check_start_method(start_method: str) -> None:
     """Raise ``ValueError`` if this system cannot start processes in that way."""
-    if WINDOWS and start_method.startswith("fork"):
+    if start_method.startswith("fork") and not has_fork():
         raise ValueError(f"`start_method={start_method!r}` does not exist on Windows. Use 'popen' or 'spawn', or WSL.")

@@ -125,7 +125,8 @@ def test_a_script_that_follows_the_advice_tests_its_best_checkpoint_after_nan(tm
     assert sum(losses) / 2 == pytest.approx(scores[0])
 
 
-@pytest.mark.parametrize("strategy", ["diloco", "gossip"])
+@pytest.mark.linux
+@pytest.mark.parametrize("strategy", ["diloco_spawn", "gossip_spawn"])
 def test_an_interactive_interpreter_is_told_our_start_method(monkeypatch, strategy):
     monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)
     with pytest.raises(MisconfigurationException, match="start_method='fork'") as raised:

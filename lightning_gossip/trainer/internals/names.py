@@ -24,6 +24,7 @@ else:
 CheckpointIO = fabric.plugins.CheckpointIO
 ClusterEnvironment = fabric.plugins.ClusterEnvironment
 TorchCheckpointIO = fabric.plugins.TorchCheckpointIO
+LightningEnvironment = fabric.plugins.environments.LightningEnvironment
 SLURMEnvironment = fabric.plugins.environments.SLURMEnvironment
 TorchElasticEnvironment = fabric.plugins.environments.TorchElasticEnvironment
 find_free_network_port = fabric.plugins.environments.lightning.find_free_network_port
