@@ -29,6 +29,7 @@ SLURMEnvironment = fabric.plugins.environments.SLURMEnvironment
 TorchElasticEnvironment = fabric.plugins.environments.TorchElasticEnvironment
 find_free_network_port = fabric.plugins.environments.lightning.find_free_network_port
 FabricDDPStrategy = fabric.strategies.DDPStrategy
+FabricProcessLauncher = fabric.strategies.launchers._MultiProcessingLauncher
 move_data_to_device = fabric.utilities.move_data_to_device
 get_filesystem = fabric.utilities.cloud_io.get_filesystem
 sized_len = fabric.utilities.data.sized_len
