@@ -25,3 +25,9 @@ LINKED = [
 
 
 FENCE = re.compile(r"^(?P<fence>`{3,})(?P<info>[^\n`]*)\n(?P<body>.*?)^(?P=fence)\s*$", re.MULTILINE | re.DOTALL)
+
+
+def python_blocks(page: str) -> list[str]:
+    """Return the code of a page's Python blocks."""
+    blocks = FENCE.finditer((ROOT / page).read_text(encoding="utf-8"))
+    return [block["body"] for block in blocks if block["info"].startswith("python")]

@@ -134,6 +134,13 @@ def test_an_interactive_interpreter_is_told_our_start_method(monkeypatch, strate
     assert "ddp_notebook" not in str(raised.value)
 
 
+def test_an_interactive_interpreter_without_fork_gets_an_error(monkeypatch):
+    monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)
+    monkeypatch.setattr("lightning_gossip.host.systems.WINDOWS", True)
+    with pytest.raises(MisconfigurationException, match=r"does not work in a notebook.*Windows has no fork"):
+        pl.Trainer(accelerator="cpu", devices=2, strategy="gossip")
+
+
 @pytest.mark.linux
 def test_an_interactive_interpreter_accepts_that_start_method(monkeypatch):
     monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)

@@ -13,7 +13,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, regression
+from helpers.forked_ranks import fork, set_launch_variables
 from helpers.own_nodes import logs_of, run_nodes
+from helpers.ports import free_port
 from helpers.schemes import strategy_of
 from helpers.waiting import LOST_AFTER
 from lightning.fabric.accelerators import cuda as fabric_cuda
@@ -208,6 +210,50 @@ def test_another_number_of_started_ranks_is_blamed_on_the_argument(monkeypatch, 
     with pytest.raises(ValueError, match=f"`replicas_per_node=2`.*{advice}") as raised:
         trainer.fit(Linear(), DataLoader(regression()))
     assert "devices" not in str(raised.value)
+
+
+ONE_TASK = {"SLURM_NTASKS": 1, "SLURM_PROCID": 0, "SLURM_LOCALID": 0, "SLURM_NODEID": 0}
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("variables", [{}, {"SLURM_NTASKS_PER_NODE": 1}], ids=["ntasks", "ntasks per node"])
+@pytest.mark.parametrize("options", [{}, {"start_method": "fork"}, {"min_replicas": 1}], ids=str)
+def test_one_slurm_task_cannot_train_several_replicas(monkeypatch, variables, options):
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # Lightning adds the address and the port
+    started_with(monkeypatch, ONE_TASK | variables)
+    trainer = make_trainer(strategy=ElasticGossipStrategy(replicas_per_node=4, **options), max_epochs=1)
+    with pytest.raises(ValueError, match=r"SLURM_NTASKS is 1.*srun --ntasks-per-node=4.*unset SLURM_NTASKS"):
+        trainer.fit(Linear(), DataLoader(regression()))
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize(("replicas", "devices"), [(1, 1), (None, 2)], ids=["one replica", "devices, as with DDP"])
+def test_one_slurm_task_trains_one_rank(tmp_path, replicas, devices):
+    def become(_):
+        set_launch_variables(**ONE_TASK, MASTER_PORT=free_port())
+        train(tmp_path, ElasticGossipStrategy(replicas_per_node=replicas), devices, ranks=1)
+
+    assert fork(become, 1) == [0]
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("way", ["interactive mode", "Lightning's environment"])
+def test_replicas_start_within_one_slurm_task(tmp_path, monkeypatch, way):
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    started_with(monkeypatch, ONE_TASK | {"SLURM_JOB_NAME": "interactive" if way == "interactive mode" else "job"})
+    plugins = [] if way == "interactive mode" else [LightningEnvironment()]
+    strategy = ElasticGossipStrategy(replicas_per_node=2, start_method="fork")
+    trainer = make_trainer(strategy=strategy, max_epochs=1, callbacks=[Recorder(tmp_path)], plugins=plugins)
+    trainer.fit(Linear(), DataLoader(regression(), 4))
+    assert len(list(tmp_path.glob("rank_*.pt"))) == 2
+
+
+@pytest.mark.linux
+def test_one_slurm_task_may_join_a_run_with_several_replicas_per_node(monkeypatch):
+    started_with(monkeypatch, ONE_TASK | {"LIGHTNING_GOSSIP_RUN": 4711, "RANK": 1, "WORLD_SIZE": 4})
+    strategy = connected(ElasticGossipStrategy(replicas_per_node=4, min_replicas=1), accelerator="cpu")
+    strategy.cluster_environment.validate_settings(4, 1)
+    assert (strategy.global_rank, strategy.world_size) == (1, 4)
 
 
 def test_fewer_ranks_from_our_launcher_get_a_warning_that_names_the_argument(monkeypatch, caplog):

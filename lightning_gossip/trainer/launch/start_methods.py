@@ -1,4 +1,4 @@
-"""Which start method works in this process: a notebook needs fork, and a rank of popen can hardly start further ranks.
+"""Which start method works in this process: a notebook needs fork, and popen does not mix with the others.
 
 With popen, every rank runs the whole script, and keeps its process group until the script ends. Spawn and fork start
 new ranks for each call of the Trainer.
@@ -22,6 +22,9 @@ from lightning_gossip.trainer.internals.names import LightningEnvironment, Misco
 from lightning_gossip.trainer.internals.patches import assign
 from lightning_gossip.trainer.launch.connecting import check_slurm_tasks
 from lightning_gossip.trainer.run_strategy import RunStrategy
+
+# Not "ddp_fork": Lightning's own forks wait forever for OpenMP's threads.
+_ADVICE = "Use `start_method='popen'` for all Trainers of the script, or run each `fit` in its own script."
 
 _inherited: list[Any] = []
 """Process groups of the parent of a forked rank. Their destructors would wait for threads that the rank lacks."""
@@ -73,13 +76,13 @@ def prepare_start(strategy: Any, start_method: str) -> None:
         raise RuntimeError(
             "`start_method='fork'` cannot follow `start_method='popen'` in one script: this process already has a"
             f" process group of {dist.get_world_size()} rank(s), from an earlier Trainer or a launcher, which forked"
-            f" ranks cannot use. {_advice(start_method)}"
+            f" ranks cannot use. {_ADVICE}"
         )
     if not inherits_group and _needs_port_of_popen(strategy):
         raise RuntimeError(
             f"`start_method={start_method!r}` and `start_method='popen'` are mixed in one script. Popen runs the whole"
             f" script on each of its ranks, so its local rank {strategy.local_rank} has reached this call, whose ranks"
-            f" would need the same port. {_advice(start_method)}"
+            f" would need the same port. {_ADVICE}"
         )
 
 
@@ -117,11 +120,3 @@ def _is_taken(port: int) -> bool:
     except OSError as error:
         return error.errno == errno.EADDRINUSE
     return False
-
-
-def _advice(start_method: str) -> str:
-    ddp = "ddp_fork" if start_method == "fork" else "ddp_spawn"
-    return (
-        f"Use one start method for all Trainers, such as `strategy={ddp!r}` in place of 'ddp' and"
-        f" `start_method={start_method!r}` for this package's strategies, or run each `fit` in its own script."
-    )
