@@ -1,4 +1,4 @@
-"""Records in a TensorBoard event file that give the step at which a ``fit`` starts, and each step at which it logs.
+"""Records in a TensorBoard event file: where a ``fit`` starts, each step at which it logs, and the evaluated model.
 
 A resume from a checkpoint abandons the values that were logged after the checkpoint was saved. The report uses the
 records to drop exactly those values (:mod:`lightning_gossip.tools.logged_steps`). A record is JSON in the
@@ -10,6 +10,9 @@ records to drop exactly those values (:mod:`lightning_gossip.tools.logged_steps`
     without a checkpoint. Rank 0's record also has the ``ranks`` that take part.
 ``{"lightning_gossip": "step"}``
     The values that follow were logged at this step of a ``fit``, whichever step the script has given them.
+``{"lightning_gossip": "model", "model": …}``
+    The evaluations that follow are of this model: ``"consensus"``, ``"replica"`` or ``"first replica"``
+    (:mod:`lightning_gossip.trainer.held_model`). It is empty for a model that another strategy has trained.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from lightning_gossip.trainer import held_model
 from lightning_gossip.trainer.internals import hooks, loggers
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.run_strategy import RunStrategy
@@ -44,6 +48,20 @@ def fit_start(trainer: pl.Trainer, prefix: str) -> tuple[str, int] | None:
     if trainer.is_global_zero:
         record["ranks"] = list(strategy.members if isinstance(strategy, RunStrategy) else range(trainer.world_size))
     return json.dumps(record), step
+
+
+def evaluated_model(trainer: pl.Trainer) -> str:
+    """Return the model that an evaluation by this Trainer uses now."""
+    strategy = trainer.strategy
+    chosen = strategy.options.evaluate if isinstance(strategy, RunStrategy) else ""
+    if hooks.is_fitting(trainer):
+        return chosen
+    return held_model.of(trainer.lightning_module) or chosen
+
+
+def of_model(model: str) -> str:
+    """Return the record of an :func:`evaluated_model`."""
+    return json.dumps({"lightning_gossip": "model", "model": model})
 
 
 def _directories(callback_states: Iterable[Any]) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
@@ -16,12 +16,13 @@ from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 
-from lightning_gossip.tools.logged_steps import Record, at_updates, without_abandoned
+from lightning_gossip.tools.logged_steps import Record, at_updates, evaluated_models, without_abandoned
 
 _EVENT_FILES = "*tfevents*"
 _FRAME_BYTES = 16  # length of a record, its checksum, and the checksum of the data
 _RECORD = b'{"lightning_gossip": '  # the start of a record of the logger
 _VALIDATION_WORDS = {"val", "valid", "validation"}
+_COUNTS_UPDATES = r"(?:.*-)?(?:gossip/|downpour/|epoch$)"
 _MONITORED = re.compile(r"(.*-|)(?:gossip|downpour)/(?:bytes_sent|consensus_distance)")
 
 
@@ -39,12 +40,16 @@ class Run:
         ranks: a table of scalars for each rank, with the columns ``tag``, ``step``, ``seconds`` (since training began)
             and ``value``.
         prefix: what :meth:`for_report` has removed from the start of the tags.
+        model: the evaluated model, if the logger has recorded the same one for all scalars.
+        parts: if it has recorded several, a run for each; see :meth:`by_model`.
     """
 
     path: Path
     metadata: dict[str, Any]
     ranks: dict[int, pd.DataFrame]
     prefix: str = ""
+    model: str | None = None
+    parts: tuple[Run, ...] = ()
 
     def for_report(self) -> list[Run]:
         """Return a run for each logger's ``prefix`` in this folder, without it and with steps that count updates."""
@@ -54,15 +59,28 @@ class Run:
         spans = logged.groupby(logged["tag"].map(owners).to_numpy())["seconds"].agg(["min", "max"])
         for prefix in prefixes:
             names = {tag: tag.removeprefix(prefix) for tag, owner in owners.items() if owner in (prefix, None)}
-            validated = {name for name in names.values() if _VALIDATION_WORDS.intersection(_words(name))}
             start = max(spans["max"][spans["max"] < spans["min"][prefix]], default=0.0)  # the previous one's end
-            ranks = {
-                rank: at_updates(own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start), validated)
-                for rank, frame in self.ranks.items()
-                if len(own := frame[frame["tag"].isin(names)])
-            }
-            runs.append(replace(self, ranks=ranks, prefix=prefix))
+            runs.append(self._of_prefix(prefix, names, start))
         return runs
+
+    def _of_prefix(self, prefix: str, names: Mapping[str, str], start: float) -> Run:
+        """Return the run with only the tags in ``names``, under these names, and with seconds since ``start``."""
+        validated = {name for name in names.values() if _VALIDATION_WORDS.intersection(_words(name))}
+        ranks = {
+            rank: at_updates(own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start), validated)
+            for rank, frame in self.ranks.items()
+            if len(own := frame[frame["tag"].isin(names)])
+        }
+        parts = tuple(part._of_prefix(prefix, names, start) for part in self.parts)
+        return replace(self, ranks=ranks, prefix=prefix, parts=parts)
+
+    def by_model(self) -> dict[str, Run]:
+        """Return a run for each evaluated model, with the values that were logged for it, in the order of evaluation.
+
+        A script may test the replicas and then their consensus, with the same tag and step. ``ranks`` has only the
+        later value. The tags of ``GossipMonitor`` are in all of these runs.
+        """
+        return {part.evaluated: part for part in self.parts or (self,)}
 
     @property
     def strategy(self) -> str:
@@ -72,10 +90,11 @@ class Run:
 
     @property
     def evaluated(self) -> str:
-        """Model that was validated: ``"consensus"`` or ``"replica"``; empty if unknown."""
-        strategy = self.metadata.get("strategy")
-        arguments = strategy.get("arguments") if isinstance(strategy, dict) else None
-        return str(arguments.get("evaluate", "")) if isinstance(arguments, dict) else ""
+        """Model that was evaluated: ``"consensus"``, ``"replica"`` or ``"first replica"``; empty if unknown.
+
+        If there are several (:meth:`by_model`), or the folder has no record, it is the strategy's ``evaluate``.
+        """
+        return _evaluate_argument(self.metadata) if self.model is None else self.model
 
     @property
     def tags(self) -> set[str]:
@@ -228,9 +247,34 @@ def read_run(path: Path) -> Run:
     metadata = _read_metadata(path / "metadata.json")
     _add_seconds(frames, _start_times(metadata), [time for _, opened, _ in read.values() for time in opened])
     scalars = {rank: pd.concat(tables, ignore_index=True) for rank, tables in files.items() if tables}
-    if not (kept := without_abandoned(scalars, {rank: records for rank, (_, _, records) in read.items()})):
+    records = {rank: of_logger for rank, (_, _, of_logger) in read.items()}
+    if not (kept := without_abandoned(scalars, records)):
         raise UnreadableRunError("a resume has abandoned all its scalars")
-    return Run(path, metadata, {rank: _latest(frame) for rank, frame in kept.items()})
+    run = Run(path, metadata, {rank: _latest(frame) for rank, frame in kept.items()})
+    return _with_models(run, kept, records)
+
+
+def _with_models(run: Run, scalars: Mapping[int, pd.DataFrame], records: Mapping[int, Sequence[Record]]) -> Run:
+    """Return ``run`` with its evaluated model, or with a part for each of several."""
+    labels = {rank: evaluated_models(frame, records[rank], run.evaluated) for rank, frame in scalars.items()}
+    models = [str(model) for model in pd.unique(np.concatenate(list(labels.values())))]
+    if len(models) == 1:
+        return replace(run, model=models[0])
+    parts = []
+    for model in models:
+        ranks = {}
+        for rank, frame in scalars.items():
+            own = frame[(labels[rank] == model) | frame["tag"].str.match(_COUNTS_UPDATES)]
+            if len(own):
+                ranks[rank] = _latest(own)
+        parts.append(replace(run, ranks=ranks, model=model))
+    return replace(run, parts=tuple(parts))
+
+
+def _evaluate_argument(metadata: Mapping[str, Any]) -> str:
+    strategy = metadata.get("strategy")
+    arguments = strategy.get("arguments") if isinstance(strategy, dict) else None
+    return str(arguments.get("evaluate", "")) if isinstance(arguments, dict) else ""
 
 
 def _event_files(path: Path) -> list[Path]:

@@ -1,6 +1,6 @@
 """What the steps in event files mean: which values a resume has abandoned, and at which update each was logged.
 
-The logger records each resume (:mod:`lightning_gossip.monitoring.fit_records`).
+The logger records each resume, and the evaluated model (:mod:`lightning_gossip.monitoring.fit_records`).
 
 A script may log at any step, as with ``self.log("step", epoch)``. Only the tags of ``GossipMonitor``, and the ``epoch``
 that Lightning adds, are known to count updates. Wall times relate the other tags to these.
@@ -56,7 +56,8 @@ def without_abandoned(
 
 def _with_progress(records: Sequence[Record]) -> list[Record]:
     """Add ``has_step`` to a rank's records. A resume that fails at its start, or trains no step, abandons nothing."""
-    pairs = pairwise([*sorted(records, key=lambda record: record["time"]), {}])
+    of_fits = (record for record in records if record["lightning_gossip"] in ("fit", "step"))
+    pairs = pairwise([*sorted(of_fits, key=lambda record: record["time"]), {}])
     return [{**record, "has_step": following.get("lightning_gossip") == "step"} for record, following in pairs]
 
 
@@ -83,6 +84,15 @@ def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
 def _resumes(start: Record, earlier: Record) -> bool:
     """Whether a fit has the prefix of an earlier one, and resumes a checkpoint from that fit's directories."""
     return bool(start["prefix"] == earlier["prefix"] and start["resumed_from"] == earlier["saves_to"])
+
+
+def evaluated_models(frame: pd.DataFrame, records: Sequence[Record], unrecorded: str) -> np.ndarray:
+    """Return for each of a rank's scalars the model that was recorded last before it, or else ``unrecorded``."""
+    of_models = (record for record in records if record["lightning_gossip"] == "model")
+    ordered = sorted(of_models, key=lambda record: record["time"])
+    times = [record["time"] for record in ordered]
+    models = np.array([unrecorded, *(record["model"] for record in ordered)])
+    return models[np.searchsorted(times, frame["wall_time"], side="right")]
 
 
 def at_updates(frame: pd.DataFrame, validated: Collection[str]) -> pd.DataFrame:

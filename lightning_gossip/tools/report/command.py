@@ -84,7 +84,7 @@ def write_report(
         for plot in results:
             written += [draw(plot, runs, out, against=against) for against in ("step", "seconds")]
         written += [draw(plot, runs, out) for plot in network]
-    table = pd.DataFrame([final_numbers(label, run, accuracy_tag, loss_tag) for label, run in runs.items()])
+    table = pd.DataFrame([row for label, run in runs.items() for row in rows_of(label, run, accuracy_tag, loss_tag)])
     table = table.dropna(axis="columns", how="all")
     table.to_csv(out / "summary.csv", index=False)
     (out / "summary.md").write_text(as_markdown(table), encoding="utf-8")
@@ -121,29 +121,48 @@ def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
     return {_label(path, list(runs), part): part for path, run in runs.items() for part in run.for_report()}
 
 
+def rows_of(label: str, run: Run, accuracy_tag: str | None = None, loss_tag: str | None = None) -> list[dict[str, Any]]:
+    """Return the :func:`final_numbers` of a run, in a row for each model that it has validated or tested."""
+    whole = final_numbers(label, run, accuracy_tag, loss_tag)
+    rows = []
+    for model, part in run.by_model().items():
+        results = _results(part, accuracy_tag, loss_tag)
+        if not all(map(np.isnan, results.values())):
+            rows.append(whole | {"evaluated": model or None} | results)
+    return rows or [whole]
+
+
 def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_tag: str | None = None) -> dict[str, Any]:
     """Return one row of the table: the last value of each rank, averaged over ranks; nan if nothing was logged."""
-    validation = _percent(run.last(accuracy_tag or run.validation_tag("acc")))
     gossip = "gossip" if "gossip/bytes_sent" in run.tags else "downpour"
     logged = pd.concat(run.ranks.values())
-    return {
+    numbers = {
         "run": label,
         "strategy": run.strategy or None,
         "evaluated": run.evaluated or None,
         "ranks": len(run.ranks),
         "updates": _updates(logged),
         "seconds": logged["seconds"].max(),
-        "val_accuracy_percent": _mean(validation),
-        "val_accuracy_percent_min": validation.min(initial=np.inf) if len(validation) else np.nan,
-        "val_accuracy_percent_max": validation.max(initial=-np.inf) if len(validation) else np.nan,
-        "val_loss": _mean(run.last(loss_tag or run.validation_tag("loss"))),
         "train_loss": _mean(run.last(None if loss_tag else run.training_loss_tag())),
-        "test_accuracy_percent": _mean(_percent(run.last(run.test_tag("acc")))),
-        "test_loss": _mean(run.last(run.test_tag("loss"))),
         "consensus_distance": _mean(run.last("gossip/consensus_distance")),
         "bytes_sent_per_rank": _mean(run.last(f"{gossip}/bytes_sent")),
         "wait_seconds_per_step": _mean(logged.loc[logged["tag"] == f"{gossip}/wait_seconds", "value"].to_numpy()),
         "staleness": _mean(logged.loc[logged["tag"] == "downpour/staleness", "value"].to_numpy()),
+    }
+    numbers |= _results(run, accuracy_tag, loss_tag)
+    return {name: numbers[name] for name, _, _ in _COLUMNS}
+
+
+def _results(run: Run, accuracy_tag: str | None, loss_tag: str | None) -> dict[str, float]:
+    """Return the columns of :func:`final_numbers` that depend on the evaluated model."""
+    validation = _percent(run.last(accuracy_tag or run.validation_tag("acc")))
+    return {
+        "val_accuracy_percent": _mean(validation),
+        "val_accuracy_percent_min": validation.min(initial=np.inf) if len(validation) else np.nan,
+        "val_accuracy_percent_max": validation.max(initial=-np.inf) if len(validation) else np.nan,
+        "val_loss": _mean(run.last(loss_tag or run.validation_tag("loss"))),
+        "test_accuracy_percent": _mean(_percent(run.last(run.test_tag("acc")))),
+        "test_loss": _mean(run.last(run.test_tag("loss"))),
     }
 
 
@@ -175,7 +194,7 @@ def as_markdown(table: pd.DataFrame) -> str:
 
 
 def cells_of(table: pd.DataFrame) -> list[list[str]]:
-    """Return the table of :func:`final_numbers` as text: the headings, then one row per run."""
+    """Return the table of :func:`final_numbers` as text: the headings, then the rows."""
     columns = [column for column in _COLUMNS if column[0] in table]
     rows = [[_cell(row[name], form, _SCALE.get(name, 1.0)) for name, _, form in columns] for _, row in table.iterrows()]
     return [[heading for _, heading, _ in columns], *rows]

@@ -12,7 +12,7 @@ from lightning_gossip.tools.event_files import Run
 from lightning_gossip.tools.plot_style import COLOURS
 
 _WINDOWS = 25  # number of spans over which noisy quantities are averaged
-_SUBJECTS = {"consensus": ", consensus model", "replica": ", replicas"}
+_SUBJECTS = {"consensus": ", consensus model", "replica": ", replicas", "first replica": ", first replica"}
 _CHANGES = ("gossip/lost", "gossip/joined")
 _BYTE_UNITS = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
 
@@ -61,23 +61,41 @@ def accuracy_and_loss(
     plots = []
     for name, quantity, given in (("accuracy", "acc", accuracy_tag), ("loss", "loss", loss_tag)):
         tags = {label: given or run.validation_tag(quantity) for label, run in runs.items()}
-        curves = _evaluations(runs, tags)
-        consensus = _evaluations(
-            runs, {label: run.validation_tag(quantity, consensus=True) for label, run in runs.items()}
-        )
+        models = {label: _models_of(run, tags[label]) for label, run in runs.items()}
+        curves = _evaluations({label: each.solid for label, each in models.items()}, tags)
+        dashed = {label: each.dashed for label, each in models.items() if each.dashed is not None}
+        own_tags = {label: run.validation_tag(quantity, consensus=True) for label, run in runs.items()}
+        consensus = _evaluations(dashed, tags) | _evaluations(runs, own_tags)
         axis = f"Validation {name}" if given is None else given
         if name == "accuracy" and (given is None or "acc" in given.lower()):
             axis += " (%)"
             curves, consensus = (
                 {label: as_percent(curve) for label, curve in family.items()} for family in (curves, consensus)
             )
-        subjects = {label: _SUBJECTS.get(run.evaluated, "") for label, run in runs.items()}
+        subjects = {label: _SUBJECTS.get(each.subject, "") for label, each in models.items()}
         plots.append(Plot(name, axis, curves, consensus if curves else {}, subjects=subjects))
     tags = {label: run.training_loss_tag() for label, run in runs.items()}
     if loss_tag is None and (training := _interpolated(runs, tags)):
         name = "train_loss" if plots[-1].curves else plots.pop().name
         plots.append(Plot(name, "Training loss", training))
     return plots
+
+
+@dataclass(frozen=True)
+class _Models:
+    """The values of a run that a plot shows as the ``solid`` curve of ``subject``, and as a ``dashed`` consensus."""
+
+    solid: Run
+    subject: str
+    dashed: Run | None = None
+
+
+def _models_of(run: Run, tag: str | None) -> _Models:
+    """Divide the evaluations with ``tag`` by their model, so that no curve has the label of another one."""
+    parts = {model: part for model, part in run.by_model().items() if len(part.last(tag))}
+    if "replica" in parts:
+        return _Models(parts["replica"], "replica", parts.get("consensus"))
+    return _Models(run, next(iter(parts)) if len(parts) == 1 else "")
 
 
 def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
