@@ -1,28 +1,46 @@
-"""examples/replicas_in_a_notebook.ipynb: every cell runs, and its output matches the text."""
+"""The example notebook and the README's first lines run in a Jupyter kernel on a workstation."""
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
+from helpers.doc_pages import python_blocks
 from helpers.waiting import LIMIT
-
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+from helpers.workstation import EIGHT_CORES, WORKSTATION
 
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "replicas_in_a_notebook.ipynb"
 
 
-@pytest.mark.soak
-def test_the_notebook_runs_and_its_killed_rank_rejoins(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    nbformat, nbclient = pytest.importorskip("nbformat"), pytest.importorskip("nbclient")
+def run_cells(folder, cells):
+    """Run the cells in a new kernel, and return their outputs; raise if one fails."""
+    nbformat = pytest.importorskip("nbformat")
+    nbclient = pytest.importorskip("nbclient")
     pytest.importorskip("ipykernel")
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
-    notebook = nbformat.read(NOTEBOOK, as_version=4)
-    nbclient.NotebookClient(notebook, timeout=4 * LIMIT, kernel_name="python3").execute(cwd=str(tmp_path))
-    outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
-    assert not [output for output in outputs if output.output_type == "error"]
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in (EIGHT_CORES, *cells)])
+    environment = WORKSTATION | {"WITH_EXTRAS": "1", "TMPDIR": str(folder), "IPYTHONDIR": str(folder)}
+    client = nbclient.NotebookClient(notebook, timeout=round(4 * LIMIT), kernel_name="python3")
+    client.execute(cwd=str(folder), env=environment)
+    return [output for cell in notebook.cells for output in cell.outputs]
+
+
+@pytest.mark.launches
+def test_the_readme_forks_in_a_kernel_and_says_so_once(tmp_path):
+    first_lines, script, *_ = python_blocks("README.md")
+    checks = "print('method:', trainer.strategy.start_method, 'error:', (model.layer.weight - 1).abs().max().item())"
+    outputs = run_cells(tmp_path, [first_lines, script, checks])
+    text = "".join(output.get("text", "") for output in outputs)
+    assert text.count("Using `start_method='fork'`") == 1
+    assert float(re.search(r"method: fork error: (\S+)", text)[1]) < 0.01
+
+
+@pytest.mark.launches
+@pytest.mark.faults
+def test_the_notebook_runs_and_its_killed_rank_rejoins(tmp_path):
+    cells = json.loads(NOTEBOOK.read_text())["cells"]
+    outputs = run_cells(tmp_path, ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"])
     assert sum("image/png" in output.get("data", {}) for output in outputs) == 2, "the curves are drawn"
     text = "".join(output.get("text", "") for output in outputs)
     assert "rank 2 lost at step 100" in text
