@@ -125,12 +125,20 @@ def test_a_script_that_follows_the_advice_tests_its_best_checkpoint_after_nan(tm
     assert sum(losses) / 2 == pytest.approx(scores[0])
 
 
-@pytest.mark.parametrize("strategy", ["diloco", "gossip"])
+@pytest.mark.linux
+@pytest.mark.parametrize("strategy", ["diloco_spawn", "gossip_spawn"])
 def test_an_interactive_interpreter_is_told_our_start_method(monkeypatch, strategy):
     monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)
     with pytest.raises(MisconfigurationException, match="start_method='fork'") as raised:
         pl.Trainer(accelerator="cpu", devices=2, strategy=strategy)
     assert "ddp_notebook" not in str(raised.value)
+
+
+def test_an_interactive_interpreter_without_fork_gets_an_error(monkeypatch):
+    monkeypatch.setattr(accelerator_connector, "_IS_INTERACTIVE", True)
+    monkeypatch.setattr("lightning_gossip.host.systems.WINDOWS", True)
+    with pytest.raises(MisconfigurationException, match=r"does not work in a notebook.*Windows has no fork"):
+        pl.Trainer(accelerator="cpu", devices=2, strategy="gossip")
 
 
 @pytest.mark.linux
