@@ -27,10 +27,10 @@ USED_BY = {
 
 
 def given_options(parser: argparse.ArgumentParser) -> set[str]:
-    """Return the names of the options on the command line, including those that are given their default value."""
+    """Return the options of ``USED_BY`` that are on the command line, even if they are given their default value."""
     absent = object()  # argparse sets no default for a name that the namespace has
-    blank = argparse.Namespace(**dict.fromkeys(vars(parser.parse_args()), absent))
-    return {name for name, value in vars(parser.parse_args(None, blank)).items() if value is not absent}
+    args = parser.parse_args(None, argparse.Namespace(**dict.fromkeys(USED_BY, absent)))
+    return {name for name in USED_BY if getattr(args, name) is not absent}
 
 
 @rank_zero_only

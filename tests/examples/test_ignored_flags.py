@@ -88,6 +88,20 @@ def test_each_ignored_flag_has_one_warning(parse, options, flags):
     assert sorted(parse(options)[1]) == sorted(flags.split())
 
 
+@pytest.mark.parametrize(
+    ("action", "given", "value"),
+    [("append", "--own a --own b", ["a", "b"]), ("count", "--own --own", 2), ("extend", "--own a", ["a"])],
+)
+def test_a_script_may_add_flags_that_build_on_their_earlier_value(parse, monkeypatch, capsys, action, given, value):
+    parser = command_line.make_parser(None)
+    parser.add_argument("--own", action=action)
+    monkeypatch.setattr(
+        sys, "argv", ["example.py", *f"--accelerator=cpu --strategy downpour --period 8 {given}".split()]
+    )
+    assert command_line.parse(parser).own == value
+    assert warned(capsys) == ["--period"]
+
+
 def test_only_rank_0_warns(parse, monkeypatch):
     monkeypatch.setattr(rank_zero_only, "rank", 1)
     assert parse("--strategy downpour --period 8")[1] == []
