@@ -23,7 +23,7 @@ from lightning_gossip.host.signal_counter import SignalCounter, is_main_thread
 log = logging.getLogger(__name__)
 
 _TICK = 0.1
-SAME_SIGNAL = 1.0
+_SAME_SIGNAL = 1.0
 """Seconds within which two signals count as one, because a process may get it both directly and with its group."""
 
 
@@ -83,7 +83,7 @@ class Signals:
                 first_at = waited
                 hint = "This rank is saving and shutting down. Press Ctrl-C again to end it at once."
                 in_thread(partial(log.warning, hint), "hint")  # the log may be on a file system that hangs
-            elif interrupts > before and waited - first_at >= SAME_SIGNAL:
+            elif interrupts > before and waited - first_at >= _SAME_SIGNAL:
                 self._exit("Ctrl-C was pressed again")
             if waited >= seconds:
                 self._exit(f"it has not finished saving and shutting down within {seconds:g} s")

@@ -19,7 +19,6 @@ from types import FrameType
 from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.host.helper_thread import HelperThread, end_threads
 from lightning_gossip.host.signal_counter import is_main_thread
-from lightning_gossip.host.signals import SAME_SIGNAL
 
 
 class Termination:
@@ -67,11 +66,10 @@ class SigtermHandler:
 
     Attributes:
         was_called: whether SIGTERM has arrived.
-        was_repeated: whether it has arrived again, at least ``SAME_SIGNAL`` seconds later.
     """
 
     def __init__(self, termination: Termination) -> None:
-        self.was_called = self.was_repeated = False
+        self.was_called = False
         self._first_at = math.inf
         self._termination, self._earlier = termination, signal.getsignal(signal.SIGTERM)
         # None stands for a handler of native code, which Python could not restore
@@ -80,15 +78,15 @@ class SigtermHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Handle the signal."""
-        self._first_at = min(self._first_at, now := time.monotonic())
-        self.was_called, self.was_repeated = True, now - self._first_at >= SAME_SIGNAL
+        self._first_at = min(self._first_at, time.monotonic())
+        self.was_called = True
         self._termination.request()
         if callable(self._earlier):
             self._earlier(number, frame)
 
     def is_overdue(self, patience: float) -> bool:
-        """Whether the signal was repeated, or arrived more than ``patience`` seconds ago."""
-        return self.was_repeated or time.monotonic() > self._first_at + patience
+        """Whether the first signal arrived more than ``patience`` seconds ago."""
+        return time.monotonic() > self._first_at + patience
 
     def uninstall(self) -> None:
         """Restore the earlier handler."""

@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 from itertools import product
 from multiprocessing.process import BaseProcess
-from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -26,7 +25,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.checkpointing.emergency import is_emergency
 from lightning_gossip.trainer import start
-from lightning_gossip.trainer.launch import blocked_ranks, launchers, termination
+from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
+from lightning_gossip.trainer.launch import blocked_ranks, launchers
 
 pytestmark = pytest.mark.faults
 
@@ -146,17 +146,14 @@ class Stream(IterableDataset):
 class Blocking:
     """Blocks the process that calls it. The first such process sends SIGTERM to the script, which is this test."""
 
-    def __init__(self, folder, repeats=False):
-        self.folder, self.repeats, self.script = folder, repeats, os.getpid()
+    def __init__(self, folder):
+        self.folder, self.script = folder, os.getpid()
 
     def __call__(self):
         (self.folder / f"blocked_{os.getpid()}").touch()
         with suppress(FileExistsError):
             (self.folder / "sent").touch(exist_ok=False)
             os.kill(self.script, signal.SIGTERM)
-            for _ in range(int(SOON) * self.repeats):
-                time.sleep(1)
-                os.kill(self.script, signal.SIGTERM)
         time.sleep(2 * SOON)
         (self.folder / "outlived").touch()
         os._exit(1)
@@ -211,17 +208,14 @@ def test_a_rank_that_is_blocked_in_a_hook_is_interrupted_in_time_to_save(tmp_pat
 
 
 @pytest.mark.forks
-@pytest.mark.cases("deadline-1", "second signal-None")
 @pytest.mark.parametrize("min_replicas", [None, 1])
-@pytest.mark.parametrize("by", ["deadline", "second signal"])
-def test_ranks_that_cannot_be_interrupted_are_killed_with_their_workers(tmp_path, monkeypatch, by, min_replicas):
+def test_ranks_that_cannot_be_interrupted_are_killed_with_their_workers(tmp_path, monkeypatch, min_replicas):
     def load():
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # as in native code, where no handler runs
         next(iter(DataLoader([0], num_workers=1, collate_fn=lambda rows: blocking())))
 
-    seconds = 1 if by == "deadline" else LIMIT
-    set_grace(monkeypatch, seconds, patience=seconds)
-    blocking = Blocking(tmp_path, repeats=by == "second signal")
+    set_grace(monkeypatch, 1, patience=1)
+    blocking = Blocking(tmp_path)
     blocking.end(train=DataLoader(Stream(load)), min_replicas=min_replicas)
 
 
@@ -249,14 +243,23 @@ def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, 
     assert len(list(tmp_path.glob("finished_*"))) == 2
 
 
-def test_signals_within_a_second_count_as_one(tmp_path, monkeypatch):
-    """`timeout` sends SIGTERM both to the script and to its process group."""
-    monkeypatch.setattr(termination, "time", SimpleNamespace(monotonic=iter([5.0, 5.6, 6.2]).__next__))
-    handler = termination.SigtermHandler(termination.Termination(str(tmp_path)))
-    handler.uninstall()
-    for is_repeated in (False, False, True):
-        handler(signal.SIGTERM, None)
-        assert (handler.was_called, handler.was_repeated) == (True, is_repeated)
+@pytest.mark.forks
+@pytest.mark.cases("None")
+@pytest.mark.parametrize("min_replicas", [None, 1])
+def test_repeated_signals_do_not_kill_a_rank_that_saves(tmp_path, monkeypatch, min_replicas):
+    def save_slowly(*args, **kwargs):
+        with suppress(FileExistsError):
+            (tmp_path / "repeated").touch(exist_ok=False)
+            for _ in range(4):  # as `while kill $pid; do sleep 0.5; done` does
+                time.sleep(0.5)
+                kill_the_script()
+        save(*args, **kwargs)
+
+    save = AtomicCheckpointIO.save_checkpoint
+    monkeypatch.setattr(AtomicCheckpointIO, "save_checkpoint", save_slowly)
+    with pytest.raises(SystemExit, match="143"):
+        fit_until(tmp_path, kill_the_script, train=DataLoader(regression(8000)), min_replicas=min_replicas)
+    assert emergency_steps(tmp_path)
 
 
 @pytest.mark.long
