@@ -2,7 +2,8 @@
 
 The name contains the run and the host, so an emergency checkpoint never replaces a regular one or that of another run.
 Any rank of a node may be the one that died, so all of them try to save. They take turns, and a rank writes only if it
-has trained further than the checkpoint that is already there.
+has trained further than the checkpoint that is already there. If the next run would skip the batches that slower ranks
+have not trained, the earliest checkpoint is kept instead.
 
 The prefix ``last-`` marks one that a script may get when it asks for its last checkpoint. The writer decides on the
 prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:func:`last_of`).
@@ -11,6 +12,7 @@ prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the 
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import socket
@@ -90,21 +92,31 @@ class EmergencyCheckpoints:
             if name[0] in ancestors or is_counterpart:
                 _remove(file)
 
-    def save(self, salvage: Salvage, step: int, write: Callable[[str, dict[str, Any]], None]) -> None:
+    def save(
+        self,
+        salvage: Salvage,
+        step: int,
+        write: Callable[[str, dict[str, Any]], None],
+        keeps_earliest: bool = False,
+        wins_tie: bool = False,
+    ) -> None:
         """Save a checkpoint, unless another rank of this run has saved one that is as good.
 
         Args:
             salvage: what is known about the replica.
             step: the step that ``step_in`` will find in it.
             write: called with the path, and with values to add to this package's entry.
+            keeps_earliest: whether a checkpoint with fewer steps is the better one.
+            wins_tie: whether this rank's checkpoint is better than another one of the same step.
         """
         if (directory := self.directory()) is None:
             return
         has_better = self.prefers_regular or (salvage.lacks_server_state and os.path.exists(self._regular))
         is_last = not (salvage.doubt or has_better)
         with _locked(directory) as is_exclusive:
-            saved = self._saved_step(directory, salvage.run_id, is_last)
-            if saved > step or (saved == step and not salvage.leads_replica):
+            saved = self._saved_steps(directory, salvage.run_id, is_last)
+            lead = min(saved, default=math.inf) - step if keeps_earliest else step - max(saved, default=0)
+            if lead < 0 or (lead == 0 and not (wins_tie or salvage.leads_replica)):
                 return
             host = re.sub(r"[^\w-]", "-", socket.gethostname())
             writer = host if is_exclusive else f"{host}-{os.getpid()}"
@@ -119,10 +131,10 @@ class EmergencyCheckpoints:
             self.how_to_resume(path),
         )
 
-    def _saved_step(self, directory: str, run_id: str, only_last: bool) -> int:
+    def _saved_steps(self, directory: str, run_id: str, only_last: bool) -> list[int]:
         found = _emergencies_in(directory).items()
         paths = [path for path, name in found if name["run"] == run_id and (name["last"] or not only_last)]
-        return max((self.step_in(path) or 0 for path in paths), default=0)
+        return [self.step_in(path) or 0 for path in paths]
 
 
 def last_of(

@@ -30,15 +30,33 @@ class Failure:
 
     Attributes:
         signals: handles SIGTERM.
+        finishes_batch: whether SIGTERM lets this rank's waits go on until :meth:`stop_after_sigterm`, because the
+            training loop stops by itself after the current batch.
         others_continue: whether the run continues without this rank.
     """
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self.signals = Signals(lambda: membership.coordinator.stop_locally("SIGTERM", f"{RECEIVED} SIGTERM"))
+        self.signals = Signals(self._on_sigterm)
+        self.finishes_batch = False
         self.others_continue = self._is_reported = False
         self._own_doubt = ""
         self._saved_changes = 0  # the length of the members' log at the last regular checkpoint
+
+    def _on_sigterm(self) -> None:
+        if not self.finishes_batch:
+            self.stop_after_sigterm()
+
+    def stop_after_sigterm(self) -> None:
+        """If this process has received SIGTERM, make its next check or wait raise."""
+        if self.signals.received_sigterm:
+            self._membership.coordinator.stop_locally("SIGTERM", f"{RECEIVED} SIGTERM")
+
+    @property
+    def is_terminated(self) -> bool:
+        """Whether this process has received SIGTERM, or has heard that the signal has stopped the run."""
+        stop = self._membership.coordinator.stopped
+        return self.signals.received_sigterm or (stop is not None and stop.kind == "SIGTERM")
 
     def follows_sigterm(self, error: BaseException) -> bool:
         """Whether ``error`` comes from a DataLoader after SIGTERM, which has then killed its workers too."""

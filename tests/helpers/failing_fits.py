@@ -51,6 +51,12 @@ def preempt(*_):
     signal.raise_signal(signal.SIGTERM)
 
 
+def preempt_at_once(trainer):
+    """Raise SIGTERM, and use up the time in which the rank could finish its validation or its checkpoint."""
+    preempt()
+    trainer.strategy.coordinator.stop_locally("SIGTERM", "it received SIGTERM")
+
+
 def fitting(*callbacks, scheme="elastic", options=(), saving=(), workers=0, module=Normalized, path="last", **settings):
     """Return the body of a rank for `run_nodes`."""
 

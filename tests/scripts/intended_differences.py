@@ -190,4 +190,10 @@ INTENDED = [
         lambda s: s["interruption"] and not s.is_loop,
         r"\+file: .*/rank_\w+/events",
     ),
+    # 0.11.0
+    Change(
+        "5 s to finish its validation and its checkpoints",
+        is_stopped_at_validation,
+        rf"{RESUME}|.last step|-error|-warning: (An earlier run has failed|No batch was left)",
+    ),
 ]

@@ -150,14 +150,16 @@ def test_a_fit_and_its_resume_wrap_each_method_once_and_restore_it(tmp_path, mon
 
 OF_A_DEFAULT_RUN = {
     "Trainer": "save_checkpoint",
-    "ModelCheckpoint": "_monitor_candidates",
+    "ModelCheckpoint": "_monitor_candidates _save_topk_checkpoint _save_last_checkpoint",
     "_CheckpointConnector": "resume_start",
     "_SignalConnector": "_sigterm_notifier_fn",
     "_FitLoop": "setup_data on_run_end",
     "_TrainingEpochLoop": "run _broadcast_sigterm_tensor on_advance_end on_save_checkpoint on_load_checkpoint",
     "_AutomaticOptimization": "run _training_step",
     "_ManualOptimization": "run",
-    "_EvaluationLoop": "setup_data run on_run_start _on_evaluation_start on_run_end _on_evaluation_end",
+    "_EvaluationLoop": """
+        setup_data run on_run_start _on_evaluation_start _evaluation_step on_run_end _on_evaluation_end
+    """,
 }
 """The patched methods by class. docs/design.md gives the reason for each."""
 

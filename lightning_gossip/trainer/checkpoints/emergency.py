@@ -54,6 +54,7 @@ class EmergencySaver:
         """Prepare a ``fit`` that resumes from the checkpoint at ``path`` with this ``entry``, if they are not empty."""
         strategy = self._strategy
         strategy.running.closing.callback(self._end_fit)
+        interruptions.forget_unwritten_files(trainer, strategy.running.closing)
         if trainer.checkpoint_callbacks and not sharded_layers(strategy.module):
             self._swapped = SwappedWeights(trainer, strategy.running.closing)
         if (callback := saving_callback(trainer)) is not None:
@@ -66,6 +67,7 @@ class EmergencySaver:
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
         if EMERGENCY in entry and strategy.batches is not None:
             strategy.batches.skip_trained_batches()
+            interruptions.step_plateaus_in_resumed_epoch(trainer, strategy.running.closing)
             trainer.should_stop |= entry.get(_STOPS, False)
             complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer))
             self._make_up = partial(self._unless_failed, complete, path)
@@ -148,7 +150,13 @@ class EmergencySaver:
         """Run the rest of the failure path, after the ``on_exception`` hooks."""
         self._report(error)
         write = None if self._files is None else partial(self._save, self._files)
-        self._strategy.running.abort(error, write, partial(self._restore, end_evaluation))
+        # a rank without a step must save too, because another one may be ahead of it
+        self._strategy.running.abort(error, write, partial(self._restore, end_evaluation), self._stops_at_one_batch)
+
+    @property
+    def _stops_at_one_batch(self) -> bool:
+        batches = self._strategy.batches
+        return batches is not None and batches.context is not None and batches.context.stops_at_one_batch
 
     def _report(self, error: BaseException) -> None:
         if isinstance(error, SIGTERMException) and not error.code:  # Lightning's exception has the exit code 0
@@ -183,4 +191,10 @@ class EmergencySaver:
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)
 
-        files.save(salvage, trainer.global_step, write)
+        keeps_earliest = self._stops_at_one_batch and not salvage.doubt
+        stop = strategy.coordinator.stopped
+        # The rank that has stopped the run has finished its batch, and the others may be within their next one.
+        # With `replica_size`, it matters more that only a replica's first rank has the outer state.
+        has_stopped_run = stop is not None and stop.rank == strategy.global_rank
+        wins_tie = keeps_earliest and has_stopped_run and strategy.ranks_per_replica == 1
+        files.save(salvage, trainer.global_step, write, keeps_earliest, wins_tie)

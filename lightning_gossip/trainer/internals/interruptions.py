@@ -8,12 +8,23 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from functools import partial
 from typing import Any
 
 from lightning_gossip.trainer.internals import counters, loaders
-from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, SIGTERMException, get_filesystem, pl
 from lightning_gossip.trainer.internals.patches import after, around, patch
+
+_KNOWN_OF_FILES = (
+    "best_k_models",
+    "best_model_path",
+    "best_model_score",
+    "current_score",
+    "kth_best_model_path",
+    "kth_value",
+    "last_model_path",
+)
 
 
 def handle_failing_hooks(trainer: pl.Trainer, closing: ExitStack, handle: Callable[[], None]) -> None:
@@ -37,6 +48,45 @@ def skip_saves_on_exception(trainer: pl.Trainer, closing: ExitStack) -> None:
         patch(closing, saver, "_should_save_on_exception", lambda trainer: False)
     for callback in counters.callbacks_of(trainer, pl.callbacks.OnExceptionCheckpoint):
         patch(closing, callback, "on_exception", lambda *args: None)
+
+
+def finish_validations(trainer: pl.Trainer, closing: ExitStack, may_go_on: Callable[[], bool]) -> None:
+    """Keep Lightning from ending a validation of ``fit`` between two batches after SIGTERM, while ``may_go_on()``."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+
+    def step(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        completed = loop.batch_progress.total.completed
+        try:
+            method(*args, **kwargs)
+        except SIGTERMException:
+            if loop.batch_progress.total.completed == completed or not may_go_on():
+                raise
+
+    around(closing, loop, "_evaluation_step", step)
+
+
+def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Restore what a ``ModelCheckpoint`` knows of its files if a save is interrupted: it notes a file in advance."""
+
+    def save(saver: ModelCheckpoint, method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        earlier = {name: copy(getattr(saver, name)) for name in _KNOWN_OF_FILES}
+        earlier_files = _files_of(saver)
+        try:
+            method(*args, **kwargs)
+        except BaseException:
+            new_files = _files_of(saver) - earlier_files
+            # once the new file exists, rank 0 may have removed the one that it replaces
+            if not (new_files and all(get_filesystem(file).exists(file) for file in new_files)):
+                vars(saver).update(earlier)
+            raise
+
+    for saver in counters.callbacks_of(trainer, ModelCheckpoint):
+        around(closing, saver, "_save_topk_checkpoint", partial(save, saver))
+        around(closing, saver, "_save_last_checkpoint", partial(save, saver))
+
+
+def _files_of(saver: ModelCheckpoint) -> set[str]:
+    return {saver.best_model_path, saver.last_model_path, *saver.best_k_models} - {""}
 
 
 @contextmanager
@@ -100,6 +150,23 @@ def resumed_step(trainer: pl.Trainer) -> int:
     return int(trainer._checkpoint_connector._loaded_checkpoint.get("global_step", 0))
 
 
+def step_plateaus_in_resumed_epoch(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Step plateau schedulers at the end of a resumed epoch, if their metrics have been logged since the resume.
+
+    Lightning never does, because a checkpoint has no metrics.
+    """
+    loop = trainer.fit_loop
+
+    def step() -> None:
+        if not (loop.restarting and trainer.training and counters.is_last_batch(trainer)):
+            return
+        monitors = {config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau}
+        if monitors and monitors <= trainer.callback_metrics.keys():
+            loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
+
+    after(closing, trainer._logger_connector, "on_epoch_end", step)
+
+
 def skip_trained_batches(trainer: pl.Trainer) -> None:
     """Continue a resumed epoch after the batches that it has trained; Lightning would train the first ones again.
 
@@ -108,6 +175,6 @@ def skip_trained_batches(trainer: pl.Trainer) -> None:
     loop = trainer.fit_loop
     if not loop.restarting or loop._combined_loader is None or trainer.num_training_batches == math.inf:
         return
-    if not any(map(loaders.is_stateful, loop._combined_loader.flattened)):
+    if not loaders.saves_position(trainer):
         for _ in range(counters.counts_of(trainer).batches):
             next(loaders.fetcher_of(trainer).iterator, None)  # not `islice`: `iter` would restart the loader

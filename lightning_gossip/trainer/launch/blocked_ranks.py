@@ -1,29 +1,33 @@
-"""Interrupts a rank that does not come to its next check after SIGTERM, so that it saves instead of being killed."""
+"""Limits the time that a rank takes to stop after SIGTERM, so that it saves instead of being killed."""
 
 from __future__ import annotations
 
+import logging
 import math
-import signal
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
 from lightning_gossip.coordination.faults import TERMINATED
+from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.helper_thread import HelperThread, end_threads
-from lightning_gossip.host.hung_thread import module_of
-from lightning_gossip.host.signal_counter import is_main_thread
+from lightning_gossip.host.hung_thread import module_of, on_wake
+from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import SIGTERMException
+from lightning_gossip.trainer.run_strategy import RunStrategy
+
+log = logging.getLogger(__name__)
 
 _LOOK = 0.4
 """Seconds between two looks at the rank. It waits for data if both find it in the request for the same batch."""
 
-_WAIT_FOR_DATA = 5.0
-"""Seconds after SIGTERM in which a loader may finish its batch. That leaves time to save within Docker's 10.
+_GRACE = 5.0
+"""Seconds after SIGTERM in which a rank may finish its batch, with the validation and the checkpoints that follow.
 
-An interruption skips the hooks that would have seen the signal, and a loader may already have moved past the batch.
+That leaves time to save within Docker's 10.
 """
 
 
@@ -35,47 +39,59 @@ def terminated() -> SystemExit:
 
 
 @contextmanager
-def interrupting(is_terminated: Callable[[], bool], patience: float) -> Iterator[None]:
+def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
     """Raise :func:`terminated` in this thread if it is blocked after SIGTERM; not on Windows, nor in native code.
 
     Args:
-        is_terminated: returns whether SIGTERM has stopped the run.
-        patience: seconds that the rank has to finish its step. A wait for data ends after ``_WAIT_FOR_DATA``.
+        patience: seconds that the rank has to finish its step. A wait for data may end sooner.
     """
-    if not hasattr(signal, "pthread_kill") or not is_main_thread():
-        yield
-        return
-    rank, closing, previous = threading.get_ident(), threading.Event(), signal.getsignal(signal.SIGURG)
-    first_look = math.inf
+    closing = threading.Event()
+    began = math.inf
     request: FrameType | None = None
 
-    def wake() -> None:
+    def watch() -> None:
+        nonlocal began
         while not closing.wait(_LOOK):
-            if is_terminated():
-                signal.pthread_kill(rank, signal.SIGURG)
+            if (run := strategy.current_run) is not None and run.failure.is_terminated:
+                began = min(began, time.monotonic())
+                if time.monotonic() >= began + _GRACE:
+                    run.failure.stop_after_sigterm()
+                wake()
 
-    def look(number: int, frame: FrameType | None) -> None:
-        nonlocal first_look, request
-        if callable(previous):
-            previous(number, frame)
-        if closing.is_set() or not is_terminated():  # the watchdog uses this signal too
+    def look(frame: FrameType | None) -> None:
+        nonlocal request
+        run = strategy.current_run
+        if closing.is_set() or run is None or began == math.inf:
             return
-        first_look = min(first_look, now := time.monotonic())
         earlier, request = request, _request_for_data(frame)
         waits_for_data = request is not None and request is earlier
-        if now >= first_look + (min(patience, _WAIT_FOR_DATA) if waits_for_data else patience):
+        limit = min(patience, _time_for_data(strategy, run)) if waits_for_data else patience
+        if time.monotonic() >= began + limit:
             closing.set()
+            if _trains_on_stateful_loader(strategy):
+                log.warning("This rank is interrupted. If its loader has counted the batch, a resume skips that.")
             raise terminated()
 
-    signal.signal(signal.SIGURG, look)
-    thread = HelperThread(wake, "blocked-rank", closing.set)
-    try:
-        yield
-    finally:
-        end_threads([thread])
-        request = None
-        if signal.getsignal(signal.SIGURG) is look:  # after an exception, the watchdog still needs its handler
-            signal.signal(signal.SIGURG, previous or signal.SIG_DFL)
+    with on_wake(look) as wake:
+        thread = HelperThread(watch, "blocked-rank", closing.set)
+        try:
+            yield
+        finally:
+            end_threads([thread])
+            request = None
+
+
+def _time_for_data(strategy: RunStrategy, run: Run) -> float:
+    """Return the seconds after which a wait for a batch is interrupted."""
+    if _trains_on_stateful_loader(strategy):  # it may have counted the batch already, so this is the last resort
+        return strategy.options.timeout.total_seconds()
+    # Hooks may look for the signal after the batch. Without a signal of its own, this rank has nothing to wait for.
+    return _GRACE if run.failure.signals.received_sigterm else 0.0
+
+
+def _trains_on_stateful_loader(strategy: RunStrategy) -> bool:
+    trainer = strategy.module.trainer
+    return trainer.training and loaders.saves_position(trainer)
 
 
 def _request_for_data(frame: FrameType | None) -> FrameType | None:

@@ -34,7 +34,7 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
     try:
         with (
             interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies),
-            interrupting(partial(_is_terminated, strategy), patience),
+            interrupting(strategy, patience),
         ):
             return _rerun_after_loss(function, trainer)
     except _TunerExitException:  # how Lightning's tuners end a `fit` that has succeeded
@@ -50,11 +50,6 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
         if not has_hooks:
             _end(strategy, error)
         raise
-
-
-def _is_terminated(strategy: Any) -> bool:
-    stop = None if (run := strategy.current_run) is None else run.membership.coordinator.stopped
-    return stop is not None and stop.kind == "SIGTERM"
 
 
 def _advise_on_early_stopping(error: NotFinite, trainer: Any) -> None:

@@ -13,7 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.environments import LEAN
-from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, spike
+from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, preempt_at_once, spike
 from helpers.forked_fit import fit
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.ports import free_port
@@ -32,7 +32,7 @@ BOTH = (0, 1)
 
 
 def preempt_all(step, hook="on_train_batch_end"):
-    return at(step, lambda _: (dist.barrier(), preempt()), hook, BOTH)
+    return at(step, lambda trainer: (dist.barrier(), preempt_at_once(trainer)), hook, BOTH)
 
 
 @pytest.mark.cases("disk")

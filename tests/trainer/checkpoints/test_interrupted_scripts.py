@@ -10,7 +10,7 @@ import time
 
 import pytest
 import torch
-from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, spike
+from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, preempt_at_once, spike
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.waiting import LIMIT, SOON
 from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging
@@ -67,7 +67,7 @@ class WithRoundingNoise(Normalized):
 
 @pytest.mark.long
 def test_an_average_that_partly_equals_the_consensus_model_is_swapped_back(tmp_path):
-    callbacks = EMAWeightAveraging(decay=0.5), at(STEPS, preempt, "on_validation_epoch_start")
+    callbacks = EMAWeightAveraging(decay=0.5), at(STEPS, preempt_at_once, "on_validation_epoch_start")
     run_nodes(tmp_path, "ab", fitting(*callbacks, module=WithRoundingNoise))
     assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
 
@@ -114,7 +114,7 @@ class AveragesLosses(Normalized):
 
 
 def test_a_resumed_run_trains_before_it_validates(tmp_path):
-    run_nodes(tmp_path, "ab", fitting(at(STEPS, preempt, "on_validation_batch_start"), module=AveragesLosses))
+    run_nodes(tmp_path, "ab", fitting(at(STEPS, preempt_at_once, "on_validation_batch_start"), module=AveragesLosses))
     resumed = run_nodes(tmp_path, "ab", fitting(module=AveragesLosses))
     assert None not in resumed, logs_of(tmp_path, 0)
     assert [(rank["first"], rank["last"]) for rank in resumed] == [(STEPS, 2 * STEPS)] * 2
@@ -125,7 +125,7 @@ def test_a_resumed_run_trains_before_it_validates(tmp_path):
 @pytest.mark.parametrize("failure", [spike, die], ids=["raise", "die"])
 @pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_save_checkpoint", "on_train_end"])
 def test_a_make_up_that_has_failed_does_not_block_the_next_resume(tmp_path, hook, failure, rank):
-    run_nodes(tmp_path, "ab", fitting(at(2 * STEPS, preempt, "on_validation_batch_start")))
+    run_nodes(tmp_path, "ab", fitting(at(2 * STEPS, preempt_at_once, "on_validation_batch_start")))
     saved = torch.load(emergencies(tmp_path / "a")[0])["state_dict"]
     failing = fitting(at(2 * STEPS, failure, hook, ranks=(rank,)), num_sanity_val_steps=0)
     assert run_nodes(tmp_path, "ab", failing) == [None, None]
@@ -136,6 +136,38 @@ def test_a_make_up_that_has_failed_does_not_block_the_next_resume(tmp_path, hook
     for each in resumed:
         assert each["last"] == 2 * STEPS
         torch.testing.assert_close(each["state"]["layer.1.weight"], saved["layer.1.weight"])
+
+
+class Improving(Normalized):
+    def on_validation_epoch_end(self):
+        self.log("score", (2.0, 1.0, 3.0)[self.current_epoch])
+
+
+def press_ctrl_c(*_):
+    signal.raise_signal(signal.SIGINT)
+
+
+@pytest.mark.cases("Ctrl-C-best")
+@pytest.mark.parametrize("file", ["best", "newest", "last"])
+@pytest.mark.parametrize("fault", [press_ctrl_c, preempt_at_once, spike], ids=["Ctrl-C", "SIGTERM", "exception"])
+def test_a_resumed_callback_names_only_files_that_exist(tmp_path, fault, file):
+    def interrupt(trainer):
+        if not trainer.interrupted and (file != "last" or trainer.checkpoint_callback.last_model_path):
+            fault(trainer)
+
+    def check(trainer):
+        saver = trainer.checkpoint_callback
+        names = {saver.best_model_path, saver.kth_best_model_path, saver.last_model_path, *saver.best_k_models}
+        assert saver.best_model_path
+        assert [name for name in names if name and not os.path.exists(name)] == []
+
+    step = STEPS if file == "last" else 2 * STEPS
+    settings = {"module": Improving, "max_epochs": 3, "saving": {"monitor": "score"} if file == "best" else {}}
+    interruption = at(step, interrupt, "on_save_checkpoint", ranks=(0, 1))
+    assert run_nodes(tmp_path, "aa", fitting(interruption, **settings)) == [None, None]
+    [path] = emergencies(tmp_path)
+    resumed = run_nodes(tmp_path, "aa", fitting(at(step, check, "on_train_start"), path=path, **settings))
+    assert None not in resumed, logs_of(tmp_path, 0)
 
 
 class OnPlateau(Normalized):
@@ -153,7 +185,7 @@ def test_early_stopping_ends_a_resumed_run_at_the_same_step(tmp_path, interval, 
         return run_nodes(tmp_path, "ab", body)
 
     every = interval if isinstance(interval, int) else int(interval * STEPS)
-    assert run(at(validation * every, preempt, "on_validation_end")) == [None, None]
+    assert run(at(validation * every, preempt_at_once, "on_validation_end")) == [None, None]
     assert [(rank["first"], rank["last"]) for rank in run()] == [(validation * every, 4 * every)] * 2
     assert torch.load(tmp_path / "a/saved/last.ckpt")["global_step"] == 4 * every
 

@@ -6,7 +6,8 @@ import signal
 import sys
 import time
 from contextlib import suppress
-from itertools import product
+from datetime import timedelta
+from itertools import product, repeat
 from multiprocessing.process import BaseProcess
 
 import psutil
@@ -190,10 +191,46 @@ def set_grace(monkeypatch, seconds, patience=LIMIT):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, min_replicas):
     set_grace(monkeypatch, LIMIT)
-    monkeypatch.setattr(blocked_ranks, "_WAIT_FOR_DATA", 1)
+    monkeypatch.setattr(blocked_ranks, "_GRACE", 1)
     blocking = Blocking(tmp_path)
     blocking.end(train=DataLoader(Stream(blocking), num_workers=workers), min_replicas=min_replicas)
     assert emergency_steps(tmp_path)
+
+
+class StatefulLoader(DataLoader):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+@pytest.mark.long
+@pytest.mark.forks
+def test_a_stateful_loader_that_never_answers_is_interrupted_after_the_timeout(tmp_path, monkeypatch, capfd):
+    set_grace(monkeypatch, LIMIT)
+    monkeypatch.setattr(blocked_ranks.log, "warning", print)
+    blocking = Blocking(tmp_path)
+    blocking.end(train=StatefulLoader(Stream(blocking)), timeout=timedelta(seconds=8))  # not a hang guard
+    assert emergency_steps(tmp_path)
+    assert "a resume skips that" in capfd.readouterr().out
+
+
+@pytest.mark.forks
+def test_a_validation_that_takes_too_long_is_cut_off(tmp_path, monkeypatch):
+    class Endless(IterableDataset):
+        def __iter__(self):
+            kill_the_script()
+            return repeat(regression()[0])
+
+    set_grace(monkeypatch, LIMIT)
+    monkeypatch.setattr(blocked_ranks, "_GRACE", 1)
+    settings = {"callbacks": [ModelCheckpoint(tmp_path)], "enable_checkpointing": True, "num_sanity_val_steps": 0}
+    began = time.monotonic()
+    with pytest.raises(SystemExit, match="143"):
+        fit(tmp_path, Linear(), ElasticGossipStrategy(start_method="fork"), val=DataLoader(Endless()), **settings)
+    assert time.monotonic() - began < SOON
+    assert emergency_steps(tmp_path) == [6]
 
 
 @pytest.mark.long
@@ -234,7 +271,7 @@ def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, 
         both.wait(LIMIT)
 
     monkeypatch.setattr(start, "grace_of", lambda timeout: 1)
-    monkeypatch.setattr(blocked_ranks, "_WAIT_FOR_DATA", LIMIT)
+    monkeypatch.setattr(blocked_ranks, "_GRACE", LIMIT)
     in_hook, in_loader = {"callbacks": [LambdaCallback(on_train_end=work)]}, {"train": DataLoader(Stream(work))}
     where = in_hook if place == "hook" else in_loader
     strategy = ElasticGossipStrategy(start_method="fork", min_replicas=min_replicas)
