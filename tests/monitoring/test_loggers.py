@@ -100,7 +100,11 @@ def test_a_joining_rank_writes_to_the_folder_of_the_run(as_process: AsProcess, t
     assert not (tmp_path / "lightning_logs" / "version_1").exists()
     second = RankTensorBoardLogger(tmp_path)
     assert joiner.log_dir == first.log_dir, "a later logger does not restore the old choice"
-    assert rank or second.log_dir != first.log_dir
+    if rank == 0:  # only this rank chooses folders
+        assert second.log_dir != first.log_dir
+    else:
+        with pytest.raises(RuntimeError, match="does not know the version yet"):
+            _ = second.log_dir
 
 
 def test_a_launcher_on_another_machine_adopts_the_runs_version(
