@@ -162,7 +162,8 @@ def check_codec(codec: Codec) -> None:
     for frames in (3, 1):
         values = torch.randn(frames, codec.frame_size, generator=generator, dtype=torch.float32, device="cpu")
         payload = values.new_empty(frames, codec.nbytes(), dtype=torch.uint8)
-        given, scratch = values.clone(), torch.empty_like(values)
+        given = values.clone()
+        scratch = torch.empty_like(values)
         codec.encode_into(given, payload, scratch)
         if not torch.equal(given, values):
             raise ValueError(f"`{name}.encode` must not modify its input, which may be a view of the model's weights")

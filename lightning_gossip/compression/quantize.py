@@ -57,7 +57,8 @@ class Quantize(ScaledCodec):
     @override
     def decode_into(self, payload: Tensor, values: Tensor) -> None:
         scales, packed = split_frames(payload)
-        values, packed = values.view(len(payload), BLOCKS, -1), packed.view(len(payload), BLOCKS, -1)
+        values = values.view(len(payload), BLOCKS, -1)
+        packed = packed.view(len(payload), BLOCKS, -1)
         if self.bits == 4:
             low, high = values.chunk(2, dim=2)
             low.copy_((packed * 16) >> 4)

@@ -20,7 +20,8 @@ from lightning_gossip.compression.sparse_sign import SparseSign
 WireDtype = torch.dtype | Codec | None
 """A checked ``wire_dtype`` argument. None sends tensors as they are."""
 
-INT8, INT4 = Quantize(8), Quantize(4)
+INT8 = Quantize(8)
+INT4 = Quantize(4)
 
 CODECS: dict[str, Codec] = {
     "float32": Cast(torch.float32),
@@ -44,8 +45,10 @@ def check_wire_dtype(name: str, value: Any, takes_codecs: bool = True) -> WireDt
     if takes_codecs and isinstance(value, Codec):
         check_codec(value)
         return value
-    if isinstance(value, str) and (meant := NICKNAMES.get(value)):
-        raise ValueError(f"`{name}` must be a dtype or its name: use {meant!r} instead of {value!r}")
+    if isinstance(value, str):
+        meant = NICKNAMES.get(value)
+        if meant:
+            raise ValueError(f"`{name}` must be a dtype or its name: use {meant!r} instead of {value!r}")
     if value == "auto":
         raise ValueError(
             f"`{name}='auto'` is only for LocalSGD with `period='auto'`, where it adapts to the bandwidth, and for"

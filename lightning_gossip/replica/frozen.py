@@ -70,7 +70,8 @@ def _load_quantization(layer: Any, prefix: str, weights: dict[str, Any]) -> None
         named = {key.removeprefix(f"{prefix}weight."): value for key, value in scales.items()}
         state = type(layer.weight.quant_state).from_dict(named, layer.weight.device)
         layer.quant_state = layer.weight.quant_state = state
-    if (bias := weights.get(f"{prefix}bias")) is not None and not layer.bias.requires_grad:
+    bias = weights.get(f"{prefix}bias")
+    if bias is not None and not layer.bias.requires_grad:
         layer.bias.data = layer.bias.data.to(bias.dtype)
 
 

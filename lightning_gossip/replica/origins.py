@@ -43,7 +43,9 @@ class Origins:
         kinds = {name: (weight.shape, wide(weight.dtype)) for name, weight in weights.items()}
         if kinds == {name: (origin.shape, origin.dtype) for name, origin in self._tensors.items()}:
             return
-        old, self._tensors, self._places = self.on_host(), {}, {}
+        old = self.on_host()
+        self._tensors = {}
+        self._places = {}
         allocate = empty_bytes if self._device.type == "cpu" else host_bytes
         for dtype in dict.fromkeys(dtype for _, dtype in kinds.values()):
             sizes = {name: shape.numel() for name, (shape, own) in kinds.items() if own == dtype}
@@ -87,7 +89,8 @@ class Origins:
 
     def _runs(self, batch: Batch) -> list[tuple[Tensor, list[int]]]:
         """Return a view of each run of adjacent chunks, with their sizes."""
-        runs, end = list[tuple[Tensor, int, list[int]]](), None
+        runs = list[tuple[Tensor, int, list[int]]]()
+        end = None
         for name, where in batch:
             buffer, offset = self._places[name]
             if end != (buffer.dtype, offset + where.start):
@@ -111,7 +114,8 @@ class MoveWithOrigins(Move):
         self._starts: dict[str, int] = {}  # of the moved rows, in elements
         self._rounds_alike = True  # whether one addition gives the same bits in a weight and in its origin
         for name in weights.keys() & moved.keys():
-            weight, rows = weights[name], moved[name]
+            weight = weights[name]
+            rows = moved[name]
             first = (rows.data_ptr() - weight.data_ptr()) // (weight.stride(0) * weight.itemsize)
             if 0 <= first < len(weight):
                 self._starts[name] = first * weight.shape[1:].numel()
@@ -133,7 +137,8 @@ class MoveWithOrigins(Move):
                     origins[name].as_strided(chunk.shape, chunk.stride(), offset).add_(move, alpha=alpha)
             return
         most = _stretch(chunks[0].device, chunks[0].dtype)
-        part, size = list[tuple[tuple[str, slice], Tensor, Tensor]](), 0
+        part = list[tuple[tuple[str, slice], Tensor, Tensor]]()
+        size = 0
         for place, whole, move in zip(batch, chunks, moves, strict=True):
             for piece in _pieces(place, whole, move, most):
                 if part and size + piece[1].numel() > most:
@@ -167,11 +172,10 @@ class MoveWithOrigins(Move):
 
     def _with_origin(self, batch: Batch, *lists: Sequence[Tensor]) -> tuple[Batch, list[list[Tensor]]]:
         """Return the places among the origins of the chunks that have one, and their entries in each of ``lists``."""
-        places = {
-            index: (name, slice(start + where.start, start + where.stop))
-            for index, (name, where) in enumerate(batch)
-            if (start := self._starts.get(name)) is not None
-        }
+        places = {}
+        for index, (name, where) in enumerate(batch):
+            if (start := self._starts.get(name)) is not None:
+                places[index] = (name, slice(start + where.start, start + where.stop))
         return list(places.values()), [[tensors[index] for index in places] for tensors in lists]
 
 
@@ -185,7 +189,8 @@ def _in_stretches(weights: Mapping[str, Tensor]) -> Iterator[tuple[Batch, list[T
     for device, dtype in dict.fromkeys((weight.device, weight.dtype) for weight in weights.values()):
         alike = {name: weight for name, weight in weights.items() if (weight.device, weight.dtype) == (device, dtype)}
         for batch in batches(alike, _stretch(device, dtype)):
-            yield batch, (chunks := Chunks(device).read_all(alike, batch))
+            chunks = Chunks(device).read_all(alike, batch)
+            yield batch, chunks
             chunks.clear()  # those of a tensor that is not contiguous are copies
 
 
@@ -196,6 +201,10 @@ def _pieces(
     if chunk.numel() <= most:
         yield place, chunk, move
         return
-    name, start, rows = place[0], place[1].start, max(1, most * len(chunk) // chunk.numel())
+    name = place[0]
+    start = place[1].start
+    rows = max(1, most * len(chunk) // chunk.numel())
     for piece, its_move in zip(chunk.split(rows), move.split(rows), strict=True):
-        yield (name, slice(start, start := start + piece.numel())), piece, its_move
+        stop = start + piece.numel()
+        yield (name, slice(start, stop)), piece, its_move
+        start = stop

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache, partial
 
 import numpy as np
@@ -64,6 +64,12 @@ def elements(tensor: Tensor) -> Tensor | None:
             return None
         needed = max(needed, stride * (size - 1) + needed)
     return data
+
+
+def elements_of(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str, Tensor]:
+    """Return the :func:`elements` of the named tensors, without those that have none."""
+    views = {name: elements(tensors[name]) for name in names}
+    return {name: view for name, view in views.items() if view is not None}
 
 
 def digest(tensor: Tensor) -> bytes:
@@ -164,7 +170,9 @@ def _sums(words: Tensor) -> Tensor:
         rows = [*words[:whole].view(-1, _WORDS).split(_BLOCKS), words[None, whole:]]
         return torch.cat([(x >> 32).add_(x).mul_(weights[: x.shape[1]]).sum(dim=1) for x in rows if x.numel()])
     # NumPy computes with these integers three times as fast as torch
-    values, odd, scratch = np.from_dlpack(words), weights.numpy(), np.empty(_WORDS, np.int64)
+    values = np.from_dlpack(words)
+    odd = weights.numpy()
+    scratch = np.empty(_WORDS, np.int64)
     found = []
     for start in range(0, len(values), _WORDS):
         block = values[start : start + _WORDS]

@@ -102,9 +102,11 @@ def _place(tensor: Tensor) -> _Place | None:
 
 def _neighbours(tensors: Mapping[str, Tensor]) -> Iterator[dict[str, _Place]]:
     """Yield the groups of the tensors' places that begin before another one ends."""
-    names, places = list(tensors), tuple(map(_place, tensors.values()))
+    names = list(tensors)
+    places = tuple(map(_place, tensors.values()))
     for group in _groups(places):
-        yield {names[index]: place for index in group if (place := places[index]) is not None}
+        of_group = {names[index]: places[index] for index in group}
+        yield {name: place for name, place in of_group.items() if place is not None}
 
 
 @lru_cache(maxsize=64)
@@ -127,7 +129,8 @@ def _common(one: _Place, other: _Place) -> str:
         return "none"
     if not one.has_gaps and one.start <= other.start and other.end <= one.end:
         return "all"
-    begin, end = min(one.start, other.start), max(one.end, other.end)
+    begin = min(one.start, other.start)
+    end = max(one.end, other.end)
     unit = math.gcd(one.itemsize, other.itemsize, one.start - other.start)
     memory = torch.zeros((end - begin) // unit, dtype=torch.bool, device="cpu")
 

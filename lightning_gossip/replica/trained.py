@@ -76,7 +76,8 @@ class Trained:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with the parameters that were trained in another process; earlier versions saved fewer entries."""
-        self.names, self.owned = set(state.get("trained", ())), set(state.get("owned", ()))
+        self.names = set(state.get("trained", ()))
+        self.owned = set(state.get("owned", ()))
 
     def close(self) -> None:
         """Stop watching the updates of optimizers, until the next :meth:`among`."""

@@ -29,7 +29,8 @@ class UpdateHook:
     """
 
     def __init__(self, method: Method) -> None:
-        self.method, self.is_on = WeakMethod(method), False
+        self.method = WeakMethod(method)
+        self.is_on = False
 
     def switch(self, on: bool) -> None:
         """Switch the calls on or off; the hook that was switched on last is called last."""
@@ -38,7 +39,8 @@ class UpdateHook:
             if _called is None:  # once and for good, because another thread may be iterating over torch's hooks
                 register_optimizer_step_pre_hook(_before)
             others = tuple(other for other in _called or () if other is not self and other.method() is not None)
-            self.is_on, _called = on, (*others, self) if on else others
+            _called = (*others, self) if on else others
+            self.is_on = on
 
 
 def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:
@@ -89,7 +91,8 @@ _followers = _Followers()
 
 def around_moves(method: Follower) -> Callable[[], None]:
     """Enter the context of a bound method with each :func:`moving` of this thread; return a function that ends this."""
-    _followers.methods.append(reference := WeakMethod(method))
+    reference = WeakMethod(method)
+    _followers.methods.append(reference)
     return partial(_followers.methods.remove, reference)
 
 

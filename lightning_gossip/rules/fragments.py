@@ -40,9 +40,12 @@ def rows_of(shapes: Mapping[str, Sequence[int]], first: int, end: int, parts: in
 
     The parts follow the model's order. A row belongs to the part in which it begins, so large tensors are divided.
     """
-    total, position, rows = sum(map(prod, shapes.values())), 0, {}
+    total = sum(map(prod, shapes.values()))
+    position = 0
+    rows = {}
     for name, shape in shapes.items():
-        size, length = prod(shape), next((length for length in shape if length > 1), 1)
+        size = prod(shape)
+        length = next((length for length in shape if length > 1), 1)
         if size:
             bounds = (-((position - total * part // parts) // (size // length)) for part in (first, end))
             low, high = (min(max(0, bound), length) for bound in bounds)

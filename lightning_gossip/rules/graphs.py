@@ -64,7 +64,8 @@ def spectral_limit(rounds: Sequence[Choices]) -> float:
 
 def _laplacian(choices: Choices) -> NDArray[np.float64]:
     adjacency = np.zeros((len(choices), len(choices)))
-    choosers, chosen = (choices >= 0).nonzero()[0], choices[choices >= 0]
+    choosers = (choices >= 0).nonzero()[0]
+    chosen = choices[choices >= 0]
     adjacency[choosers, chosen] = adjacency[chosen, choosers] = 1
     return np.diag(adjacency.sum(axis=1)) - adjacency
 

@@ -221,7 +221,8 @@ def is_finite(tensor: Tensor) -> bool:
 
 def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> Tensor:
     """Write Σ_k (own − received_k) to ``out``, computed and summed in its dtype and in the given order."""
-    wide, snapshots = own.to(out.dtype), iter(received)
+    wide = own.to(out.dtype)
+    snapshots = iter(received)
     torch.sub(wide, next(snapshots), out=out)
     for snapshot in snapshots:
         out += wide - snapshot  # rounded before it is added, so that the partner computes exactly the negative
@@ -241,15 +242,21 @@ def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> lis
     contiguous are not split.
     """
     sections: list[tuple[slice, Places, list[Tensor]]] = []
-    end, places, chunks, size = 0, list[tuple[Any, slice]](), list[Tensor](), 0
+    end = 0
+    places = list[tuple[Any, slice]]()
+    chunks = list[Tensor]()
+    size = 0
     for key, tensor in zip(keys, tensors, strict=True):
         start = 0
         cuttable = tensor.numel() > chunk_size and tensor.is_contiguous()
         for chunk in tensor.view(-1).split(chunk_size) if cuttable else (tensor,):
             if chunks and size + chunk.numel() > chunk_size:
                 sections.append((slice(end - size, end), places, chunks))
-                places, chunks, size = [], [], 0
-            places.append((key, slice(start, start := start + chunk.numel())))
+                places = []
+                chunks = []
+                size = 0
+            places.append((key, slice(start, start + chunk.numel())))
+            start += chunk.numel()
             chunks.append(chunk)
             size += chunk.numel()
             end += chunk.numel()

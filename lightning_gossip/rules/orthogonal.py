@@ -174,7 +174,8 @@ def orthogonalize(update: Tensor) -> Tensor:
 
 def _projections(updates: Tensor, factor: float) -> Tensor:
     """Return ``factor`` times :func:`orthogonalize` of each matrix in a stack."""
-    tiny, sides = torch.finfo(updates.dtype).tiny, (1, 2)
+    tiny = torch.finfo(updates.dtype).tiny
+    sides = (1, 2)
     work = torch.abs(updates, out=updates.new_empty(updates.shape))
     # the squares of a small update would underflow
     torch.div(updates, work.amax(sides, keepdim=True).clamp_(min=tiny), out=work)
@@ -198,7 +199,8 @@ def _newton_schulz(matrices: Tensor) -> Tensor:
     for _ in range(_ITERATIONS):
         gram = _gram(matrices)
         gram = torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic)
-        matrices, spare = torch.baddbmm(matrices, *_on_short_side(gram, matrices), beta=linear, out=spare), matrices
+        result = torch.baddbmm(matrices, *_on_short_side(gram, matrices), beta=linear, out=spare)
+        matrices, spare = result, matrices
     return matrices
 
 

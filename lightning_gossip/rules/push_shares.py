@@ -65,7 +65,9 @@ class PushShares:
         if not self._sizes[0]:
             return  # the first push decides the length
         workers = len(self._sizes)
-        self._recent, self._steps, self._weights = deque(), [0] * workers, [1 / workers] * workers
+        self._recent = deque()
+        self._steps = [0] * workers
+        self._weights = [1 / workers] * workers
         steps = self._round() // workers
         for worker in [*range(workers)] * WINDOW:
             self._append(worker, steps)

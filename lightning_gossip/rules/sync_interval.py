@@ -67,7 +67,8 @@ def code_for(ranks: int, elements: int, bit_seconds: float, step: float, own: fl
         measured: the code with which the link was measured. The result is at most one code wider, because a short
             transfer may pass at once on a link that is slow for longer ones.
     """
-    codes, cycle = [0, *signs_for(ranks, elements)], max(CYCLE * step, own / OWN_WORK)
+    codes = [0, *signs_for(ranks, elements)]
+    cycle = max(CYCLE * step, own / OWN_WORK)
     widest = max((code for code in codes if code < measured), default=0)
     return level_within(codes[codes.index(widest) :], ranks, _bits_within(cycle, elements, bit_seconds))
 

@@ -45,7 +45,8 @@ class HealthCheck:
         """Return the tensors of the module that are damaged now."""
         kinds = tensors_by_kind(self._module)
         names = self.among(kinds["parameters"] | kinds["statistics"] | kinds["buffers"])
-        return {kind: found for kind, tensors in kinds.items() if (found := [n for n in names if n in tensors])}
+        by_kind = {kind: [name for name in names if name in tensors] for kind, tensors in kinds.items()}
+        return {kind: found for kind, found in by_kind.items() if found}
 
     def among(self, values: Mapping[str, Tensor]) -> list[str]:
         """Return the names of the ``values`` that would be damage in the module's tensors of the same names."""
@@ -73,7 +74,8 @@ def _norm_statistics(module: nn.Module) -> set[str]:
 
 def tensors_by_kind(module: nn.Module) -> dict[Kind, dict[str, Tensor]]:
     """Return the tensors that all ranks share, by kind and name."""
-    buffers, averaged = shared_buffers(module), averaged_buffers(module)
+    buffers = shared_buffers(module)
+    averaged = averaged_buffers(module)
     return {
         "parameters": dict(shared_parameters(module)),
         "statistics": {name: buffer for name, buffer in buffers.items() if name in averaged},
@@ -94,15 +96,17 @@ def restart_average(average: nn.Module, module: nn.Module) -> None:
 
 def nonfinite_among(tensors: Mapping[str, Tensor], may_be_infinite: Collection[str] = ()) -> list[str]:
     """Return the names of the dense tensors that contain NaN, or an infinity unless ``may_be_infinite`` names them."""
+    views = {name: elements(tensor) for name, tensor in tensors.items() if has_mean(tensor)}
     dense = {
         name: torch.view_as_real(data) if data.is_complex() else data
-        for name, tensor in tensors.items()
-        if has_mean(tensor) and (data := elements(tensor)) is not None and data.numel()
+        for name, data in views.items()
+        if data is not None and data.numel()
     }
     # A sum is the fastest test, but it may overflow, and it is NaN for infinities of both signs.
     sums = _reduce_each(torch.sum, dense)
     suspects = {name: data for name, data in dense.items() if not math.isfinite(sums[name])}
-    low, high = _reduce_each(torch.amin, suspects), _reduce_each(torch.amax, suspects)
+    low = _reduce_each(torch.amin, suspects)
+    high = _reduce_each(torch.amax, suspects)
     return [
         name
         for name in suspects

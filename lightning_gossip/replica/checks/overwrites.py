@@ -68,7 +68,8 @@ class ReturnCheck:
         if not self._hook.is_on:
             self._exchanges += 1
             if self._exchanges >= self._next_check:
-                self._before, self._thread = self._samples(), threading.get_ident()
+                self._before = self._samples()
+                self._thread = threading.get_ident()
                 self._hook.switch(on=True)
 
     def after_exchange(self) -> None:
@@ -84,13 +85,19 @@ class ReturnCheck:
             self.is_over = True
             return
         self._empty_checks += 1
-        for name, now in (samples := self._samples()).items():
-            before, after = self._before.get(name, now), self._after.get(name, now)
-            if before.shape != now.shape or not (moved := after != before).any():
+        samples = self._samples()
+        for name, now in samples.items():
+            before = self._before.get(name, now)
+            after = self._after.get(name, now)
+            if before.shape != now.shape:
+                continue
+            moved = after != before
+            if not moved.any():
                 continue
             self._empty_checks = 0
             # limits and masks also bring values back, but to few values, or to the same ones each time
-            last, self._last[name] = self._last.get(name), now
+            last = self._last.get(name)
+            self._last[name] = now
             trains = True if last is None or last.shape != now.shape else now != last
             returned = now[moved & (now == before) & trains]
             if 2 * len(returned) <= moved.sum() or len(returned.unique()) <= 3:

@@ -52,7 +52,8 @@ class TrainedWeights:
         """Return the sampled values as bytes, so that NaN equals itself; one tensor for each device and dtype."""
         tensors = [parameters[name] for name in self._names if name in parameters]
         if (addresses := [tensor.data_ptr() for tensor in tensors]) != self._addresses:
-            self._addresses, self._views = addresses, defaultdict(list)
+            self._addresses = addresses
+            self._views = defaultdict(list)
             for data in map(elements, tensors):
                 if data is not None and data.numel():
                     flat = data.as_strided((data.numel(),), (1,))

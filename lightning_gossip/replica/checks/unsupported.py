@@ -73,7 +73,8 @@ def sharding_refusal(module: Any) -> str:
     mesh = getattr(module, "device_mesh", None) if sharded_layers(module) else None
     ranks = None if mesh is None else mesh["member"].mesh.tolist()
     for name, p in local_parameters(module).items():
-        if is_distributed(tensor := whole(p)):
+        tensor = whole(p)
+        if is_distributed(tensor):
             if tensor.device_mesh.mesh.tolist() != ranks or not tensor.placements[0].is_shard():
                 return (
                     f"The parameter '{name}' is distributed in an unsupported way, such as tensor parallelism. Use"

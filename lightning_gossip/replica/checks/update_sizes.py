@@ -41,7 +41,8 @@ class UpdateSizes:
     """
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]], rank: int, gain: float = 1.0) -> None:
-        self._parameters, self._rank = parameters, rank
+        self._parameters = parameters
+        self._rank = rank
         self._limit = RATIO * gain
         self._largest_update = 0.0
         self._evaluated_at = 0
@@ -55,7 +56,8 @@ class UpdateSizes:
         self.stop()
         trained = [p for p in self._parameters().values() if p.requires_grad and p.is_floating_point() and p.numel()]
         for parameter in trained[:: -(len(trained) // _TENSORS + 1)]:
-            if (data := elements(parameter)) is not None and data.device == trained[-1].device and data.itemsize > 1:
+            data = elements(parameter)
+            if data is not None and data.device == trained[-1].device and data.itemsize > 1:
                 # not `reshape`, which would copy a tensor that is not contiguous
                 self._views.append(data.as_strided((data.numel(),), (1,))[:: sample_stride(data)])
         self._last = self.sample()
@@ -81,7 +83,9 @@ class UpdateSizes:
         with overlapped():
             copied = host_copy(torch.stack(self._samples))
         samples = copied.double().view(len(self._moves), 3, -1)
-        moves, self._moves, self._samples = self._moves, [], []
+        moves = self._moves
+        self._moves = []
+        self._samples = []
         sizes = torch.cat([samples[:, :1], samples.diff(dim=1)], dim=1).norm(dim=2).tolist()
         for (step, partner), (weights, update, move) in zip(moves, sizes, strict=True):
             if not math.isfinite(update + move):
@@ -98,7 +102,10 @@ class UpdateSizes:
 
     def close(self) -> None:
         """Release the parameters and samples without using the device, which may have failed."""
-        self._views, self._last, self._samples, self._moves = [], None, [], []
+        self._views = []
+        self._last = None
+        self._samples = []
+        self._moves = []
 
     def _warn(self, step: int, partner: int | None, ratio: float) -> None:
         has_partner = partner is not None and partner >= 0

@@ -51,8 +51,10 @@ def precisions(tensors: Mapping[str, Tensor], reference: Mapping[str, Tensor], c
     found = dict.fromkeys(tensors, EXACT)
 
     def decide(name: str, has_finer: bool, values: Tensor) -> None:
-        own, start = values.double(), sample(reference[name]).cpu().double()
-        distance, norm = float((own - start).norm()), float(own.norm())
+        own = values.double()
+        start = sample(reference[name]).cpu().double()
+        distance = float((own - start).norm())
+        norm = float(own.norm())
         if distance <= 2 * norm:
             found[name] = FINER if has_finer and distance > norm / 8 else WIRE
 
@@ -73,7 +75,8 @@ def average_differences(
     out: Mapping[str, Tensor],
 ) -> Tensor:
     """Do what :func:`~.mean.average` does, with rounded differences to ``reference``; a collective."""
-    ranks, unit = group_size(), math.lcm(_LEAST, codec.frame_size)
+    ranks = group_size()
+    unit = math.lcm(_LEAST, codec.frame_size)
     everything = list(messages(own, max(1, MESSAGE // codec.frame_size) * codec.frame_size, codec.block_size))
     to_all = ranks == 2 or codec.error_feedback
     shares = weights or [1 / ranks] * ranks
@@ -89,7 +92,8 @@ def average_differences(
 
     def post(some: list[Message]) -> Callable[[], None]:
         rounded = list(map(round_one, some))
-        sizes, sent = list(map(len, rounded)), for_collective(torch.cat(rounded))
+        sizes = list(map(len, rounded))
+        sent = for_collective(torch.cat(rounded))
         if not to_all:
             like = rounded[0].new_empty(0, dtype=wide(some[0].dtype))
             sent = for_collective(_rounded(_sum(all_to_all(sent), shares, like, codec), codec))
@@ -101,7 +105,8 @@ def average_differences(
             moves = _sum(rows, shares, like, codec) if to_all else _opened(rows[0], like, codec)
             # read again, and only after decoding: the messages under way would fill the device
             values, start = read(message)
-            to_host(torch.stack(torch.aminmax(moves)), (extremes := no_squares()).copy_)
+            extremes = no_squares()
+            to_host(torch.stack(torch.aminmax(moves)), extremes.copy_)
             mean = moves.add_(start).to(message.dtype)
             results.append((squares_to(values, mean), extremes))
             message.write(mean, out)
@@ -119,7 +124,8 @@ def average_differences(
     total = no_squares()
     for message, (squares, extremes) in zip(everything, results, strict=True):
         if not extremes.isfinite().all():  # on all ranks: infinite parameters have no difference, and float16 overflows
-            squares.copy_(average_(values := read(message)[0], weights))
+            values = read(message)[0]
+            squares.copy_(average_(values, weights))
             message.write(values, out)
         total += squares
     return total

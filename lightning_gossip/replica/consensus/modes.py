@@ -32,7 +32,8 @@ class Modes:
         A layer that changes trainable parameters puts other weights in place, such as its moving average. It stays in
         its mode, so that these weights are averaged.
         """
-        self._swapping, merged = [], set()
+        self._swapping = []
+        merged = set()
         layers = list(_switching([self._module], ()))
         for layer in layers:
             before = {p: digest(sample(p)) for p in layer.parameters()}

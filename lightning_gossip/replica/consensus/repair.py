@@ -23,7 +23,7 @@ from lightning_gossip.replica.checks.health import Kind, nonfinite_among, tensor
 from lightning_gossip.replica.comparison import agree
 from lightning_gossip.replica.consensus.mean import MESSAGE, messages
 from lightning_gossip.replica.snapshots.chunks import HOST
-from lightning_gossip.replica.tensors import elements, has_mean, wide
+from lightning_gossip.replica.tensors import elements_of, has_mean, wide
 
 
 def healthy_values(module: nn.Module, damaged: Collection[Kind], replica: int) -> dict[str, Tensor]:
@@ -46,7 +46,7 @@ def healthy_values(module: nn.Module, damaged: Collection[Kind], replica: int) -
             targets |= {rank for rank in ranks if replicas[rank] in diverged}
         sources = [rank for rank in ranks if rank not in targets]
         if targets and sources:
-            own = {name: data for name in agree(tensors).differing if (data := elements(tensors[name])) is not None}
+            own = elements_of(tensors, agree(tensors).differing)
             values |= _mean_of(own, sources[:1] if kind == "buffers" else sources, keeps=group_rank() in targets)
     return values
 
@@ -55,8 +55,10 @@ def replace_by_finite_(result: Tensor, own: Tensor, averages: bool) -> None:
     """Write the mean or the first of the ranks' healthy values of ``own`` to ``result``, if any; a collective."""
     tensors = {"": own}
     damaged = gathered_json(bool(nonfinite_among(tensors, may_be_infinite=() if averages else tensors)))
-    if any(damaged) and (sources := [rank for rank, is_damaged in enumerate(damaged) if not is_damaged]):
-        result.copy_(_mean_of(tensors, sources if averages else sources[:1], keeps=True)[""])
+    if any(damaged):
+        sources = [rank for rank, is_damaged in enumerate(damaged) if not is_damaged]
+        if sources:
+            result.copy_(_mean_of(tensors, sources if averages else sources[:1], keeps=True)[""])
 
 
 def _mean_of(own: Mapping[str, Tensor], sources: Sequence[int], keeps: bool) -> dict[str, Tensor]:

@@ -104,11 +104,15 @@ class CurrentAnchor:
             return
         new = _copies({name: p for name, p in parameters.items() if name in exchanged})
         if all(map(is_finite, new.values())):
-            self.value, self._is_known, self._rounds = Anchor(new), True, 0
+            self.value = Anchor(new)
+            self._is_known = True
+            self._rounds = 0
 
     def reset(self) -> None:
         """Forget the anchor: the parameters are about to be replaced by the same values on all ranks."""
-        self.value, self._is_known, self._rounds = Anchor(), True, 0
+        self.value = Anchor()
+        self._is_known = True
+        self._rounds = 0
 
     def state_dict(self) -> dict[str, Tensor] | None:
         """Return the anchor's values; None without an anchor."""

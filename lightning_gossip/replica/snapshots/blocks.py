@@ -43,7 +43,8 @@ class EncodedSegment(Segment):
             if not anchor and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
                 values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
             else:
-                torch._foreach_copy_(places := chunk.to_fill(values), sources)
+                places = chunk.to_fill(values)
+                torch._foreach_copy_(places, sources)
                 if anchor:
                     torch._foreach_sub_(places, Chunks(device).read_all(anchor, chunk.batch))
             self._encode(values, payload, chunk.where, scratch)
@@ -89,7 +90,8 @@ class EncodedSegment(Segment):
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
         nbytes = self.codec.nbytes()
-        frames, at_once = len(out) // nbytes, self._frames_at_once(device)
+        frames = len(out) // nbytes
+        at_once = self._frames_at_once(device)
         with beside_training(device), overlapped():
             buffers = self._buffers(2, min(frames, at_once), device)
             for first in range(0, frames, at_once):
@@ -126,7 +128,8 @@ class EncodedSegment(Segment):
 
     def _divide(self, at_once: int) -> list[_Chunk]:
         """Divide the tensors into chunks of ``at_once`` frames."""
-        block, nbytes = self.codec.block_size, self.codec.nbytes()
+        block = self.codec.block_size
+        nbytes = self.codec.nbytes()
         frames, most = self.nbytes // nbytes, at_once * self.codec.frame_size
         ends = [(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]
         chunks = [_Chunk(last - first, slice(first * nbytes, last * nbytes)) for first, last in ends]

@@ -55,7 +55,8 @@ def ranges(numel: int, device: torch.device) -> list[slice]:
 
 def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
     """Yield the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
-    batch, size = list[tuple[str, slice]](), 0
+    batch = list[tuple[str, slice]]()
+    size = 0
     for name, tensor in tensors.items():
         for start in range(0, tensor.numel(), most):
             stop = min(start + most, tensor.numel())
@@ -165,10 +166,12 @@ def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
     if device.type == "cpu":
         yield
         return
-    with selected(device), torch.get_device_module(device).stream(stream := _stream(device)):
-        if after is not None:
-            stream.wait_stream(after)
-        yield
+    with selected(device):
+        stream = _stream(device)
+        with torch.get_device_module(device).stream(stream):
+            if after is not None:
+                stream.wait_stream(after)
+            yield
 
 
 @cache

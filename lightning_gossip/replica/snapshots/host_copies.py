@@ -51,12 +51,19 @@ class _Buffers:
 
     def finish(self) -> None:
         """Wait for all copies, and use what has arrived."""
-        uses, self._earlier, self.uses, self._copied, self._filled = self._earlier + self.uses, [], [], None, 0
+        uses = self._earlier + self.uses
+        self._earlier = []
+        self.uses = []
+        self._copied = None
+        self._filled = 0
         self._await(self._record(), uses)
 
     def _change(self) -> None:
         copied, uses = self._copied, self._earlier
-        self._copied, self._earlier, self.uses, self._filled = self._record(), self.uses, [], 0
+        self._copied = self._record()
+        self._earlier = self.uses
+        self.uses = []
+        self._filled = 0
         self._memory.reverse()
         if copied is not None:
             self._await(copied, uses)
@@ -64,7 +71,8 @@ class _Buffers:
     def _record(self) -> Any:
         streams = torch.get_device_module(self._device)
         with selected(self._device):
-            (event := streams.Event(blocking=True)).record(streams.current_stream(self._device))
+            event = streams.Event(blocking=True)
+            event.record(streams.current_stream(self._device))
         return event
 
     def _await(self, event: Any, uses: Sequence[Callable[[], object]]) -> None:
@@ -93,7 +101,8 @@ def overlapped() -> Iterator[None]:
     try:
         yield
     finally:
-        used, _thread.buffers = _thread.buffers, None if outer is None else {}
+        used = _thread.buffers
+        _thread.buffers = None if outer is None else {}
         for device, buffers in used.items():
             buffers.finish()
             _idle[device].append(buffers)
@@ -113,8 +122,10 @@ def _buffers_for(device: torch.device) -> _Buffers | None:
 def to_device(chunks: Sequence[Tensor], device: torch.device) -> Sequence[Tensor]:
     """Return ``chunks`` (1-D) on ``device``; those of the host share one copy if they can."""
     buffers = _buffers_for(device) if any(chunk.device != device for chunk in chunks) else None
-    if buffers is not None and (stretch := _pinned_stretch(chunks)) is not None:
-        return stretch.to(device, non_blocking=True).split(list(map(len, chunks)))
+    if buffers is not None:
+        stretch = _pinned_stretch(chunks)
+        if stretch is not None:
+            return stretch.to(device, non_blocking=True).split(list(map(len, chunks)))
     if buffers is None or not chunks[0].is_cpu or chunks[0].is_pinned():
         return [chunk.to(device, non_blocking=buffers is not None) for chunk in chunks]
     if not _are_alike(chunks):
@@ -136,9 +147,11 @@ def stacked_on(device: torch.device, tensors: Sequence[Tensor]) -> Tensor:
 def write_back(originals: Sequence[Tensor], copies: Sequence[Tensor]) -> None:
     """Write ``copies`` (1-D) to their ``originals``; the reverse of :func:`to_device`."""
     buffers = _buffers_for(copies[0].device) if originals[0].is_cpu else None
-    if buffers is not None and (stretch := _pinned_stretch(originals)) is not None:
-        stretch.copy_(torch.cat(list(copies)), non_blocking=True)
-        return
+    if buffers is not None:
+        stretch = _pinned_stretch(originals)
+        if stretch is not None:
+            stretch.copy_(torch.cat(list(copies)), non_blocking=True)
+            return
     if buffers is None or originals[0].is_pinned() or not _are_alike(originals):
         for original, copy in zip(originals, copies, strict=True):
             original.copy_(copy, non_blocking=buffers is not None)

@@ -38,7 +38,10 @@ class Segment(ABC):
     """
 
     def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
-        self.dtype, self.codec, self.shapes, self.start = dtype, codec, shapes, start
+        self.dtype = dtype
+        self.codec = codec
+        self.shapes = shapes
+        self.start = start
         self.names = tuple(shapes)
         self.sizes = [shape.numel() for shape in shapes.values()]
         self.numel = sum(self.sizes)
@@ -143,7 +146,8 @@ class PlainSegment(Segment):
         Each chunk is checked while it is in the cache. A non-finite mean gets NaN as its first element, so that
         receivers only need to look at that one.
         """
-        dtype, finite = wide(self.dtype), True
+        dtype = wide(self.dtype)
+        finite = True
         for target, first, *others in zip(*[each.split(mixing.CHUNK) for each in (out, *terms)], strict=True):
             total = target.copy_(first) if target.dtype == dtype else first.to(dtype)
             for other in others:

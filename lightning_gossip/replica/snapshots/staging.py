@@ -68,7 +68,8 @@ class Staging:
             summed: number of payloads whose differences replace the snapshot once all have arrived; 0 keeps it.
         """
         # blocking: a waiting thread sleeps instead of occupying a core
-        packed, copied = self._streams.Event(blocking=True), self._streams.Event(blocking=True)
+        packed = self._streams.Event(blocking=True)
+        copied = self._streams.Event(blocking=True)
         packed.record(self._streams.current_stream(self.device))
         packed.wait(self._stream)
         with self._streams.stream(self._stream):
@@ -79,7 +80,8 @@ class Staging:
 
     def sum_differences(self, snapshot: FlatBuffer, received: list[Tensor]) -> bool:
         """Replace ``snapshot`` by Σ_k (snapshot − received_k), in any thread; return whether that is finite."""
-        device, finite = snapshot.storage.device, list[bool]()
+        device = snapshot.storage.device
+        finite = list[bool]()
         # allocate on the copy stream too: the training stream may still write to memory that it has just freed
         with selected(self.device), self._streams.stream(self._stream), overlapped():
             for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
@@ -95,7 +97,8 @@ class StagedSnapshot(Staged):
 
     def __init__(self, staging: Staging, snapshot: FlatBuffer, copied: Any, summed: int) -> None:
         self.copied = copied
-        self._staging, self._summed = staging, summed
+        self._staging = staging
+        self._summed = summed
         self._snapshot: FlatBuffer | None = snapshot
         self._received: dict[int, Tensor] = {}
         self._is_summed = False
@@ -111,9 +114,12 @@ class StagedSnapshot(Staged):
         """Note a payload, which stays on the host; after the last one, sum the differences in the partners' order."""
         with self._lock:
             self._received[number] = payload
-            if len(self._received) == self._summed and (snapshot := self._snapshot) is not None:
-                received, self._summed = [self._received[k] for k in sorted(self._received)], 0
-                self._is_summed = self._staging.sum_differences(snapshot, received)
+            if len(self._received) == self._summed:
+                snapshot = self._snapshot
+                if snapshot is not None:
+                    received = [self._received[k] for k in sorted(self._received)]
+                    self._summed = 0
+                    self._is_summed = self._staging.sum_differences(snapshot, received)
         return payload
 
     def differences(self, count: int) -> FlatBuffer | None:
