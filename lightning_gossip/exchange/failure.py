@@ -78,7 +78,8 @@ class Failure:
             error = SystemExit(TERMINATED)
         elif is_requested:
             error = StopRequested(f"{type(error).__name__}: {error}").with_traceback(error.__traceback__)
-        self._is_reported, self._own_doubt = True, _doubt_after(error)
+        self._own_doubt = _doubt_after(error)
+        self._is_reported = True
         received = signal_of(error) if spreads_signals or self._membership.elastic else None
         with logging_errors("The other ranks could not be notified"):
             self.others_continue = self._membership.fail(error, received, launches and received == "SIGTERM")
@@ -103,7 +104,8 @@ class Failure:
             return self._own_doubt
         if self._membership.has_aborted_kernels:
             return "the all-reduce of its last gradients was aborted"
-        if (stop := coordinator.stopped) is not None and not stop.is_external:
+        stop = coordinator.stopped
+        if stop is not None and not stop.is_external:
             return str(stop)
         left = (change for change in coordinator.changes[self._saved_changes :] if change.kind == LEFT)
         return next((str(change) for change in left if not change.cause.startswith(RECEIVED)), "")

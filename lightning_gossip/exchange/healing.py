@@ -178,9 +178,11 @@ class Healer:
                 pass
             self._repair(is_replica)  # every rank that returns from this is healthy
         # a parameter server can overflow although all updates were finite
-        if self.has_trained() and (names := self._health.among(consensus.suspects())):
-            error = self._error(f"'{names[0]}' has NaN or infinite values in the consensus model")
-            raise error.advising(self.exchange.remedy)
+        if self.has_trained():
+            names = self._health.among(consensus.suspects())
+            if names:
+                error = self._error(f"'{names[0]}' has NaN or infinite values in the consensus model")
+                raise error.advising(self.exchange.remedy)
         return distance
 
     def _build_if_healthy(self, consensus: Consensus, is_damaged: bool, gather: GatherBytes = gathered_bytes) -> float:
@@ -205,7 +207,9 @@ class Healer:
 
     def _repair(self, is_replica: bool = True) -> None:
         """Replace the damaged tensors of all ranks; a collective that follows a barrier."""
-        module, membership, damage = self.replica.module, self.membership, self.check()
+        module = self.replica.module
+        membership = self.membership
+        damage = self.check()
 
         def fetch() -> dict[str, Tensor]:
             with along(module, "replica"):
@@ -246,8 +250,10 @@ class Healer:
 
 def reset_loss_scale(scaler: GradScaler | None) -> None:
     """Undo the backoff of a healed replica's ``scaler``, which has halved the scale in each step with NaN weights."""
-    if scaler is not None and (state := scaler.state_dict()):
-        scaler.load_state_dict(state | {"scale": max(state["scale"], 2.0**16)})  # torch's initial scale
+    if scaler is not None:
+        state = scaler.state_dict()
+        if state:
+            scaler.load_state_dict(state | {"scale": max(state["scale"], 2.0**16)})  # torch's initial scale
 
 
 def _clear_nonfinite_state(optimizer: Optimizer) -> None:

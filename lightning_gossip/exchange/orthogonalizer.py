@@ -62,7 +62,8 @@ class Orthogonalizer(ExchangeWrapper):
     def __init__(self, run: Run) -> None:
         super().__init__(run)
         run.closing.callback(self.forget_updates)
-        self._gain, self._optimizers = run.replica.orthogonalize, run.copies.optimizers
+        self._gain = run.replica.orthogonalize
+        self._optimizers = run.copies.optimizers
         self._timing = run.scheme.orthogonalize_timing() or {}
         self._outer_momentum = run.scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
@@ -111,7 +112,8 @@ class Orthogonalizer(ExchangeWrapper):
         if self._is_correcting:  # all origins are set afterwards
             yield None
             return
-        is_between_steps, has_values = bool(self._versions or self._hashes), bool(self._hashes)
+        is_between_steps = bool(self._versions or self._hashes)
+        has_values = bool(self._hashes)
         self._restart_overwritten()
         move = MoveWithOrigins(self._origins, self._weights(), moved or {})
         if moved is None:  # anything may change, so the origins hold −U meanwhile
@@ -134,7 +136,9 @@ class Orthogonalizer(ExchangeWrapper):
 
     def forget_updates(self) -> None:
         """Release the origins. The next step starts with U = 0."""
-        self._parameters, self._versions, self._hashes = {}, {}, {}
+        self._parameters = {}
+        self._versions = {}
+        self._hashes = {}
         self._origins.arrange({})
 
     def state_dict(self) -> dict[str, Any]:
@@ -153,7 +157,8 @@ class Orthogonalizer(ExchangeWrapper):
         self._damping = {key: host_copy(value) for key, value in own.get("damping", {}).items()}
         if own:
             self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in own["origins"]}
-            self._origins.arrange(saved := {name: own["origins"][name] for name in self._parameters})
+            saved = {name: own["origins"][name] for name in self._parameters}
+            self._origins.arrange(saved)
             self._origins.set_to(saved)
             self._hashes = dict(own["hashes"])
 
@@ -183,7 +188,8 @@ class Orthogonalizer(ExchangeWrapper):
         return {name: local(p) for name, p in self._parameters.items()}
 
     def _restart(self, names: Iterable[str]) -> None:
-        self._origins.arrange(weights := self._weights())
+        weights = self._weights()
+        self._origins.arrange(weights)
         self._origins.set_to({name: weights[name] for name in names})
 
     def _note_versions(self) -> None:
@@ -205,7 +211,8 @@ class Orthogonalizer(ExchangeWrapper):
 
     @torch.no_grad()
     def _orthogonalize(self, step: int) -> None:
-        device, finite = self._replica.device, list[bool]()
+        device = self._replica.device
+        finite = list[bool]()
         # `moving` also updates the optimizers' own copies of the weights
         with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
             for factor, blocks in self._stacks():
@@ -221,7 +228,9 @@ class Orthogonalizer(ExchangeWrapper):
         heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
         alike: dict[tuple[float, torch.device, torch.dtype, torch.Size], list[_Block]] = {}
         for name, p in self._parameters.items():
-            weight, origin, factor = local(p), origins[name], self._factor_for(momenta.get(id(p), heaviest))
+            weight = local(p)
+            origin = origins[name]
+            factor = self._factor_for(momenta.get(id(p), heaviest))
             for index, where in enumerate(orthogonal.blocks(origin.shape)):
                 if (key := f"{name}/{tuple(origin.shape)}/{index}") not in self._damping:
                     self._damping[key] = orthogonal.initial_damping(origin[where])
@@ -240,7 +249,8 @@ class Orthogonalizer(ExchangeWrapper):
             finite.append(is_finite(states))  # NaN spreads to all of a correction, and so to its sample
 
         weights, origins, dampings = zip(*blocks, strict=True)
-        device, updates = weights[0].device, _updates(weights, origins)
+        device = weights[0].device
+        updates = _updates(weights, origins)
         states = stacked_on(device, dampings).to(updates.dtype)
         changes = orthogonal.damp(orthogonal.corrections(updates, self.gain, step), updates, states)
         torch._foreach_add_(weights, changes.unbind(), alpha=factor)

@@ -45,7 +45,8 @@ class Cut(Mapping[str, Tensor]):
     """Views of ``rows`` of ``tensors``. They are taken at each use, because a parameter's memory may be replaced."""
 
     def __init__(self, tensors: Mapping[str, Tensor], rows: Rows) -> None:
-        self._tensors, self.rows = tensors, rows
+        self._tensors = tensors
+        self.rows = rows
 
     def __getitem__(self, name: str) -> Tensor:
         tensor = self._tensors[name].detach()
@@ -126,7 +127,9 @@ class OuterState:
                     f"the outer step's state does not fit this model: '{name}' had shape {tuple(start.shape)}, and now"
                     f" it is {there}. Resume with the same model."
                 )
-        self.global_parameters, self.velocities, self._tracked = {}, {}, {}
+        self.global_parameters = {}
+        self.velocities = {}
+        self._tracked = {}
         self.track_new({name: parameters[name] for name in global_parameters})
         for kept, saved in ((self.global_parameters, global_parameters), (self.velocities, state["velocities"])):
             for name in kept.keys() & saved.keys():

@@ -68,8 +68,12 @@ def _compare(one: Identity, other: Identity, here: str, there: str, warns: bool)
         parts = [{name: v for name, v in of.items() if (name.strip("`") in free) == tolerated} for of in (one, other)]
         notes = [part.pop(f"`{NOTE}`", None) for part in parts]
         causes = "".join(f" ({where}: {note})" for where, note in zip((here, there), notes, strict=True) if note)
-        return (found := differences(parts[0], parts[1], here, there)) and found + causes
+        found = differences(parts[0], parts[1], here, there)
+        return found and found + causes
 
-    if not (why := among(tolerated=False)) and warns and (found := among(tolerated=True)):
-        log.warning("The ranks train with different settings: %s.", found)
+    why = among(tolerated=False)
+    if not why and warns:
+        found = among(tolerated=True)
+        if found:
+            log.warning("The ranks train with different settings: %s.", found)
     return why

@@ -94,7 +94,8 @@ class Misses:
     """Counts the exchanges in a row that ``rank`` has missed with each live partner, and warns when they add up."""
 
     def __init__(self, rank: int) -> None:
-        self._rank, self._counts = rank, Counter[int]()
+        self._rank = rank
+        self._counts = Counter[int]()
 
     def add(self, partner: int, cause: str) -> int:
         """Count a missed exchange, and return how many there have been in a row."""
@@ -124,7 +125,8 @@ def _distance(device: torch.device, ours: Sequence[Tensor], theirs: Sequence[Ten
 
     ``device`` computes in float32 or wider, because a difference rounded to bfloat16 would be too inaccurate.
     """
-    norms, chunks = [], Chunks(device)
+    norms = []
+    chunks = Chunks(device)
     for index, segment in enumerate(ours):
         for where in ranges(segment.numel(), device):
             values = chunks.read(segment, where).to(wide(segment.dtype))

@@ -11,7 +11,9 @@ class ExchangeWrapper:
 
     def __init__(self, run: Run) -> None:
         self.inner = run.stepper
-        self._exchange, self._replica, self._membership = run.exchange, run.replica, run.membership
+        self._exchange = run.exchange
+        self._replica = run.replica
+        self._membership = run.membership
 
     @classmethod
     def attach(cls, run: Run) -> None:

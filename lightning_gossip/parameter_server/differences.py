@@ -33,7 +33,8 @@ class Difference:
     """
 
     def __init__(self, setup: Setup) -> None:
-        codec, dtypes = codec_for(setup.wire_dtype), [DTYPES[name] for name in setup.dtypes]
+        codec = codec_for(setup.wire_dtype)
+        dtypes = [DTYPES[name] for name in setup.dtypes]
         self._codecs = [codec if codec is not None and codec.applies_to(dtype) else Cast(dtype) for dtype in dtypes]
         self.payload = [
             torch.empty(-(-numel // each.frame_size), each.nbytes(), dtype=torch.uint8, device="cpu")
@@ -88,7 +89,8 @@ class Mirror:
 
     def __init__(self, setup: Setup) -> None:
         self.difference = Difference(setup)
-        self._setup, self._values = setup, setup.allocate()
+        self._setup = setup
+        self._values = setup.allocate()
         self._training: int | None = None
 
     def ask(self, link: Link, header: Header, value: Any) -> Answer:

@@ -100,7 +100,8 @@ class ServerOptimizer:
                     "`server_optimizer`, if a mapping, must have `class_path` (an import path) and optionally"
                     f" `init_args` (a mapping of keywords), got {dict(optimizer)}"
                 )
-            keywords, optimizer = dict(arguments), optimizer["class_path"]
+            keywords = dict(arguments)
+            optimizer = optimizer["class_path"]
         if isinstance(optimizer, str):
             path = _by_other_names().get(optimizer, optimizer)
             keywords = _without_defaults(path, keywords)

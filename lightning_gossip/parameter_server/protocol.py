@@ -244,7 +244,9 @@ class Setup:
         types = {"workers": int, "shard": int, "shards": int, "dtypes": list, "numels": list, "layout": int}
         rule = {"optimizer": object, "survives": bool, "averaged": list, "reduction": str, "wire_dtype": object}
         data = fields(value, {**types, **rule})
-        dtypes, numels, optimizer = data["dtypes"], data["numels"], data["optimizer"]
+        dtypes = data["dtypes"]
+        numels = data["numels"]
+        optimizer = data["optimizer"]
         require(1 <= data["workers"] <= 1 << 20, "invalid number of workers")
         require(0 <= data["shard"] < data["shards"] <= 1 << 16, "invalid number of shards")
         require(0 <= data["layout"] < 1 << 63, "invalid layout")

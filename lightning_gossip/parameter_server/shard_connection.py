@@ -69,8 +69,10 @@ class ShardConnection:
     setup: Setup
 
     def __init__(self, store: Store, worker: int, coordinator: Coordinator) -> None:
-        self._worker, self._coordinator = worker, coordinator
-        tcp, lost_after = tcp_store_of(store), coordinator.lost_after
+        self._worker = worker
+        self._coordinator = coordinator
+        tcp = tcp_store_of(store)
+        lost_after = coordinator.lost_after
         self._reconnects = lost_after is not None and tcp is not None  # only its port tells whether the shard lives
         if tcp is not None:
             store = ReconnectingStore(interruptible_clone(store), coordinator.timeout, lost_after)
@@ -78,7 +80,8 @@ class ShardConnection:
         # a shard may be on another node, while all workers are on this one
         self._device = link_device(None if tcp is None else own_address(tcp.host))
         self.monitor = LinkMonitor(store, coordinator.timeout, coordinator.threads, lost_after)
-        self._lock, self._closing = threading.RLock(), threading.Event()
+        self._lock = threading.RLock()
+        self._closing = threading.Event()
         self._pending: deque[_Pending] = deque()
         self._carried_out = 0  # requests other than HELLO, as far as this worker knows
         self._active_at = time.monotonic()
@@ -118,7 +121,8 @@ class ShardConnection:
 
     def _open_link(self) -> Link:
         number = self._store.add(ARRIVALS, 1)
-        self._store.set(arrival_key(number), name := f"worker{self._worker}.{number}")
+        name = f"worker{self._worker}.{number}"
+        self._store.set(arrival_key(number), name)
         timeout, threads = self._coordinator.timeout, self._coordinator.threads
         return Link(self._store, self._device, name, SHARD, timeout, threads, self.monitor)
 

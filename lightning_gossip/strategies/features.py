@@ -46,7 +46,8 @@ def select_features(strategy: RunStrategy) -> Features:
         from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
         from lightning_gossip.trainer.failover.install import ElasticRanks
 
-        features.ranks, features.batches = ElasticRanks(), ElasticBatches
+        features.ranks = ElasticRanks()
+        features.batches = ElasticBatches
         features.attachments.append(reconnect_partners)
     if options.load_balancing or runs_ahead(strategy.scheme):
         from lightning_gossip.trainer.data.evaluation_batches import aligning_batches

@@ -69,7 +69,8 @@ class Payloads:
         if incoming is not None:
             on_complete()
         link.send(Header(Message.RECEIVED, step, 0))
-        if (answer := link.receive_header()).kind != Message.RECEIVED:
+        answer = link.receive_header()
+        if answer.kind != Message.RECEIVED:
             raise LinkError(f"{link.peer} sent a message of kind {answer.kind} instead of an acknowledgement")
         link.flush()  # not earlier: the peer receives this message only after it has sent its own acknowledgement
         if incoming is None:

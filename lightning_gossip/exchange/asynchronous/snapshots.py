@@ -118,7 +118,9 @@ class Buffers:
 
     def on_host(self, key: Hashable, current: CurrentParameters) -> FlatBuffer:
         """Return the buffer for a purpose, which one thread uses at a time."""
-        buffer, layout, device = self._on_host.get(key), current.layout, current.device
+        buffer = self._on_host.get(key)
+        layout = current.layout
+        device = current.device
         if buffer is None:
             with suppress(IndexError):
                 buffer = self._on_host[key] = self._spare.pop()
@@ -135,7 +137,9 @@ class Buffers:
 
     def take(self, key: Hashable, current: CurrentParameters, write: Callable[[FlatBuffer], None]) -> Snapshot:
         """Take a snapshot with ``write``; the caller prevents changes of the parameters."""
-        buffer, layout, device = self.on_host(key, current), current.layout, current.device
+        buffer = self.on_host(key, current)
+        layout = current.layout
+        device = current.device
         if key != OWN or not self._stages or device == HOST:
             with beside_training(device, after=current.stream):
                 write(buffer)
@@ -153,7 +157,9 @@ class Buffers:
         if self._staging is not None:
             self._staging.settle()
             self._staging.close()
-        self._on_host, self._staging, self._on_device = {}, None, None
+        self._on_host = {}
+        self._staging = None
+        self._on_device = None
         self._spare.clear()
 
 

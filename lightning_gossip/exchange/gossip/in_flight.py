@@ -92,11 +92,13 @@ class InFlight:
     @torch.no_grad()
     def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:
         """Mix ``received`` into the parameters. If a difference is not finite, mix nothing in and return False."""
-        if self.staged is not None and (summed := self.staged.differences(len(received))) is not None:
-            places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
-            theta = [self.parameters[name] for name in summed.views]
-            move.subtract(places, theta, list(summed.views.values()), alpha=alpha)  # the GPU has summed and checked
-            return True
+        if self.staged is not None:
+            summed = self.staged.differences(len(received))
+            if summed is not None:
+                places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
+                theta = [self.parameters[name] for name in summed.views]
+                move.subtract(places, theta, list(summed.views.values()), alpha=alpha)  # the GPU has summed and checked
+                return True
         for segment in self.layout.segments:
             is_encoded = segment.names[0] in self.layout.encoded
             if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):

@@ -59,9 +59,11 @@ class OuterGossip:
         Returns:
             The unrounded result y; ``snapshot`` itself if nothing is rounded.
         """
-        exact, outer = self._exact_of(snapshot), self.state.step.at(step)
+        exact = self._exact_of(snapshot)
+        outer = self.state.step.at(step)
         others = self._trained.without_optimizer(parameters)
-        device, proposals = next((p.device for p in parameters.values()), HOST), exact.views
+        device = next((p.device for p in parameters.values()), HOST)
+        proposals = exact.views
         with overlapped():
             for batch in batches(proposals, chunk_size(device)):
                 with Chunks(device) as chunks:

@@ -79,7 +79,9 @@ class PairwiseGossip(Scheme):
         mixing: MixingRule | None = None,
         overlap: bool = True,
     ) -> None:
-        self.variant, self.mixing, self.rule = variant, mixing, _rule(variant, alpha, mixing)
+        self.variant = variant
+        self.mixing = mixing
+        self.rule = _rule(variant, alpha, mixing)
         self.schedule = Schedule(peers, probability, period, seed)
         self.delay = check_integer("delay", delay, low=0, high=period - 1, why="at most period - 1")
         self.asynchronous = check_choice("asynchronous", asynchronous, (True, False))
@@ -92,7 +94,8 @@ class PairwiseGossip(Scheme):
         if asynchronous and not overlap:
             raise ValueError("`overlap` must be True with `asynchronous=True`, where no step waits; got False")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
-        if (codec := codec_for(self.wire_dtype)) is not None and codec.error_feedback:
+        codec = codec_for(self.wire_dtype)
+        if codec is not None and codec.error_feedback:
             raise ValueError(
                 f"`wire_dtype` is {describe_object(codec)}, a codec with `error_feedback=True`, which gossip does not"
                 " support. Use it with LocalSGD or DiLoCo."
@@ -170,7 +173,8 @@ class PairwiseGossip(Scheme):
         alpha = self.rule.alpha
         if has_several_neighbors(self.schedule, world_size):
             # at the limit itself, which is the default alpha on an even ring, a difference never decays
-            if alpha < (limit := stability_limit(self.schedule, world_size)) - 1e-9:
+            limit = stability_limit(self.schedule, world_size)
+            if alpha < limit - 1e-9:
                 return ""
             return (
                 f"alpha={alpha:g} is not below {limit:.3g}, the stability limit of this graph among {world_size} ranks."
@@ -221,7 +225,8 @@ class PairwiseGossip(Scheme):
         }
 
     def _transport(self, device: torch.device, membership: Membership, store: Any) -> Transport:
-        links, replicas = membership.links(store), membership.place.world_size // membership.replica_size
+        links = membership.links(store)
+        replicas = membership.place.world_size // membership.replica_size
         idle_steps = (
             KEPT_LINKS * self.schedule.period / self.schedule.probability if replicas > KEPT_LINKS else math.inf
         )

@@ -115,18 +115,24 @@ class AdaptiveRounds(Rounds):
         # Listing the parameters of a large model takes milliseconds. Besides a round, only these need it: the watch for
         # newly trained parameters, the first step after a round, and a start without global parameters.
         needs_list = is_due or self.trained.is_watching or not (self._timer.steps and self._state.global_parameters)
-        if needs_list and (tensors := self._tracked_parameters()) and is_due:
-            self._arrive(tensors)
+        if needs_list:
+            tensors = self._tracked_parameters()
+            if tensors and is_due:
+                self._arrive(tensors)
 
     @override
     def end_step(self) -> None:
         """End a step, and apply the round if it has arrived."""
-        self._made, self._timer.steps, self._in_step = self._made + 1, self._timer.steps + 1, False
+        self._made += 1
+        self._timer.steps += 1
+        self._in_step = False
         self._unsent, self._counted = [samples + (self._counted or 1) for samples in self._unsent], 0
         if self._posted and self._posted[0].decided.is_set():
             self._read_decision()
-        if self._in_flight and ((reduction := self._in_flight[0].reduction) is None or reduction.is_over):
-            self._apply(before=math.inf)
+        if self._in_flight:
+            reduction = self._in_flight[0].reduction
+            if reduction is None or reduction.is_over:
+                self._apply(before=math.inf)
 
     @override
     def pause(self) -> None:
@@ -159,7 +165,8 @@ class AdaptiveRounds(Rounds):
     @override
     def post_blocking_sync(self) -> None:
         codec = codec_at(self._timer.request) if self._timer.request else codec_for(self.wire_dtype)
-        if (tensors := self._tracked_parameters()) and not aggregation_for(codec).keeps_residual:
+        tensors = self._tracked_parameters()
+        if tensors and not aggregation_for(codec).keeps_residual:
             self._arrive(tensors, is_blocking=not (self._timer.request is None and self._timer.code))
 
     @override
@@ -225,17 +232,21 @@ class AdaptiveRounds(Rounds):
         self._timer = Timer(self.world_size, chooses_code=self._timer.chooses_code, votes=self._timer.votes)
         if self._timer.chooses_code and state.get("code") is not None:
             self._timer.request = saved_level(state["code"])
-        self._entry, self._adopted_at, self._final_code = state.get("entry"), 0, None
+        self._entry = state.get("entry")
+        self._adopted_at = 0
+        self._final_code = None
         self._unsent = list(state.get("unsent", [int(state.get("samples", 0))] * PARTS))
         if self._entry is not None:
             self._entry = self._entry | {"posted": None}  # by another process
         if "rendezvous" in state:
-            self._rendezvous.position, self._number = tuple(state["rendezvous"]), int(state["number"])
+            self._rendezvous.position = tuple(state["rendezvous"])
+            self._number = int(state["number"])
 
     @override
     def salvage(self) -> dict[str, Any] | None:
         self._rendezvous.close()
-        if self._posted and (round_ := self._posted[1]) is not None and round_.members:  # its all-reduce has begun
+        round_ = self._posted[1] if self._posted else None
+        if round_ is not None and round_.members:  # its all-reduce has begun
             self._in_flight.append(round_)
         self._posted = None
         return super().salvage()
@@ -267,7 +278,8 @@ class AdaptiveRounds(Rounds):
         if not rows:  # also if one row is longer than the range
             (first, end), rows = WHOLE, None
         code = 0 if is_blocking or new else self._timer.code
-        samples, self._scale = max(self._unsent[first:end]), PARTS / (end - first)
+        samples = max(self._unsent[first:end])
+        self._scale = PARTS / (end - first)
         self._buffers = {part: kept for part, kept in self._buffers.items() if not part}  # others are from a resume
         round_ = None if new else self._prepare(0, tensors, weight_of(samples), rows, code)
         if round_ is not None:
@@ -279,7 +291,8 @@ class AdaptiveRounds(Rounds):
         self._entry = {"posted": self._made, "own_samples": list(self._unsent)}
         self._entry |= {} if rows is None else {"range": [first, end], "rows": rows}
         self._entry |= {"code": code} if code else {}
-        self._timer.steps, seconds = 0, watch.seconds()
+        seconds = watch.seconds()
+        self._timer.steps = 0
         self._timer.own = seconds * self._scale
         self.stats.mix_seconds += seconds
 
@@ -287,7 +300,8 @@ class AdaptiveRounds(Rounds):
         """Start the all-reduce; called in the helper thread, once all ranks have posted."""
         if not _agree(reports):
             return
-        step, members = max(report["at"] for report in reports.values()), dict(reports.keys())
+        step = max(report["at"] for report in reports.values())
+        members = dict(reports.keys())
         number, self._number = self._number, self._number + 2
         if round_ is None:
             self._new.make_common(new, step, number, members)
@@ -295,7 +309,8 @@ class AdaptiveRounds(Rounds):
             round_.step = step
             # the weights are all 0 if the only ranks that had trained were lost before a blocking sync
             weights = [weight_of(report["samples"]) for report in reports.values()]
-            round_.scale = len(reports) / (total := sum(weights) or 1)
+            total = sum(weights) or 1
+            round_.scale = len(reports) / total
             round_.weights = [weight / total for weight in weights]
             self._send(round_, members, number)
 
@@ -327,7 +342,8 @@ class AdaptiveRounds(Rounds):
             self._in_flight.append(round_)
 
     def _wait(self, event: threading.Event) -> None:
-        start, deadline = time.perf_counter(), self._coordinator.deadline()
+        start = time.perf_counter()
+        deadline = self._coordinator.deadline()
         while not self._coordinator.wait(event, time.monotonic() + POLL):
             if self._coordinator.is_overdue(deadline):
                 raise TimeoutError(
@@ -346,7 +362,8 @@ class AdaptiveRounds(Rounds):
     @override
     def _receive(self, round_: Round) -> bool:
         reduction = round_.reduction
-        if (received := super()._receive(round_)) and reduction is not None:
+        received = super()._receive(round_)
+        if received and reduction is not None:
             self._timer.note_transfer(reduction.seconds, self._scale)
             self._timer.note_link((self._entry or {}).get("code", 0), *reduction.transfers.first_phase)
         return received

@@ -68,7 +68,8 @@ class ReducedMean(Aggregation):
         kept = None if buffers.rounded is buffers.pseudo_gradient else buffers.pseudo_gradient.views
         for batch, sent in buffers.rounded.chunks(buffers.device, fills=True):
             with Chunks(buffers.device) as chunks:
-                starts, thetas = chunks.read_all(global_parameters, batch), chunks.read_all(parameters, batch)
+                starts = chunks.read_all(global_parameters, batch)
+                thetas = chunks.read_all(parameters, batch)
                 changes = sent if kept is None else chunks.changed_all(kept, batch, reads=False)
                 for start, theta, change, place in zip(starts, thetas, changes, sent, strict=True):
                     torch.sub(start.to(theta.dtype), theta, out=change)
@@ -88,7 +89,8 @@ class ReducedMean(Aggregation):
 
     @override
     def outer_step(self, round_: Round, received: Tensor, state: OuterState, rank: int) -> None:
-        layout, ranks = round_.buffers.layout, len(round_.members)
+        layout = round_.buffers.layout
+        ranks = len(round_.members)
         mean = received[: layout.nbytes]
         round_.finite = is_finite(mean, layout) if ranks == 1 else _is_finite_mean(layout, mean, ranks)
         round_.nonfinite = not round_.finite and not is_finite(round_.buffers.sent, layout)
@@ -128,11 +130,14 @@ class GatheredSum(Aggregation):
     @torch.no_grad()
     @overlapped()
     def outer_step(self, round_: Round, received: Tensor, state: OuterState, rank: int) -> None:
-        buffers, ranks, own = round_.buffers, len(round_.members), round_.members.index(rank)
+        buffers = round_.buffers
+        ranks = len(round_.members)
+        own = round_.members.index(rank)
         gathered = list(received.chunk(ranks))
         gathered[own] = buffers.sent
         finite = [is_finite(each, buffers.layout) for each in gathered]
-        round_.finite, round_.nonfinite = all(finite), not finite[own]
+        round_.finite = all(finite)
+        round_.nonfinite = not finite[own]
         if not round_.finite:
             return
         weights, moves = round_.weights or [1 / ranks] * ranks, buffers.pseudo_gradient.views
@@ -180,7 +185,9 @@ class BackgroundStep(Staged):
     """
 
     def __init__(self, round_: Round, state: OuterState, rank: int) -> None:
-        self._round, self._state, self._rank = round_, state, rank
+        self._round = round_
+        self._state = state
+        self._rank = rank
         self._aggregation = aggregation_for(round_.buffers.layout.codec)
         self.received, self.combine = self._aggregation.collective(round_)
 
@@ -210,7 +217,9 @@ class MeanOver:
     """
 
     def __init__(self, layout: FlatLayout, device: torch.device = HOST, key: Key = ()) -> None:
-        self._layout, self._device, self._key = layout, device, key
+        self._layout = layout
+        self._device = device
+        self._key = key
 
     def __call__(self, sections: Sequence[Tensor], begin: int, out: Tensor) -> None:
         """Write the mean of ``sections`` (1-D, uint8), which start at byte ``begin`` of their buffers, to ``out``."""
@@ -233,7 +242,8 @@ def _is_finite_mean(layout: FlatLayout, mean: Tensor, ranks: int) -> bool:
 def _overlaps(layout: FlatLayout, begin: int, end: int) -> Iterator[tuple[Segment, int, int]]:
     """Yield the segments between two bytes of a buffer, each with the start and the end of its bytes in that range."""
     for segment in layout.segments:
-        first, last = max(segment.start, begin), min(segment.start + segment.nbytes, end)
+        first = max(segment.start, begin)
+        last = min(segment.start + segment.nbytes, end)
         if first < last:
             yield segment, first, last
 

@@ -18,7 +18,9 @@ from lightning_gossip.rules.outer import OuterStep
 
 log = logging.getLogger(__name__)
 
-PERIOD, WIRE_DTYPE, WARMUP = 15, "int4", 300
+PERIOD = 15
+WIRE_DTYPE = "int4"
+WARMUP = 300
 _EARLIER_PERIOD = 100
 
 
@@ -59,7 +61,8 @@ class _ResumableRounds(Rounds):
 
     def __init__(self, earlier: PeriodicAveraging, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._earlier, self._has_earlier_defaults = earlier, False
+        self._earlier = earlier
+        self._has_earlier_defaults = False
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"earlier_defaults": self._has_earlier_defaults}
@@ -68,7 +71,9 @@ class _ResumableRounds(Rounds):
         earlier = self._earlier.period, self._earlier.wire_dtype, self._earlier.outer
         if state.get("earlier_defaults", True) and earlier != (self.period, self.wire_dtype, self._state.step):
             self.pause()
-            self.period, self.wire_dtype, self._state.step = int(earlier[0]), *earlier[1:]
+            self.period = int(self._earlier.period)
+            self.wire_dtype = self._earlier.wire_dtype
+            self._state.step = self._earlier.outer
             self._has_earlier_defaults = True
             log.warning("This training began with DiLoCo's earlier defaults. It keeps %s.", self._earlier.as_json())
         super().load_state_dict(state)

@@ -31,7 +31,8 @@ class RoundFollower(ExchangeWrapper):
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
-        self._run, self._trained = run, TrainedWeights(run.replica.parameters)
+        self._run = run
+        self._trained = TrainedWeights(run.replica.parameters)
         run.closing.callback(self._trained.forget)
         self._notes_weights = run.replica.may_swap and run.exchanges and run.membership.place.world_size > 1
         self._paused_at = 0

@@ -62,7 +62,8 @@ class PeriodicAveraging(Scheme):
         self.synchronous = not (self.is_adaptive and own_pace)
         self.overlap = check_choice("overlap", overlap, (True, False))
         if self.is_adaptive:
-            self.delay, self.fragments = 0, 1
+            self.delay = 0
+            self.fragments = 1
             for name, given, only in (("delay", delay, 0), ("fragments", fragments, 1), ("overlap", overlap, True)):
                 if given != only:
                     raise ValueError(f"`{name}` must be {only} with `period='auto'`, which times rounds; got {given!r}")
@@ -124,7 +125,8 @@ class PeriodicAveraging(Scheme):
         """Create the rounds of one replica for one run."""
         coordinator, place = membership.coordinator, membership.place
         store = place.connect()
-        make, rank_layout = self.make_rounds, RankLayout(membership, replica.sharded)
+        make = self.make_rounds
+        rank_layout = RankLayout(membership, replica.sharded)
         if self.is_adaptive:
             make = partial(AdaptiveRounds, _rendezvous(membership, rank_layout), chooses_code=self.chooses_code)
         return make(
@@ -147,6 +149,7 @@ class PeriodicAveraging(Scheme):
 
 def _rendezvous(membership: Membership, rank_layout: RankLayout) -> Rendezvous:
     """Return this rank's rendezvous with those that exchange the same parameters for other replicas."""
-    coordinator, name = membership.coordinator, str(rank_layout.exchanging[0])
+    coordinator = membership.coordinator
+    name = str(rank_layout.exchanging[0])
     expected = partial(rank_layout.of_replicas(lambda _: tuple(sorted(coordinator.members))), 0)
     return Rendezvous(membership.place.connect(), coordinator, name, expected, membership.elastic)

@@ -35,7 +35,9 @@ class Timer:
     """
 
     def __init__(self, ranks: int = 1, *, chooses_code: bool = False, votes: bool = False) -> None:
-        self.ranks, self.chooses_code, self.votes = ranks, chooses_code, votes
+        self.ranks = ranks
+        self.chooses_code = chooses_code
+        self.votes = votes
         self.request: int | None = None
         self._requests: deque[int] = deque(maxlen=3)
         self._bit_seconds: deque[float] = deque(maxlen=3)  # of the last transfers
@@ -72,7 +74,8 @@ class Timer:
         """Note that the link has carried ``nbytes`` of a round with this code in ``seconds``, a round trip included."""
         if not (self.chooses_code and self._reports):
             return
-        (steps, _, own), bit_seconds = self._times(), max(0.0, seconds - self._round_trip) / (8 * nbytes)
+        steps, _, own = self._times()
+        bit_seconds = max(0.0, seconds - self._round_trip) / (8 * nbytes)
         self._least_own = min(self._least_own or own, own)  # the first rounds of each code take longer
         self._requests.append(rule.code_for(len(steps), self.elements, bit_seconds, min(steps), self._least_own, code))
         self._bit_seconds.append(bit_seconds)
@@ -158,7 +161,8 @@ class Timer:
         parts = self.parts
         if not self._reports or (self._is_fastest and self.steps * parts < LEAST_STEPS):
             return self.steps * parts >= LEAST_STEPS
-        (steps, transfer, own), step = self._times(), statistics.median(self._durations or [0.0])
+        steps, transfer, own = self._times()
+        step = statistics.median(self._durations or [0.0])
         latest = transfer if self.code else max(transfer, self.transfer)
         if self._rests_within(rule.seconds_before_rest(latest / parts), step):
             return False

@@ -54,7 +54,8 @@ class Session:
         self._registry = registry
         self._timeout = timeout
         self._said_goodbye = False
-        self._histories, self._history = histories, History(link)
+        self._histories = histories
+        self._history = History(link)
 
     def serve(self) -> None:
         """Answer requests until the worker disconnects.
@@ -106,7 +107,8 @@ class Session:
         return value if mirror is None else mirror.received(header, value, buffer)
 
     def _act_once(self, shard: Shard, header: Header, value: Any) -> tuple[Answer, Any]:
-        with (history := self._history).lock:
+        history = self._history
+        with history.lock:
             if history.link is not self._link:
                 raise LinkError("the worker has reconnected")
             try:

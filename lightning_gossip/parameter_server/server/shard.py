@@ -118,7 +118,8 @@ class Shard:
                 for parameter, tensors in zip(self._parameters, state.optimizer, strict=True):
                     self._optimizer.state[parameter] = dict(tensors)
             self._stepped = state.optimizer is not None
-            self.version, self.pushes = state.version, Counter(state.pushes)
+            self.pushes = Counter(state.pushes)
+            self.version = state.version
             self._shares = PushShares(self.setup.workers)  # not saved: a resumed run may have other speeds
             self.training, self.ready = training, ready
             return self._position(0)
@@ -223,8 +224,10 @@ class Shard:
         self._check(training)
         name = self.setup.name_of
         require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
-        if not self.ready and worker != (lead := self.lead):
-            raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
+        if not self.ready:
+            lead = self.lead
+            if worker != lead:
+                raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
         parameters = [parameter.detach() for parameter in self._parameters]
         delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
         if self.ready:  # until then, the leader trains alone

@@ -100,5 +100,6 @@ class WorkerRegistry:
 
 
 def _difference(ours: Setup, theirs: Setup) -> str:
-    mine, other = ours.to_json(), theirs.to_json()
+    mine = ours.to_json()
+    other = theirs.to_json()
     return ", ".join(f"{name} {other[name]} instead of {mine[name]}" for name in mine if mine[name] != other[name])

@@ -47,7 +47,8 @@ class ServerParameters:
         trainable = {name for name, p in parameters.items() if p.requires_grad}
         names = trainable & self._owned(parameters)
         if loaded is not None:
-            names, averaged = set(loaded.get("names", names)), loaded.get("averaged", ())
+            names = set(loaded.get("names", names))
+            averaged = loaded.get("averaged", ())
         self.averaged = frozenset(trainable - names if averaged is None else averaged)
         order = sorted(parameters, key=self.averaged.__contains__)
         self.layout = FlatLayout({name: parameters[name] for name in order if name in names or name in self.averaged})
@@ -78,11 +79,13 @@ class ServerParameters:
                 if new
                 else f"parameter '{gone[0]}' was removed during training. Freeze it before `fit`, or use gossip."
             )
-        if new and (owned := list(filter(self._owned(parameters).__contains__, new))):
-            raise RuntimeError(
-                f"parameter '{owned[0]}' is trained now, but was not when the training started, and is not on the"
-                " server. Train it from the start or in a separate `fit`, or use gossip."
-            )
+        if new:
+            owned = list(filter(self._owned(parameters).__contains__, new))
+            if owned:
+                raise RuntimeError(
+                    f"parameter '{owned[0]}' is trained now, but was not when the training started, and is not on the"
+                    " server. Train it from the start or in a separate `fit`, or use gossip."
+                )
         if unnamed := [name for name in new if name not in self._warned]:
             self._warned.update(unnamed)
             log.warning(
