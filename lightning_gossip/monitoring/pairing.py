@@ -36,8 +36,10 @@ def next_key(*arguments: object) -> str:
         lines.append((frame.f_code.co_name, line))  # without the path, which differs between nodes
         if frame.f_code.co_name == "<module>":  # further frames belong to a launcher or a debugger
             break
-    _counts.update(hashes := (key_of(*arguments), key_of(lines), key_of(lines, arguments)))
-    keys.add(key := " ".join(f"{each}/{_counts[each]}" for each in hashes))
+    hashes = (key_of(*arguments), key_of(lines), key_of(lines, arguments))
+    _counts.update(hashes)
+    key = " ".join(f"{each}/{_counts[each]}" for each in hashes)
+    keys.add(key)
     return key
 
 

@@ -79,7 +79,8 @@ class QueueingWriter(SummaryWriter):
 
     def add_record(self, record: str, step: int) -> None:
         """Write and queue a record of a fit's start or step (:mod:`~lightning_gossip.monitoring.fit_records`)."""
-        _write_record(self, record, step, walltime := time.time())
+        walltime = time.time()
+        _write_record(self, record, step, walltime)
         self._enqueue("", record, step, walltime)
 
     def _enqueue(self, tag: str, value: float | dict[str, float] | str, step: Any, walltime: Any) -> None:
@@ -112,17 +113,21 @@ class Sender:
     """Sends the scalars that ``rank`` has logged with ``writer`` to rank 0, through the run's store."""
 
     def __init__(self, rank: int, writer: QueueingWriter) -> None:
-        self._rank, self._writer = rank, writer
+        self._rank = rank
+        self._writer = writer
         self._has_warned = False
 
     def transfer(self, store: Store) -> None:
         """Send the queued scalars if rank 0 has taken the previous batch."""
-        if self._writer.queue and not store.check([key := f"next/{self._rank}"]):
-            store.set(key, self._take_batch())
+        if self._writer.queue:
+            key = f"next/{self._rank}"
+            if not store.check([key]):
+                store.set(key, self._take_batch())
 
     def finish(self, store: Store) -> None:
         """Send the remaining scalars through a second slot, which avoids waiting for rank 0."""
-        store.set(key := f"last/{self._rank}", self._take_batch())
+        key = f"last/{self._rank}"
+        store.set(key, self._take_batch())
         store.check([key])  # `set` does not wait until the store has the value
 
     def close(self) -> None:
@@ -150,7 +155,8 @@ class Receiver:
     """Writes the scalars of each other rank to ``log_dir/rank_<k>``, unless that rank writes there on a shared disk."""
 
     def __init__(self, log_dir: str, world_size: int) -> None:
-        self._log_dir, self._ranks = log_dir, range(1, world_size)
+        self._log_dir = log_dir
+        self._ranks = range(1, world_size)
         self._copies: dict[int, _Copy] = {}
 
     def transfer(self, store: Store) -> None:
@@ -190,7 +196,8 @@ class _Copy:
     """
 
     def __init__(self, folder: str, suffix: str) -> None:
-        self.suffix, self._folder = suffix, folder
+        self.suffix = suffix
+        self._folder = folder
         self._copy_suffix = f"{suffix}.copy"
         self._writer: SummaryWriter | None = None
         self._is_shared = False
@@ -240,7 +247,9 @@ class Shipping:
 
     def __init__(self, endpoint: Endpoint, connect: Callable[[], Store], prefix: str, world_size: int = 2) -> None:
         self._interval = INTERVAL * min(max(1, world_size / 16), 5)
-        self._endpoint, self._connect, self._prefix = endpoint, connect, prefix
+        self._endpoint = endpoint
+        self._connect = connect
+        self._prefix = prefix
         self._ending = threading.Event()
         self._thread = HelperThread(self._run, "metrics", self._ending.set)
 

@@ -61,8 +61,10 @@ def reduce(strategy: RunStrategy, group: Any | None, reduce_op: ReduceOp | str |
     """Return the reduction over all ranks; over those of this replica while each replica is evaluated by itself."""
     if strategy.is_alone:
         return tensor
-    over, trainer = partial(DDPStrategy.reduce, strategy), strategy.trainer
-    if (run := strategy.current_run) is not None and group is None:
+    over = partial(DDPStrategy.reduce, strategy)
+    trainer = strategy.trainer
+    run = strategy.current_run
+    if run is not None and group is None:
         if run.ranks is not None and strategy.options.evaluate == "replica" and trainer and trainer.evaluating:
             in_replica = _reduce_on_gloo if run.membership.elastic else over
             return in_replica(tensor.clone(), run.ranks.group, reduce_op)

@@ -32,10 +32,13 @@ def share_folders(strategy: RunStrategy) -> None:
 
     This is no collective, because a script may give the logger to rank 0's Trainer alone.
     """
-    if (trainer := strategy.trainer) is not None and strategy.world_size > 1 and (loggers := of_trainer(trainer)):
-        store = strategy.running.membership.place.connect()  # its keys belong to this call of the Trainer
-        for logger in loggers:
-            logger.share_folder(trainer, store)
+    trainer = strategy.trainer
+    if trainer is not None and strategy.world_size > 1:
+        loggers = of_trainer(trainer)
+        if loggers:
+            store = strategy.running.membership.place.connect()  # its keys belong to this call of the Trainer
+            for logger in loggers:
+                logger.share_folder(trainer, store)
 
 
 def log_fit_start(trainer: pl.Trainer) -> None:

@@ -59,7 +59,8 @@ def metrics_of(sheets: Sequence[Sheet], kinds: Sequence[str] = KINDS) -> dict[st
     for sheet in sheets:
         samples[int(sheet["node"])] += sheet["samples"]
         speeds[int(sheet["node"])] += sheet["samples"] / max(sheet[STEPS], 1e-9)
-    total, fastest = sum(samples.values()), max(speeds, key=lambda node: speeds[node])
+    total = sum(samples.values())
+    fastest = max(speeds, key=lambda node: speeds[node])
     speed = total / max(sum(sheet[kind] for kind in kinds) for sheet in sheets)
     farthest = max(sheets, key=lambda sheet: sheet["seconds_round_trips"])
     there = next(sheet for sheet in sheets if sheet["node"] == fastest)
@@ -101,7 +102,8 @@ def remedy(scheme: Scheme) -> str:
     """Return what to try if one node alone is faster."""
     if not scheme.is_adaptive:
         return "Use `LocalSGDStrategy(period='auto', wire_dtype='auto')`, in which no node waits for another."
-    if scheme.as_json()["wire_dtype"] != (narrowest := "auto" if scheme.has_blocking_syncs else "int4"):
+    narrowest = "auto" if scheme.has_blocking_syncs else "int4"
+    if scheme.as_json()["wire_dtype"] != narrowest:
         return f"Set `wire_dtype={narrowest!r}`, turn on load balancing, or train on that node alone."
     return "Turn on load balancing, remove collectives from the steps, or train on that node alone."
 
@@ -114,9 +116,13 @@ class SpeedupMeter:
     """
 
     def __init__(self, trainer: pl.Trainer, run: Run, advice: Callable[[dict[int, float]], str] | None = None) -> None:
-        self._trainer, self._run, self._node, self._advice = trainer, run, trainer.node_rank, advice
+        self._trainer = trainer
+        self._run = run
+        self._node = trainer.node_rank
+        self._advice = advice
         self._totals: defaultdict[str, float] = defaultdict(float)
-        self._kind, self._since = WAITING, time.monotonic()
+        self._kind = WAITING
+        self._since = time.monotonic()
         self._watch = Stopwatch(trainer.strategy.root_device)
         self._step = run.exchange.step
         self._first: dict[str, tuple[float, Sheet]] = {}  # the count and the sheet with which each comparison began
@@ -128,14 +134,16 @@ class SpeedupMeter:
 
     def count(self, batch: Any) -> None:
         """Count the samples of a training batch, and report them to the exchange."""
-        self._run.exchange.count(samples := samples_in(batch))
+        samples = samples_in(batch)
+        self._run.exchange.count(samples)
         self._totals["samples"] += samples
         self._totals["batches"] += 1
 
     @contextmanager
     def timing(self, kind: str) -> Iterator[None]:
         """Count the time of a block. Waits within a validation or a checkpoint are part of these."""
-        outer, before = self._kind, self._exchanged()
+        outer = self._kind
+        before = self._exchanged()
         self._switch(outer if kind == WAITING and outer != STEPS else kind)
         try:
             yield
@@ -151,7 +159,8 @@ class SpeedupMeter:
         exchange = self._run.exchange
         if exchange.step != self._step:
             self._step, stats = exchange.step, exchange.stats
-            seconds, self._counted = max(0.0, self._exchanged() - self._counted), 0.0
+            seconds = max(0.0, self._exchanged() - self._counted)
+            self._counted = 0.0
             self._totals[STEPS] -= seconds
             self._totals[WAITING] += seconds
             if self._advice is not None:
@@ -184,11 +193,14 @@ class SpeedupMeter:
         return float(stats.wait_seconds + getattr(stats, "mix_seconds", 0.0))
 
     def _switch(self, kind: str) -> None:
-        """Count the time since the last call. That in which a GPU still computed queued steps belongs to these."""
-        own, now = self._watch.seconds(), time.monotonic()
+        """Count the time since the last call, and go on with ``kind``. A GPU's queued steps count as step time."""
+        own = self._watch.seconds()
+        now = time.monotonic()
         self._totals[self._kind] += own
         self._totals[STEPS] += now - self._since - own
-        self._kind, self._since, self._watch = kind, now, Stopwatch(self._trainer.strategy.root_device)
+        self._watch = Stopwatch(self._trainer.strategy.root_device)
+        self._kind = kind
+        self._since = now
 
     def _sheet(self) -> dict[str, float]:
         coordinator = self._run.membership.coordinator
@@ -199,7 +211,8 @@ class SpeedupMeter:
         """Compare the times once ``count`` has grown for ``seconds``; in a thread, so that no step waits for it."""
         if what in self._comparisons or not count:
             return
-        first, before = self._first.setdefault(what, (count, now := self._sheet()))
+        now = self._sheet()
+        first, before = self._first.setdefault(what, (count, now))
         sheet = {name: now[name] - before[name] for name in now}
         if count >= first + FIRST_ROUNDS and sheet[STEPS] + sheet[WAITING] >= seconds:
             threads = self._run.membership.coordinator.threads
@@ -211,7 +224,8 @@ class SpeedupMeter:
         keys = {each: f"gain/{what}/{each}" for each in membership.members if each % membership.replica_size == 0}
         sheet |= {"node": self._node, "samples": sheet["samples"] * membership.replica_size}
         with suppress(DistNetworkError):  # the coordinator reports a store that is gone
-            (store := membership.place.connect()).set(f"gain/{what}/{rank}", json.dumps(sheet))
+            store = membership.place.connect()
+            store.set(f"gain/{what}/{rank}", json.dumps(sheet))
             if rank != membership.members[0]:
                 return
             while not store.check(list(keys.values())):
@@ -225,7 +239,9 @@ class SpeedupMeter:
         if what == "ranks" and self._advice is not None:
             return self._advice({rank: max(sheet[STEPS], 1e-9) / sheet["batches"] for rank, sheet in sheets.items()})
         metrics = metrics_of(list(sheets.values()), (STEPS, WAITING))
-        return (metrics["speedup"] < 1) * (
+        if metrics["speedup"] >= 1:
+            return ""
+        return (
             f"Node {metrics['fastest_machine']} alone would be faster: it makes"
             f" {metrics['samples_per_second_alone']:.1f} samples/s in its own steps, and all together"
             f" {metrics['samples_per_second']:.1f}. {remedy(self._run.scheme)}"

@@ -68,8 +68,12 @@ class FitStages:
         saving: Callable[[], AbstractContextManager[None]],
         finish: Callable[[], None],
     ) -> None:
-        self._decisions, self._passes, self._finish = decisions, passes, finish
-        self._context, self._run, trainer = decisions.context, decisions.context.run, decisions.context.trainer
+        self._decisions = decisions
+        self._passes = passes
+        self._finish = finish
+        self._context = decisions.context
+        self._run = decisions.context.run
+        trainer = decisions.context.trainer
         self._write: Callable[..., Any] = trainer.save_checkpoint
         # a script's own replacement may not be called on all ranks
         self._saving = nullcontext if "save_checkpoint" in vars(trainer) else saving

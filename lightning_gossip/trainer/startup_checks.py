@@ -12,7 +12,8 @@ from lightning_gossip.trainer.internals.names import pl
 
 def of_model(trainer: pl.Trainer) -> Facts:
     """Return the facts of the module and its optimizers; call it before schedulers or a checkpoint change them."""
-    facts, module = of_optimizers(trainer.optimizers), type(trainer.lightning_module).__module__
+    facts = of_optimizers(trainer.optimizers)
+    module = type(trainer.lightning_module).__module__
     return facts if module == "__main__" else facts | of_source("the LightningModule's source file", module)
 
 

@@ -6,7 +6,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-STEPS, WAITING, VALIDATIONS, CHECKPOINTS = KINDS = ("steps", "waiting", "validations", "checkpoints")
+STEPS = "steps"
+WAITING = "waiting"
+VALIDATIONS = "validations"
+CHECKPOINTS = "checkpoints"
+KINDS = (STEPS, WAITING, VALIDATIONS, CHECKPOINTS)
 
 
 class Meter(Protocol):

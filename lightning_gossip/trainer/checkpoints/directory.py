@@ -44,11 +44,16 @@ class NodeDirectory:
 
     def relocated(self, trainer: pl.Trainer | None, path: _PATH) -> str | None:
         """Return this node's counterpart of a path of rank 0 that cannot be created here; None for any other path."""
-        if trainer is None or trainer.node_rank == 0 or (callback := saving_callback(trainer)) is None:
+        if trainer is None or trainer.node_rank == 0:
             return None
-        if (file := local_path(path)) is None or os.path.exists(file) or _can_create(file):
+        callback = saving_callback(trainer)
+        if callback is None:
             return None
-        shared, own = Path(str(callback.dirpath)), Path(self.path(trainer, callback))
+        file = local_path(path)
+        if file is None or os.path.exists(file) or _can_create(file):
+            return None
+        shared = Path(str(callback.dirpath))
+        own = Path(self.path(trainer, callback))
         while shared.name and shared.name == own.name:  # also covers the log directories of earlier runs
             shared, own = shared.parent, own.parent
         return str(own / file.relative_to(shared)) if file.is_relative_to(shared) else None

@@ -45,7 +45,9 @@ class EmergencySaver:
     """
 
     def __init__(self, strategy: RunStrategy, directory: NodeDirectory, entry: Callable[[], dict[str, Any]]) -> None:
-        self._strategy, self._directory, self._entry = strategy, directory, entry
+        self._strategy = strategy
+        self._directory = directory
+        self._entry = entry
         self._files: EmergencyCheckpoints | None = None
         self._swapped: SwappedWeights | None = None
         self._make_up: Callable[[], None] | None = None  # from loading an emergency checkpoint until training starts
@@ -97,7 +99,8 @@ class EmergencySaver:
         Hooks that need an earlier training hook would fail in every resume. An empty file marks the attempt in advance,
         because a rank that fails may be unable to write anything.
         """
-        files, mark = get_filesystem(path), f"{path}.unfinished"
+        files = get_filesystem(path)
+        mark = f"{path}.unfinished"
         if any(self._strategy.gather(bool(files.exists(mark)))):
             log.warning(
                 "An earlier run has failed to complete the training in %s, so this one only loads the checkpoint,"
@@ -184,9 +187,11 @@ class EmergencySaver:
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
             position = {} if strategy.batches is None else strategy.batches.state(alone=True)
-        if strategy.batches is not None and (context := strategy.batches.context) is not None:
-            position[_MISSED] = find_missed(trainer, context.is_validated)
-            position[_STOPS] = context.is_validated and is_out_of_patience(trainer)
+        if strategy.batches is not None:
+            context = strategy.batches.context
+            if context is not None:
+                position[_MISSED] = find_missed(trainer, context.is_validated)
+                position[_STOPS] = context.is_validated and is_out_of_patience(trainer)
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)

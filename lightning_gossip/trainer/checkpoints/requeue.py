@@ -15,7 +15,8 @@ class Requeue:
     """Handles SLURM's signal on one rank, in one call of the Trainer."""
 
     def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:
-        self._trainer, self._membership = trainer, membership
+        self._trainer = trainer
+        self._membership = membership
         self._has_saved = self._is_requeued = False
         membership.actions.register(REQUEUE, self._save)
         hooks.handle_requeue_signal(trainer, closing, self._receive_signal)

@@ -48,7 +48,10 @@ class BatchSizes:
     def __init__(
         self, trainer: pl.Trainer, membership: Membership, applies: bool, resumed: Callable[[str], dict[str, Any]]
     ) -> None:
-        self._trainer, self._membership, self._applies, self._resumed = trainer, membership, applies, resumed
+        self._trainer = trainer
+        self._membership = membership
+        self._applies = applies
+        self._resumed = resumed
         self.differ = False
         self._loaders: list[ShardSampler | None] = []  # None for one whose samples cannot be divided
         self._sizes: dict[int, int] = {}  # of the last loader; 0 if unknown
@@ -67,7 +70,8 @@ class BatchSizes:
         """
         if not self._applies:
             return loader
-        rank, sampler = self._membership.place.rank, distributed_sampler_of(loader, self._membership)
+        rank = self._membership.place.rank
+        sampler = distributed_sampler_of(loader, self._membership)
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
         rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
         order = {"rows": 0} if sampler is None else {"rows": len(sampler.dataset), "seed": sampler.seed} | rest
@@ -82,7 +86,8 @@ class BatchSizes:
             return loader
         self.differ = len(set(self._sizes.values())) > 1 or any(each["differ"] for each in found)
         shard = DataShard.among(rank, self._sizes | {rank: size})
-        self._loaders.append(sharded := ShardSampler(sampler, found[0]["seed"], shard, loader.batch_sampler.drop_last))
+        sharded = ShardSampler(sampler, found[0]["seed"], shard, loader.batch_sampler.drop_last)
+        self._loaders.append(sharded)
         if not self.differ:
             return with_batches(loader, batch_size=found[0]["size"]) if joins_queue else loader
         if "epoch" in found[0] and not self._membership.joining:
@@ -148,15 +153,20 @@ class BatchSizes:
         Args:
             queue, batches: the rest of the queue, and the batches that it numbers, if batches are load-balanced.
         """
-        sharded, epoch = self._loaders[0] if len(self._loaders) == 1 else None, loaders.epoch_of(self._trainer)
+        sharded = self._loaders[0] if len(self._loaders) == 1 else None
+        epoch = loaders.epoch_of(self._trainer)
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         if sharded is None or loaders.is_stateful(self._trainer.train_dataloader):
             return {}
         if queue is None:
             done = (progress.current.processed - self._before) * sum(sharded.shard.turn_sizes)
             resumed = sharded.rest
-            first, left = (resumed["first"], resumed["left"]) if resumed.get("epoch") == epoch else (0, [])
-            first, left, has_ended = first + max(0, done - len(left)), left[done:], progress.is_last_batch
+            is_resumed = resumed.get("epoch") == epoch
+            first = resumed["first"] if is_resumed else 0
+            left = resumed["left"] if is_resumed else []
+            first = first + max(0, done - len(left))
+            left = left[done:]
+            has_ended = progress.is_last_batch
             if done and not (has_ended or self.differ) and loaders.wrapped_by(sharded.sampler) is not None:
                 # the script's own sampler drew from random numbers that a resumed run does not have
                 left = np.asarray([*left, *sharded.last_order()[first:]]).tolist()
@@ -167,7 +177,8 @@ class BatchSizes:
             end = math.ceil(queue["first"] / step) * step
             numbers = [*queue["left"], *range(len(batches))[queue["first"] : end]]
             left = np.asarray([index for number in numbers for index in batches[number]]).tolist()
-            first, has_ended = end * sharded.shard.sizes[0], queue["first"] >= len(batches) and not left
+            first = end * sharded.shard.sizes[0]
+            has_ended = queue["first"] >= len(batches) and not left
         rest = {"epoch": epoch, "seed": sharded.seed, "first": first, "left": left, "differ": self.differ}
         return {} if has_ended else {KEY: rest | {"samples": len(sharded.sampler.dataset)}}
 
@@ -175,10 +186,14 @@ class BatchSizes:
         """Set the batch counter of a resumed epoch, whose length changes with the number of samples per step."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         self._before, length = 0, self._trainer.num_training_batches
-        if not (self._trainer.fit_loop.restarting and self._loaders and (sharded := self._loaders[0])):
+        if not self._trainer.fit_loop.restarting or not self._loaders:
+            return
+        sharded = self._loaders[0]
+        if not sharded:
             return
         if sharded.rest:
-            self._before, progress.is_last_batch = min(self._skipped(sharded), int(length) - 1), False
+            self._before = min(self._skipped(sharded), int(length) - 1)
+            progress.is_last_batch = False
             progress.current.increment_by(self._before - progress.current.processed)
         elif progress.is_last_batch and not is_balanced:
             progress.current.increment_by(int(length) - progress.current.processed)
@@ -189,7 +204,8 @@ class BatchSizes:
         if resumed is None:
             order = range(sharded.rest["rows"])
             return len(sharded.steps(order, None)) - len(sharded.steps(order, sharded.rest["epoch"]))
-        if isinstance(limit := trainer.limit_train_batches, int) and limit < len(resumed):
+        limit = trainer.limit_train_batches
+        if isinstance(limit, int) and limit < len(resumed):
             # the epoch has this many steps on any number of ranks
             progress: Any = trainer.fit_loop.epoch_loop.batch_progress.current
             return max(int(progress.processed), limit - (len(resumed) - resumed.skipped))

@@ -27,7 +27,8 @@ class _FirstSamples:
     """A sampler of the first ``count`` samples of another one."""
 
     def __init__(self, sampler: Any, count: int) -> None:
-        self._all, self._count = sampler, count
+        self._all = sampler
+        self._count = count
 
     def set_epoch(self, epoch: int) -> None:
         self._all.set_epoch(epoch)

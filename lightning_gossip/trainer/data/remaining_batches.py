@@ -21,6 +21,9 @@ from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.epochs.logged_values import align, fingerprint
 from lightning_gossip.trainer.internals import counters, methods
 
+_DONORS_EPOCH = "the donor's epoch"
+"""Differs from every list of members, so that a rank loads its data again once it has joined."""
+
 
 class RemainingBatches:
     """Iterates over the batches or samples of ``own`` from position ``taken`` to ``length``.
@@ -70,9 +73,13 @@ class TrainingData:
 
     def position_loader(self, loader: Any, taken: int, lengths: Sequence[int | None]) -> Any:
         """Record the next loader and return it, after the batches that a donor has ``taken`` of its ``lengths``."""
-        length, index = length_of(loader), len(self.lengths)
-        if length is not None and index < len(lengths) and (wanted := lengths[index]) is not None:
-            loader, length = self._from(loader, taken, wanted), wanted
+        length = length_of(loader)
+        index = len(self.lengths)
+        if length is not None and index < len(lengths):
+            wanted = lengths[index]
+            if wanted is not None:
+                loader = self._from(loader, taken, wanted)
+                length = wanted
         self.lengths.append(length)
         return loader
 
@@ -120,8 +127,9 @@ class ElasticBatches(BatchDistribution):
 
     @property
     def _processes(self) -> object:
+        """What data is loaded for: the members with their incarnations, or for a joining rank its donor's epoch."""
         membership = self._membership
-        return "another's" if membership.joining else (membership.members, membership.incarnations)
+        return _DONORS_EPOCH if membership.joining else (membership.members, membership.incarnations)
 
     def _begin_loading(self, own: list[Any]) -> None:
         self._data.begin_loading()

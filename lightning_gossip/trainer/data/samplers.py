@@ -93,7 +93,8 @@ class ResumedBatches:
     """
 
     def __init__(self, batches: Any, sharded: ShardSampler) -> None:
-        self._batches, self._sharded = batches, sharded
+        self._batches = batches
+        self._sharded = sharded
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -121,7 +122,8 @@ class ResumedBatches:
         return int(sharded.rest["first"] - len(sharded.rest["left"])) // sum(sharded.shard.turn_sizes)
 
     def _remaining(self, order: Sequence[Any]) -> BatchSampler:
-        sharded, ranks = self._sharded, len(self._sharded.shard.sizes)
+        sharded = self._sharded
+        ranks = len(self._sharded.shard.sizes)
         samples = sharded.remaining(order)
         each = max(1, len(samples) // ranks) if sharded.sampler.drop_last else -(-len(samples) // ranks)
         own = islice(chain(samples, cycle(order)), sharded.shard.rank, each * ranks, ranks)

@@ -38,19 +38,26 @@ class BatchDistribution:
         entry: Callable[[], dict[str, Any] | None],
         meter: Callable[..., Meter] | None = None,
     ) -> None:
-        self._trainer, self._options, self._run, self._entry, self._meter = trainer, options, run, entry, meter
-        self._membership, self.runs_ahead = run.membership, runs_ahead(run.scheme)
+        self._trainer = trainer
+        self._options = options
+        self._run = run
+        self._entry = entry
+        self._meter = meter
+        self._membership = run.membership
+        self.runs_ahead = runs_ahead(run.scheme)
         self.context: EpochContext | None = None
         self.decisions: EpochDecisions | None = None
         self.speedup: Meter | None = None
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
-        self._is_first_loader, self._skips_batches = True, False
+        self._is_first_loader = True
+        self._skips_batches = False
         self.loading = loaders.TrainingDataSetup(trainer, run.closing, self.is_stale, self._after_loading)
 
     def begin_fit(self) -> EpochDecisions:
         """Wrap Lightning's epoch loop, once the optimizers and the exchange exist."""
         context = EpochContext(self._trainer, self._run, self._options.epoch_ends == "first")
-        self.context, self.decisions = context, self._install(context)
+        self.decisions = self._install(context)
+        self.context = context
         return self.decisions
 
     def _install(self, context: EpochContext) -> EpochDecisions:

@@ -56,11 +56,14 @@ class EpochContext:
     save: Callable[..., Any]
 
     def __init__(self, trainer: pl.Trainer, run: Run, ends_first: bool) -> None:
-        self.trainer, self.run, self.ends_first = trainer, run, ends_first and trainer.world_size > 1
+        self.trainer = trainer
+        self.run = run
+        self.ends_first = ends_first and trainer.world_size > 1
         self.votes: list[Vote] = []
         self.lengths: list[float] = [1]
         self.schedules = ScheduleState(trainer)
-        self.mode, self.mode_closing = EpochMode(self), run.closing.enter_context(ExitStack())
+        self.mode = EpochMode(self)
+        self.mode_closing = run.closing.enter_context(ExitStack())
         saves = counts.step_checkpoints(trainer).items()
         self.acts = {what: partial(counts.save_at_step, trainer, callback) for what, callback in saves}
         self.acts[VALIDATION] = partial(counts.run_validation, trainer)
@@ -93,7 +96,8 @@ class EpochMode:
     has_equal_steps = True
 
     def __init__(self, context: EpochContext) -> None:
-        self._context, self._trainer = context, context.trainer
+        self._context = context
+        self._trainer = context.trainer
 
     def end_with_first_rank(self) -> None:
         """With ``epoch_ends="first"``, make the next batch the last one if another rank has finished."""

@@ -27,8 +27,11 @@ class Intervals:
     """
 
     def __init__(self, context: EpochContext) -> None:
-        self._context, self._trainer, self._membership = context, context.trainer, context.run.membership
-        self._actions, self._timers = self._membership.actions, Timers(context.trainer)
+        self._context = context
+        self._trainer = context.trainer
+        self._membership = context.run.membership
+        self._actions = self._membership.actions
+        self._timers = Timers(context.trainer)
         self.has_timers = bool(self._timers) and context.trainer.world_size > 1
         self._stops = False
         self._actions.register(BY_CLOCK, self._act_by_clock)

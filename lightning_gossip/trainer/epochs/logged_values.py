@@ -38,7 +38,9 @@ class LoggedValues:
     """
 
     def __init__(self, trainer: pl.Trainer, closing: ExitStack, membership: Membership, runs_ahead: bool) -> None:
-        self._trainer, self._membership, self.runs_ahead = trainer, membership, runs_ahead
+        self._trainer = trainer
+        self._membership = membership
+        self.runs_ahead = runs_ahead
         self.monitored: set[str] | None = set()
         self.equal_steps = False
         self._unsettled: dict[str, tuple[Tensor, Tensor, str]] = {}  # own value, Lightning's tensor, and the reduction

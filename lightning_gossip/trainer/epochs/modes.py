@@ -68,8 +68,10 @@ class UnequalSteps(EpochMode):
 
     def __init__(self, context: EpochContext, pace: Pace, remedy: str) -> None:
         super().__init__(context)
-        self._membership, self._actions = context.run.membership, context.run.membership.actions
-        self._pace, self._remedy = pace, remedy
+        self._membership = context.run.membership
+        self._actions = context.run.membership.actions
+        self._pace = pace
+        self._remedy = remedy
         self._progress = Progress(context, pace.together)
         self._schedules = Schedules(context, self._progress, pace.steps)
         self._requests = CheckpointRequests(context)
@@ -105,7 +107,8 @@ class UnequalSteps(EpochMode):
     def _answer_calls(self) -> None:
         """Take part in the actions at which other ranks wait, unless this rank accumulates gradients."""
         while not counts.is_accumulating(self._trainer):
-            if (called := self._actions.pending_barriers.awaited_barrier) is None or not self._actions.run(called):
+            called = self._actions.pending_barriers.awaited_barrier
+            if called is None or not self._actions.run(called):
                 break
 
     def _meet_at_last_batch(self, vote: Callable[[], Any] = tuple) -> list[Any] | None:
@@ -159,7 +162,8 @@ class UnevenShards(UnequalSteps):
         self._done: dict[str, counts.Counts] = {}  # counters at the last execution of each action
         self._wanted: dict[str, counts.Counts] = {}  # due actions, with this rank's counters at that time
         self._has_ended = False  # by `max_steps`, on all ranks
-        self._began, self._waited = time.monotonic(), 0.0  # start of the epoch; seconds of waiting for other ranks
+        self._began = time.monotonic()  # start of the epoch
+        self._waited = 0.0  # seconds of waiting for other ranks
         for what in context.acts:
             self._actions.register(what, partial(self._act, what))
         self._actions.register(LAST_STEP, self._end_by_steps)
@@ -180,7 +184,8 @@ class UnevenShards(UnequalSteps):
 
     @override
     def end_with_first_rank(self) -> None:
-        ends, ranks = self._actions.pending_barriers.is_awaited(LAST_BATCHES), self._context.run.ranks
+        ends = self._actions.pending_barriers.is_awaited(LAST_BATCHES)
+        ranks = self._context.run.ranks
         # the ranks of a replica hear of it at different moments, but need each other in every backward pass
         if ends if ranks is None else ranks.decide(ends):
             uneven.end_with_next_batch(self._trainer)
@@ -188,7 +193,8 @@ class UnevenShards(UnequalSteps):
     def _decide(self, what: str, own: Callable[[], bool]) -> bool:
         if counts.is_last_batch(self._trainer):
             self._await_last_batches()
-        here, done = counts.counts_of(self._trainer), self._done.get(what)
+        here = counts.counts_of(self._trainer)
+        done = self._done.get(what)
         if self._all_are_last:
             # a rank whose epoch ended early may have started this action at the same count
             again = done is not None and (done.batches, done.steps) == (here.batches, here.steps)

@@ -54,7 +54,8 @@ class ScheduleState:
     """
 
     def __init__(self, trainer: pl.Trainer) -> None:
-        self._trainer, self._members = trainer, 1
+        self._trainer = trainer
+        self._members = 1
         self.active = self.is_loaded = False
         self.position = Position()
         self.considered = 0
@@ -65,7 +66,9 @@ class ScheduleState:
 
     def begin(self, members: int, active: bool) -> None:
         """Continue with newly loaded data, which ``members`` ranks share."""
-        was_active, self.active, self._members = self.active, active, members
+        was_active = self.active
+        self.active = active
+        self._members = members
         if not active:
             self.position = Position(self.ranks)
         elif self.position.ranks and not (was_active or self.is_loaded):
@@ -84,7 +87,10 @@ class ScheduleState:
         """Return the position, after resetting its counts if a new epoch has begun."""
         position = self.position
         if (epoch := loaders.epoch_of(self._trainer)) != position.epoch:
-            position.epoch, position.due, position.validated, self.considered = epoch, 0, 0, 0
+            position.epoch = epoch
+            position.due = 0
+            position.validated = 0
+            self.considered = 0
         return position
 
     def ends_by_steps(self, length: float) -> bool:
@@ -115,7 +121,8 @@ class ScheduleState:
         """Continue from the checkpoint of Lightning's epoch loop."""
         self.position = Position(**{"ranks": self.position.ranks} | state.get(_KEY, {}))
         self.considered, self.is_loaded = self.position.due, True
-        self._of_equal_steps = Position(**saved) if (saved := state.get(_EQUAL_STEPS_KEY)) else None
+        saved = state.get(_EQUAL_STEPS_KEY)
+        self._of_equal_steps = Position(**saved) if saved else None
 
     def _equal_steps_state(self) -> dict[str, Any]:
         trainer = self._trainer

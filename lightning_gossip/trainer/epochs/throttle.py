@@ -38,7 +38,8 @@ class Throttle:
     """Measures this rank's batches, and pauses it if it is ahead of a slower rank."""
 
     def __init__(self, membership: Membership) -> None:
-        self._membership, self._latest = membership, membership.coordinator.latest_values
+        self._membership = membership
+        self._latest = membership.coordinator.latest_values
         self._durations: deque[float] = deque(maxlen=BATCHES)
         self._began: float | None = None  # of the last batch
         self._paused = 0.0  # seconds in the current epoch
@@ -64,7 +65,8 @@ class Throttle:
             return 0.0
         self._durations.append(now - self._began)
         seconds = statistics.median(self._durations) * length
-        done, paces = self._latest.swap("share done", batches / length), self._latest.swap("share takes", seconds)
+        done = self._latest.swap("share done", batches / length)
+        paces = self._latest.swap("share takes", seconds)
         slowest_batch = max([0, *paces]) / length
         age = min(now - self._latest.read_at, 2 * POLL) + POLL / 2 + slowest_batch / 2
         return min(lead_of(batches / length, seconds, age, list(zip(done, paces, strict=False))), 2 * slowest_batch)
@@ -73,5 +75,7 @@ class Throttle:
         """Hold no rank back until the next batch; return the seconds of pauses since the last call."""
         if self._began is not None:
             self._latest.swap("share done", math.inf)
-        paused, self._paused, self._began = self._paused, 0.0, None
+        paused = self._paused
+        self._paused = 0.0
+        self._began = None
         return paused

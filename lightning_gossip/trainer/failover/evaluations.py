@@ -34,7 +34,8 @@ class RepeatedValidation(SinglePass):
     """Repeats a validation on the remaining ranks, until ``closing`` is closed."""
 
     def __init__(self, trainer: pl.Trainer, membership: Membership, closing: ExitStack) -> None:
-        self._trainer, self._membership = trainer, membership
+        self._trainer = trainer
+        self._membership = membership
         self._sharded_over: set[int] = set()
         self._is_incomplete = False
         methods.before_validation_results(trainer, closing, self._discard_if_incomplete)

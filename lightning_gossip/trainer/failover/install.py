@@ -33,7 +33,8 @@ class ElasticRanks(start.FixedRanks):
 
     def join(self, strategy: RunStrategy, make_process_group: Callable[[], None]) -> ElasticMembership:
         """Claim this process's rank, at the start of the run or later. The members create the process group."""
-        environment, options = cast(ClusterEnvironment, strategy.cluster_environment), strategy.options
+        environment = cast(ClusterEnvironment, strategy.cluster_environment)
+        options = strategy.options
         reset_seed()  # as Lightning's `setup_distributed` does before it creates a process group
         strategy.set_world_ranks()
         patches.assign(strategy, _process_group_backend="gloo")
@@ -72,7 +73,8 @@ class ElasticRanks(start.FixedRanks):
     def on_fit_start(self, strategy: RunStrategy, checkpoints: Checkpoints, evaluation: ConsensusEvaluation) -> None:
         """Repeat validations that lose a rank's samples, and let restarted ranks join."""
         super().on_fit_start(strategy, checkpoints, evaluation)
-        if (run := strategy.running).context is not None:
+        run = strategy.running
+        if run.context is not None:
             evaluation.passes = evaluations.RepeatedValidation(strategy.module.trainer, run.membership, run.closing)
         rejoining.offer_state(strategy, checkpoints)
 

@@ -32,7 +32,8 @@ class SharedLogs:
     """Lets this rank continue the logs of another one, in one call of the Trainer."""
 
     def __init__(self, trainer: pl.Trainer, membership: ElasticMembership) -> None:
-        self._trainer, self._membership = trainer, membership
+        self._trainer = trainer
+        self._membership = membership
         self._loggers = {f"{index}/{type(logger).__name__}": logger for index, logger in enumerate(trainer.loggers)}
         self._backlogs: list[_Backlog] = []
         self._versions: dict[str, Any] = {}
@@ -56,7 +57,8 @@ class SharedLogs:
                 if not self._trainer.is_global_zero:
                     loggers.point_to_run(logger, **runs[name])
             if self._trainer.is_global_zero or loggers.writes_on_rank_zero_only(logger):
-                self._backlogs.append(backlog := _Backlog(name, logger, self._trainer, self._membership))
+                backlog = _Backlog(name, logger, self._trainer, self._membership)
+                self._backlogs.append(backlog)
                 backlog.install(closing)
             else:
                 loggers.save_atomically(logger, closing)
@@ -97,7 +99,10 @@ class _Backlog:
     """Keeps the calls of one logger while another rank writes, and notes the progress while this one does."""
 
     def __init__(self, name: str, logger: pl.loggers.Logger, trainer: pl.Trainer, membership: ElasticMembership):
-        self._name, self._logger, self._trainer, self._membership = name, logger, trainer, membership
+        self._name = name
+        self._logger = logger
+        self._trainer = trainer
+        self._membership = membership
         self._entries: list[_Entry] = []
         self._unsaved: dict[str, int] = {}
 

@@ -45,7 +45,8 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
     if isinstance(strategy.batches, ElasticBatches):
         strategy.batches.continue_at(state)
         membership.take_place_among(state["dealt"])
-    checkpoints.saved, checkpoints.entry = dict(state["saved"]), {"state": state["training"]}
+    checkpoints.saved = dict(state["saved"])
+    checkpoints.entry = {"state": state["training"]}
     trainer = strategy.module.trainer
     ranks.restore_last_saves(trainer, state["last_saves"])
     # not now: Lightning clears the metrics after it has loaded a checkpoint

@@ -30,7 +30,10 @@ def stop_run_on_script_errors(trainer: pl.Trainer, membership: ElasticMembership
 def explain(rank: int, lost: int, error: BaseException) -> str | None:
     """Return why ``error`` on the successor of ``lost`` ends the run; None if another rank may well succeed."""
     is_of_node = is_local_fault(error) or is_disconnection(error) or isinstance(error, NoProgress)
-    if not isinstance(error, Exception) or is_of_node or (hook := _hook_of(error)) is None:
+    if not isinstance(error, Exception) or is_of_node:
+        return None
+    hook = _hook_of(error)
+    if hook is None:
         return None
     if hook.endswith("_step") and isinstance(error, RuntimeError):  # third-party kernels word their errors freely
         return None
@@ -45,7 +48,8 @@ def explain(rank: int, lost: int, error: BaseException) -> str | None:
 def _hook_of(error: Exception) -> str | None:
     """Return the outermost method of the script's callbacks or module in the traceback."""
     for frame, _ in traceback.walk_tb(error.__traceback__):
-        owner, package = frame.f_locals.get("self"), frame.f_globals.get("__name__", "").partition(".")[0]
+        owner = frame.f_locals.get("self")
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
         if isinstance(owner, (pl.Callback, pl.LightningModule)) and package not in _LIBRARIES:
             return f"{type(owner).__name__}.{frame.f_code.co_name}"
     return None

@@ -45,6 +45,8 @@ def release_unstarted_loaders(trainer: pl.Trainer) -> None:
     """
     for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
         fetcher = loop._data_fetcher
-        if fetcher is not None and (loader := fetcher._combined_loader) is not None and loader._iterator is None:
-            loader.reset()  # stops the workers of the dataloaders that did start
-            assign(fetcher, _combined_loader=None)
+        if fetcher is not None:
+            loader = fetcher._combined_loader
+            if loader is not None and loader._iterator is None:
+                loader.reset()  # stops the workers of the dataloaders that did start
+                assign(fetcher, _combined_loader=None)

@@ -117,7 +117,8 @@ def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
     loop = checkpoint["loops"]["fit_loop"]
     epochs, batches = loop["epoch_progress"], loop["epoch_loop.batch_progress"]
     validation, logged = loop["epoch_loop.val_loop.batch_progress"], loop["epoch_loop.state_dict"]
-    trained, in_step = batches["current"]["processed"], loaders.is_in_step(trainer)
+    trained = batches["current"]["processed"]
+    in_step = loaders.is_in_step(trainer)
     in_epoch = epochs["current"]["started"] > epochs["current"]["processed"]
     ends_epoch = in_epoch and not in_step and trained > 0 and counters.is_last_batch(trainer)
     # Lightning increments the loggers' step only after a batch's hooks and its validation

@@ -107,7 +107,8 @@ def _rewriting_a_copy() -> AbstractContextManager[None]:
 
     def rewrite_copy(writer: Any, fieldnames: list[str]) -> None:
         path = writer.metrics_file_path
-        writer._fs.cp_file(path, copy := f"{path}.part")
+        copy = f"{path}.part"
+        writer._fs.cp_file(path, copy)
         with changed(writer, metrics_file_path=copy):
             rewrite(writer, fieldnames)
         writer._fs.mv(copy, path)
@@ -117,7 +118,8 @@ def _rewriting_a_copy() -> AbstractContextManager[None]:
 
 def _continue_csv(writer: Any) -> None:
     """Take over the columns of the file, and remove a last row that a killed rank has left incomplete."""
-    if not writer._fs.isfile(path := writer.metrics_file_path):
+    path = writer.metrics_file_path
+    if not writer._fs.isfile(path):
         return
     content = writer._fs.cat_file(path)
     complete = content[: content.rfind(b"\n") + 1]

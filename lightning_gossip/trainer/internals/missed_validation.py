@@ -70,7 +70,8 @@ def make_up(trainer: pl.Trainer, missed: Missed | None, loop_state: Mapping[str,
 
 def _validate_and_save(trainer: pl.Trainer, missed: Missed, loop_state: Mapping[str, Any]) -> None:
     """Use the epoch and step of the interruption. Other hooks at the epoch's end may need the outputs of batches."""
-    loop, back = trainer.fit_loop.epoch_loop, int(missed["epoch_end"])
+    loop = trainer.fit_loop.epoch_loop
+    back = int(missed["epoch_end"])
     known = trainer._logger_connector._callback_metrics
     known.update(
         {name: torch.tensor(value, device=trainer.strategy.root_device) for name, value in missed["metrics"].items()}

@@ -71,7 +71,8 @@ def complete(trainer: pl.Trainer, of_all: Mapping[str, Entry]) -> None:
     An added entry contributes nothing to a reduction. If it is not reduced, only a rank without batches gets it, with
     the value of the other rank: its loggers and callbacks expect one.
     """
-    own, collection = _of_epoch(trainer), trainer.fit_loop.epoch_loop._results
+    own = _of_epoch(trainer)
+    collection = trainer.fit_loop.epoch_loop._results
     for key, entry in of_all.items():
         is_reduced = entry["options"]["sync_dist"] or not entry["dtype"]
         if key not in own and (is_reduced or not has_trained(trainer)):
@@ -96,7 +97,8 @@ def _create(trainer: pl.Trainer, entry: Entry, of_earlier_epoch: Any) -> Any:
     if not result.is_tensor:
         result.value = trainer.lightning_module.get_submodule(options["metric_attribute"])
         return result
-    neutral, device = {"min": inf, "max": -inf}.get(options["reduce_fx"], 0.0), trainer.strategy.root_device
+    neutral = {"min": inf, "max": -inf}.get(options["reduce_fx"], 0.0)
+    device = trainer.strategy.root_device
     value, weight = (neutral, 0) if is_reduced else (entry["value"], entry["weight"])
     result.value = torch.tensor(value, dtype=getattr(torch, entry["dtype"]), device=device)
     if meta.is_mean_reduction:

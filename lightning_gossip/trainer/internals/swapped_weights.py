@@ -24,7 +24,8 @@ class SwappedWeights:
     """Undoes the swap of Lightning's ``WeightAveraging``, and detects those of other code; creating it installs it."""
 
     def __init__(self, trainer: pl.Trainer, closing: ExitStack) -> None:
-        self._module, self._loop = trainer.lightning_module, trainer.fit_loop.epoch_loop.val_loop
+        self._module = trainer.lightning_module
+        self._loop = trainer.fit_loop.epoch_loop.val_loop
         self._swapped: list[pl.callbacks.WeightAveraging] = []
         self._sums: list[Tensor] | None = None  # of the weights before the current validation
         for callback in callbacks_of(trainer, pl.callbacks.WeightAveraging):

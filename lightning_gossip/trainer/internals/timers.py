@@ -27,7 +27,8 @@ class Timers:
 
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer
-        timers, savers = callbacks_of(trainer, pl.callbacks.Timer), callbacks_of(trainer, ModelCheckpoint)
+        timers = callbacks_of(trainer, pl.callbacks.Timer)
+        savers = callbacks_of(trainer, ModelCheckpoint)
         self._limits = [timer for timer in timers if timer._duration is not None and timer._interval == "step"]
         self._savers = [callback for callback in savers if callback._train_time_interval is not None]
         self._validates_after: float | None = getattr(trainer, "_val_check_time_interval", None)
@@ -55,7 +56,8 @@ class Timers:
 
     def due(self) -> list[str]:
         """Return the names of what is due by this rank's clock."""
-        trainer, now = self._trainer, time.monotonic()
+        trainer = self._trainer
+        now = time.monotonic()
         found = {STOP: not trainer.should_stop and any((timer.time_remaining() or 0) <= 0 for timer in self._limits)}
         for index, callback in enumerate(self._savers):
             checked, interval = callback._last_time_checked, callback._train_time_interval

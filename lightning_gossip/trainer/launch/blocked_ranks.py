@@ -52,7 +52,8 @@ def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
     def watch() -> None:
         nonlocal began
         while not closing.wait(_LOOK):
-            if (run := strategy.current_run) is not None and run.failure.is_terminated:
+            run = strategy.current_run
+            if run is not None and run.failure.is_terminated:
                 began = min(began, time.monotonic())
                 if time.monotonic() >= began + _GRACE:
                     run.failure.stop_after_sigterm()
@@ -63,7 +64,8 @@ def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
         run = strategy.current_run
         if closing.is_set() or run is None or began == math.inf:
             return
-        earlier, request = request, _request_for_data(frame)
+        earlier = request
+        request = _request_for_data(frame)
         waits_for_data = request is not None and request is earlier
         limit = min(patience, _time_for_data(strategy, run)) if waits_for_data else patience
         if time.monotonic() >= began + limit:

@@ -88,7 +88,8 @@ def _raising_cause(function: Callable[[], Any], trainer: Any) -> Any:
     try:
         return function()
     except Exception as error:
-        if (run := trainer.strategy.current_run) is not None and run.failure.follows_sigterm(error):
+        run = trainer.strategy.current_run
+        if run is not None and run.failure.follows_sigterm(error):
             raise SIGTERMException from error
         if is_fitting(trainer) and not isinstance(error, RunStopped):
             trainer.strategy.check_replica(error)

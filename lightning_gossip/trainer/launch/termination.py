@@ -51,9 +51,11 @@ class Termination:
             else:
                 signal.raise_signal(signal.SIGTERM)
 
-        if isinstance(inherited := signal.getsignal(signal.SIGTERM), SigtermHandler):
+        inherited = signal.getsignal(signal.SIGTERM)
+        if isinstance(inherited, SigtermHandler):
             inherited.uninstall()
-        rank, closing = threading.get_ident(), threading.Event()
+        rank = threading.get_ident()
+        closing = threading.Event()
         thread = HelperThread(watch, "termination", closing.set)
         try:
             yield
@@ -71,7 +73,8 @@ class SigtermHandler:
     def __init__(self, termination: Termination) -> None:
         self.was_called = False
         self._first_at = math.inf
-        self._termination, self._earlier = termination, signal.getsignal(signal.SIGTERM)
+        self._termination = termination
+        self._earlier = signal.getsignal(signal.SIGTERM)
         # None stands for a handler of native code, which Python could not restore
         if is_main_thread() and self._earlier not in (None, signal.SIG_IGN):
             signal.signal(signal.SIGTERM, self)

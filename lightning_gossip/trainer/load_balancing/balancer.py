@@ -66,8 +66,11 @@ class LoadBalancer:
     def __init__(
         self, trainer: pl.Trainer, run: Run, resumed: Callable[[], dict[str, Any]], shards: Callable[[], int]
     ) -> None:
-        self._trainer, self._resumed, self._shards = trainer, resumed, shards
-        self._membership, self._rank = run.membership, run.membership.place.rank
+        self._trainer = trainer
+        self._resumed = resumed
+        self._shards = shards
+        self._membership = run.membership
+        self._rank = run.membership.place.rank
         self._queue_client = QueueClient(run.membership.place.connect, run.membership.coordinator)
         run.closing.callback(self._queue_client.close)
         self._prefetched = 0  # batches that the loader fetches before its first step
@@ -91,7 +94,9 @@ class LoadBalancer:
 
     def begin_loading(self) -> None:
         """Forget earlier loaders. Called on all ranks before Lightning loads the training data."""
-        self._balanced, self._has_begun, self.streams = None, False, False
+        self._balanced = None
+        self._has_begun = False
+        self.streams = False
 
     def count_streams(self) -> None:
         """Let tickets count the batches of each rank's own stream."""
@@ -157,9 +162,11 @@ class LoadBalancer:
         uneven.set_length(fetcher, self._length())
 
     def _begin_stream(self, fetcher: Any) -> None:
-        number, limit = loaders.epoch_of(self._trainer), self._trainer.limit_train_batches
+        number = loaders.epoch_of(self._trainer)
+        limit = self._trainer.limit_train_batches
         self._open_queue(number, limit * len(self._membership.members) if isinstance(limit, int) else ENDLESS)
-        self._epoch, self._has_begun = _Epoch(number, []), True
+        self._epoch = _Epoch(number, [])
+        self._has_begun = True
         if fetcher.length is not None:  # of `limit_train_batches`, which a fast rank passes
             uneven.set_length(fetcher, uneven.UNKNOWN)
 
@@ -181,14 +188,16 @@ class LoadBalancer:
             self._queue_client.issue_again(self.trained)
             self._epoch.end = None
         else:
-            self._begun, self._epoch = balanced, _Epoch(number, self._open(balanced, number))
+            self._epoch = _Epoch(number, self._open(balanced, number))
+            self._begun = balanced
         self._offset = 0
         self._iterations += 1
         return self._batches(self._epoch, self._iterations)
 
     def _open(self, balanced: BalancedBatchSampler, epoch: int) -> list[Any]:
         """Open the batch queue of the epoch; return its batches."""
-        order, resumed = balanced.all(epoch), self._resumed()
+        order = balanced.all(epoch)
+        resumed = self._resumed()
         # a checkpoint without the key numbers the batches of the undivided dataset
         shards = resumed.get("shards", 1) if resumed else self._shards()
         batches = order.batches(shards)
@@ -208,7 +217,8 @@ class LoadBalancer:
 
     def _open_queue(self, epoch: int, total: int, prefetched: int = 0, mark: int = 0, shards: int = 1) -> BatchQueue:
         resumed = self._resumed()
-        first, left = min(total, resumed.get("first", 0)), tuple(resumed.get("left", ()))
+        first = min(total, resumed.get("first", 0))
+        left = tuple(resumed.get("left", ()))
         # a rank knows the batch after those that its loader has fetched
         own = BatchQueue(total, self._membership.members, first, left, mark=mark, fixed=prefetched + 2, shards=shards)
         queue = self._queue_client.open(epoch, own, self._membership.joining)
@@ -218,7 +228,10 @@ class LoadBalancer:
 
     def _batches(self, epoch: _Epoch, iteration: int) -> Iterator[Any]:
         claimed = self._queue_client.claimed
-        while iteration == self._iterations and (number := self._queue_client.next()) is not None:
+        while iteration == self._iterations:
+            number = self._queue_client.next()
+            if number is None:
+                break
             if claimed.ended:
                 self._end(epoch)
             yield epoch.batches[number]
@@ -256,7 +269,8 @@ class LoadBalancer:
 
     @property
     def _fetched(self) -> int:
-        issued, fetcher = len(self._queue_client.claimed.issued), loaders.fetcher_of(self._trainer)
+        issued = len(self._queue_client.claimed.issued)
+        fetcher = loaders.fetcher_of(self._trainer)
         return issued if self.streams else 0 if fetcher is None else min(issued, fetcher.fetched - self._offset)
 
     @property
@@ -300,7 +314,8 @@ class LoadBalancer:
 
     def state(self) -> dict[str, Any] | None:
         """Return the remaining batches of the epoch, the same on all ranks, if they are load-balanced; a collective."""
-        client, epoch = self._queue_client, self._epoch if self.active else None
+        client = self._queue_client
+        epoch = self._epoch if self.active else None
         own = ([], 0) if epoch is None else (client.held(self.trained), client.count())
         held, counts = zip(*self._membership.gather(own, "the remaining batches of the epoch"), strict=True)
         if epoch is None:

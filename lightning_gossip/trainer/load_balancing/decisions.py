@@ -54,16 +54,21 @@ class HeterogeneousDecisions(EpochDecisions):
         balancer: LoadBalancer | None,
     ) -> None:
         super().__init__(context, speedup)
-        self._logged_values, self._sizes, self._balancer = logged_values, sizes, balancer
+        self._logged_values = logged_values
+        self._sizes = sizes
+        self._balancer = balancer
         self._runs_ahead = logged_values.runs_ahead and self._trainer.world_size > 1
         self._in_step = self._is_for_one_epoch = self._has_ended_epoch = False
         self._has_collectives = False  # the balancer has a flag of its own, which it sets only once an epoch has begun
         self._ended = 0  # the clock of requests among ranks in step: batches, after the two points of `meet`
-        together, ranks = context.run.scheme.synchronous, lambda: context.schedules.ranks
-        self._steps = None if balancer is None else TrainingSteps(self._trainer, balancer, together, ranks)
+        together = context.run.scheme.synchronous
+        self._steps: TrainingSteps | None = None
+        if balancer is not None:
+            self._steps = TrainingSteps(self._trainer, balancer, together, lambda: context.schedules.ranks)
         self._throttle = Throttle(self._membership)
         self._length: float = 1  # of this rank's epoch for the throttle; 1 if that of any rank is unknown
-        place, remedy = self._membership.place, "Use `trainer.estimated_stepping_batches` as its length."
+        place = self._membership.place
+        remedy = "Use `trainer.estimated_stepping_batches` as its length."
         self._learning_rates = LearningRateCheck(place.connect, place.rank, remedy)
 
     def _balanced_steps(self) -> TrainingSteps | None:
@@ -72,7 +77,9 @@ class HeterogeneousDecisions(EpochDecisions):
 
     @override
     def _choose(self, may_balance: bool) -> EpochMode:
-        trainer, context, steps = self._trainer, self.context, self._balanced_steps()
+        trainer = self._trainer
+        context = self.context
+        steps = self._balanced_steps()
         synchronous = context.run.scheme.synchronous or trainer.world_size == 1
         if not synchronous and steps is None and not self._membership.joining:
             context.schedules.keep_saved_length(len(self._membership.members))

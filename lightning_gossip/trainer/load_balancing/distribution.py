@@ -42,8 +42,10 @@ class HeterogeneousBatches(ElasticBatches):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        trainer, run = self._trainer, self._run
-        self._requested, self._synchronous = self._options.load_balancing, run.scheme.synchronous
+        trainer = self._trainer
+        run = self._run
+        self._requested = self._options.load_balancing
+        self._synchronous = run.scheme.synchronous
         self._logged_values = LoggedValues(trainer, run.closing, run.membership, self.runs_ahead)
         self.sizes = BatchSizes(trainer, run.membership, not self._requested, self._resumed)
         self._placed: Placed = None  # the sampler that Lightning has made for the next loader
@@ -101,7 +103,8 @@ class HeterogeneousBatches(ElasticBatches):
 
     @override
     def _begin_loading(self, own: list[Any]) -> None:
-        self._own_lengths, self._resumed_epoch = list(map(length_of, own)), None
+        self._own_lengths = list(map(length_of, own))
+        self._resumed_epoch = None
         super()._begin_loading(own)
         self.sizes.begin_loading()
         if self._balancer is not None:
@@ -150,7 +153,8 @@ class HeterogeneousBatches(ElasticBatches):
             self.may_balance &= len(self._own_lengths) == 1 and None not in self._own_lengths
             self.may_balance &= loaders.may_replace_samplers(self._trainer)
         elif not self._data.lengths and self._is_eligible(self._balancer, loader, placed):
-            loader, placed = self._balancer.attach(loader, placed, in_turn=self._resumed_epoch is not None), None
+            loader = self._balancer.attach(loader, placed, in_turn=self._resumed_epoch is not None)
+            placed = None
         elif len(self._own_lengths) == 1:
             loader = self.sizes.continue_epoch(loader)
         self._set_shard(placed, whole=False)
@@ -158,7 +162,9 @@ class HeterogeneousBatches(ElasticBatches):
 
     def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
         """Decide with all ranks whether they take the batches of the first loader from the queue."""
-        trainer, required, lengths = self._trainer, bool(self._requested), self._own_lengths
+        trainer = self._trainer
+        required = bool(self._requested)
+        lengths = self._own_lengths
         saved = bool(self._resumed())
         self._set_shard(placed, whole=True)
         obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)
@@ -226,8 +232,10 @@ class HeterogeneousBatches(ElasticBatches):
     @override
     def state(self, alone: bool = False) -> dict[str, Any]:
         balancer = self._balancer
-        if balancer is not None and (queue := balancer.local_state() if alone else balancer.state()) is not None:
-            return {_KEY: queue} | self.sizes.state(queue, balancer.batches)
+        if balancer is not None:
+            queue = balancer.local_state() if alone else balancer.state()
+            if queue is not None:
+                return {_KEY: queue} | self.sizes.state(queue, balancer.batches)
         return {} if alone and self.is_balanced else self.sizes.state()
 
 

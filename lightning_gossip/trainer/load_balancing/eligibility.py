@@ -49,7 +49,8 @@ def choose(
         The obstacle: why no rank can load any batch. The doubt: why the script may depend on taking every step. Each
         is a clause, and empty if there is none. And whether any rank ``resumes``.
     """
-    obstacle, mark = _obstacle(trainer, loader, count, placed, len(membership.members)), None
+    obstacle = _obstacle(trainer, loader, count, placed, len(membership.members))
+    mark = None
     if obstacle:
         doubt = analyze(trainer).doubt()
     else:
@@ -91,7 +92,8 @@ def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Mem
     """Return a checksum of the order in which the script's own sampler draws for all ranks; None if it has none."""
     if placed is not None:
         return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
-    source, place = source_of(loader), membership.place
+    source = source_of(loader)
+    place = membership.place
     divider = divider_of(source)
     if divider is None or (divider.rank, divider.num_replicas) != (place.rank, place.world_size):
         return None

@@ -32,7 +32,8 @@ class LoadBalanced(UnequalSteps):
         self, context: EpochContext, pace: Pace, steps: TrainingSteps, has_collectives: Callable[[], bool]
     ) -> None:
         super().__init__(context, pace, "Set `load_balancing=False` to give all ranks equal shards.")
-        self._steps, self._has_collectives = steps, has_collectives
+        self._steps = steps
+        self._has_collectives = has_collectives
         self._actions.register(BY_STEPS, self._act_by_steps)
         steps.install(context.mode_closing, self._schedules.catch_up)
 
@@ -52,7 +53,8 @@ class LoadBalanced(UnequalSteps):
     @override
     def end_batch(self, end: Callable[[], None]) -> None:
         """End the batch, and run the validations and checkpoints that are due at the global step."""
-        uneven.end_batch(trainer := self._trainer, self._decide, end)
+        trainer = self._trainer
+        uneven.end_batch(trainer, self._decide, end)
         if counts.is_last_batch(trainer) or self._steps.reaches_max_steps or counts.is_stopping(trainer):
             self._await_last_batches(validates=counts.validates_at_end(trainer))
         elif self._pace.together or self._has_collectives() or not counts.is_accumulating(trainer):
@@ -64,7 +66,8 @@ class LoadBalanced(UnequalSteps):
     def _await_last_batches(self, validates: bool = False) -> None:
         """Wait for the last batches of all ranks; ``validates``: whether this one wants a validation after them."""
         if not self._all_are_last:
-            votes = self._meet_at_last_batch(vote := partial(self._last_vote, validates))
+            vote = partial(self._last_vote, validates)
+            votes = self._meet_at_last_batch(vote)
             with self._requests.saving_on_all_ranks():
                 self._end(votes or self._membership.gather(vote(), "the last steps"))
 
@@ -102,7 +105,9 @@ class LoadBalanced(UnequalSteps):
         """Count up to the last batch of all ranks, and run what is due."""
         progress = self._trainer.fit_loop.epoch_loop.batch_progress
         reached, most, lasts, wanted, validated, dry = zip(*votes, strict=True)
-        progress.is_last_batch, self._context.is_validated, self._steps.is_finite = all(lasts), all(validated), any(dry)
+        progress.is_last_batch = all(lasts)
+        self._context.is_validated = all(validated)
+        self._steps.is_finite = any(dry)
         self._run_due(max(reached))
         with self._steps.at(max(reached), max(self._steps.vote[1], *most)):
             self.act([VALIDATION] if any(wanted) and not self._context.is_validated else [])

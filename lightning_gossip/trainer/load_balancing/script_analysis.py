@@ -100,7 +100,8 @@ def _monitored(trainer: pl.Trainer) -> set[str] | None:
     if any({"callback_metrics", "logged_metrics"} & set(code.co_names) for code in _reached(trainer, functions)):
         return None
     monitors = [*(owner for owner, _ in hooks), *_plateaus_by_step(trainer)]
-    return {name.removesuffix("_step") for each in monitors if isinstance(name := getattr(each, "monitor", None), str)}
+    names = (getattr(each, "monitor", None) for each in monitors)
+    return {name.removesuffix("_step") for name in names if isinstance(name, str)}
 
 
 def _doubts(trainer: pl.Trainer) -> Iterator[str]:
@@ -206,7 +207,8 @@ def _own_modules(trainer: pl.Trainer) -> Callable[[str], bool]:
 
 def _reached(trainer: pl.Trainer, pending: list[Any]) -> Iterator[CodeType]:
     """Yield the script's code that these functions may run: each name in it is looked up in all objects found."""
-    is_own, pending = _own_modules(trainer), list(pending)
+    is_own = _own_modules(trainer)
+    pending = list(pending)
     names, seen = {"__call__", "forward"}, {}
     spaces: list[Mapping[str, Any]] = []
     while pending := [each for each in pending if id(each) not in seen]:

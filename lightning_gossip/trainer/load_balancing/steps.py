@@ -60,7 +60,10 @@ class TrainingSteps:
     """
 
     def __init__(self, trainer: pl.Trainer, balancer: LoadBalancer, together: bool, ranks: Callable[[], int]) -> None:
-        self._trainer, self._balancer, self._together, self._ranks = trainer, balancer, together, ranks
+        self._trainer = trainer
+        self._balancer = balancer
+        self._together = together
+        self._ranks = ranks
         self._position = _Position()
         self._is_loaded = self.reaches_max_steps = self.is_finite = False
         self._reached = 0  # the position of this rank's batches, which an action may keep it from
@@ -80,12 +83,14 @@ class TrainingSteps:
 
     def load_loop_state(self, state: dict[str, Any]) -> None:
         """Continue from the checkpoint of Lightning's epoch loop."""
-        self._position, self._is_loaded = _Position(**state.get(_KEY, {})), True
+        self._position = _Position(**state.get(_KEY, {}))
+        self._is_loaded = True
         self._balancer.evens_out = False  # the learning-rate finder's collectives have ended
 
     def _locate(self) -> _Position:
         """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""
-        epoch, position = loaders.epoch_of(self._trainer), self._position
+        epoch = loaders.epoch_of(self._trainer)
+        position = self._position
         if position.epoch != epoch or self._is_loaded:
             own = counts.counts_of(self._trainer)
             if position.epoch != epoch:  # within it only after a checkpoint of an earlier version
@@ -95,7 +100,8 @@ class TrainingSteps:
                 position = self._position = _Position(epoch, *before, done)
             # a checkpoint has the step of the rank that asked for it
             position.done = position.acted = self._reached = max(position.done, self._at(own.steps - position.steps))
-            self._steps, self._logged = own.steps, position.logged + self._windows(position.done)
+            self._logged = position.logged + self._windows(position.done)
+            self._steps = own.steps
             self._is_loaded = self.reaches_max_steps = False
         return position
 
@@ -155,7 +161,8 @@ class TrainingSteps:
 
     def _begin_batch(self, then: Callable[[], None]) -> None:
         self._balancer.begin_batch()
-        position, after = self._locate(), min(self._of_batch() or 1, self._last)
+        position = self._locate()
+        after = min(self._of_batch() or 1, self._last)
         while position.done < after - 1 and not (self.pending or self._due_at(position.done + 1)):
             position.done += 1
         self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
@@ -172,21 +179,24 @@ class TrainingSteps:
 
     def advance(self, reached: int = 0) -> None:
         """Count up to the position of this rank's batches, or to ``reached``, unless an action is due before it."""
-        position, self._reached = self._locate(), max(self._reached, reached)
+        position = self._locate()
+        self._reached = max(self._reached, reached)
         while position.done < self._reached and not self.pending:
             position.done += 1
         self._show(position.logged + self._windows(position.done))
 
     def _show(self, step: int) -> None:
         """Set Lightning's counters; monitors log in the batch that takes the loggers to ``step`` if it is due."""
-        position, every = self._position, vars(self._trainer)["log_every_n_steps"] or 1
+        position = self._position
+        every = vars(self._trainer)["log_every_n_steps"] or 1
         self._steps = max(self._steps, position.steps + self._steps_at(position.done))
         logged = step - step % every - 1 if step - step % every > self._logged else max(step - 1, self._logged)
         counts.set_counts(self._trainer, replace(counts.counts_of(self._trainer), steps=self._steps, logged=logged))
 
     def _log_step(self) -> None:
         """Give loggers the latest values for each step that is due and has none."""
-        position, every = self._locate(), vars(self._trainer)["log_every_n_steps"]
+        position = self._locate()
+        every = vars(self._trainer)["log_every_n_steps"]
         step = position.logged + self._windows(position.done)
         for due in range((self._logged // every + 1) * every, step + 1, every) if every else ():
             uneven.log_step(self._trainer, due - 1)
@@ -220,7 +230,9 @@ class TrainingSteps:
 
     def until_consensus(self) -> float:
         """Return the number of batches of all ranks until a validation or the run's end; ``inf`` if unknown."""
-        trainer, (every, earlier), done = self._trainer, self._validates_every, self._locate().done
+        trainer = self._trainer
+        every, earlier = self._validates_every
+        done = self._locate().done
         position = self._last if self.stops_early or trainer.current_epoch + 1 == trainer.max_epochs else math.inf
         if every < math.inf and counts.validates_in_epoch(trainer):
             due = done + every - (earlier + done) % every
@@ -242,7 +254,8 @@ class TrainingSteps:
     def at(self, done: int, steps: int, acts: bool = False) -> Iterator[None]:
         """Move on to a position of all ranks, for an action in the context; ``acts``: it is the one due there."""
         position = self._locate()
-        position.done, self._steps = max(position.done, done), max(self._steps, steps)
+        position.done = max(position.done, done)
+        self._steps = max(self._steps, steps)
         position.acted = max(position.acted, done * acts)
         self._show(position.logged + self._windows(position.done))
         self._log_step()

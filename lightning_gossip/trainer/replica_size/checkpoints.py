@@ -43,7 +43,8 @@ class ShardedTensors(WholeTensors):
             if not is_packed(value):
                 return value
             placement = Replicate() if value["dim"] is None else Shard(value["dim"])
-            shape, mesh = torch.Size(value["shape"]), self.module.device_mesh["member"]
+            shape = torch.Size(value["shape"])
+            mesh = self.module.device_mesh["member"]
             return DTensor.from_local(value[_SHARD], mesh, [placement], shape=shape, stride=value["stride"])
 
         return dict(tree_map(unpack, replica, is_leaf=is_packed))
@@ -83,12 +84,13 @@ def packed(checkpoint: dict[str, Any]) -> dict[str, Any]:
 def slices(replica: Mapping[str, Any], consensus: Mapping[str, Any]) -> dict[Keys, Reference]:
     """Return which shards of the :func:`packed` ``replica`` are parts of the whole tensors of ``consensus``."""
     theirs = dict(leaves(consensus))
-    return {
-        (*keys, _SHARD): Reference(CHECKPOINT, keys, _part(tensor))
-        for keys, tensor in leaves(replica)
-        if is_distributed(tensor) and is_distributed(other := theirs.get(keys)) and tensor.placements[0].is_shard()
-        if place(tensor.to_local()) == place(other.to_local())
-    }
+    references: dict[Keys, Reference] = {}
+    for keys, tensor in leaves(replica):
+        other = theirs.get(keys)
+        is_shard = is_distributed(tensor) and tensor.placements[0].is_shard()
+        if is_shard and is_distributed(other) and place(tensor.to_local()) == place(other.to_local()):
+            references[*keys, _SHARD] = Reference(CHECKPOINT, keys, _part(tensor))
+    return references
 
 
 def _for_optimizer(state: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:

@@ -69,12 +69,17 @@ class SeveralRanks(SingleRank):
         super().setup()
 
     def _check_shards(self) -> None:
-        strategy, sharded = self.strategy, sharded_layers(self.strategy.module)
-        if sharded and (why := _refusal(strategy)):
-            raise MisconfigurationException(why)
+        strategy = self.strategy
+        sharded = sharded_layers(self.strategy.module)
+        if sharded:
+            why = _refusal(strategy)
+            if why:
+                raise MisconfigurationException(why)
         super()._check_shards()
-        if sharded and (ranks := strategy.running.ranks) is not None:
-            ranks.group.set_timeout(strategy.options.timeout)  # FSDP would wait half an hour for a rank that hangs
+        if sharded:
+            ranks = strategy.running.ranks
+            if ranks is not None:
+                ranks.group.set_timeout(strategy.options.timeout)  # FSDP would wait half an hour for a rank that hangs
 
 
 def _refusal(strategy: RunStrategy) -> str:

@@ -33,7 +33,10 @@ class EmptyInit(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         tensor = kwargs.get("tensor") if func in _RANDOM else None
-        if not isinstance(tensor, nn.Parameter) or not (places := _places(tensor)):
+        if not isinstance(tensor, nn.Parameter):
+            return func(*args, **kwargs)
+        places = _places(tensor)
+        if not places:
             return func(*args, **kwargs)
         for place in places:
             place.copy_(place.new_tensor(_MARK))
@@ -44,7 +47,10 @@ def _places(tensor: Tensor) -> list[Tensor]:
     """Return where marks lie. There are two, because a layer may write a part, such as an embedding's padding."""
     if type(tensor) is not nn.Parameter or tensor.is_meta or not tensor.is_floating_point():
         return []
-    if tensor.layout != torch.strided or not tensor.is_contiguous() or (size := tensor.numel()) < len(_MARK):
+    if tensor.layout != torch.strided or not tensor.is_contiguous():
+        return []
+    size = tensor.numel()
+    if size < len(_MARK):
         return []
     starts = {0, size - len(_MARK)} if size >= 2 * len(_MARK) else {0}
     return [tensor.detach().view(-1)[start : start + len(_MARK)] for start in starts]
@@ -136,7 +142,8 @@ def _reset(module: nn.Module, path: str, names: list[str], device: torch.device)
             reset()
         drawn = {name: attrgetter(name)(module).detach() for name in names}
     for name, values in drawn.items():
-        if is_distributed(tensor := attrgetter(name)(module)):
+        tensor = attrgetter(name)(module)
+        if is_distributed(tensor):
             from torch.distributed.tensor import distribute_tensor  # slow to import
 
             values = distribute_tensor(values, tensor.device_mesh, tensor.placements).to_local()

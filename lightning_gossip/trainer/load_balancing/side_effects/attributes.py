@@ -46,7 +46,8 @@ class Attributes:
     """
 
     def __init__(self, analysis: Calls) -> None:
-        self._analysis, self._heap = analysis, analysis.heap
+        self._analysis = analysis
+        self._heap = analysis.heap
         self._assigned: dict[type, set[str]] = {}
         self.in_metric = False
 
@@ -99,7 +100,8 @@ class Attributes:
         base = next((base for base in bases if name in vars(base)), None)
         if base is None:
             return {Unknown(name)}
-        member, heap = vars(base)[name], self._heap
+        member = vars(base)[name]
+        heap = self._heap
         if isinstance(member, property | cached_property):
             getter = member.fget if isinstance(member, property) else member.func
             if self._analysis.is_own(getter):

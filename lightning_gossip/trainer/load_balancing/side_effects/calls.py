@@ -68,7 +68,8 @@ class Analysis:
 
     def doubt(self, module: nn.Module, hooks: Iterable[Any]) -> str:
         """Return why the module's ``training_step``, or one of the ``hooks``, may keep state; empty if neither does."""
-        fresh, own_hooks = self.heap.fresh, self.heap.existing(*filter(self.is_own, hooks))
+        fresh = self.heap.fresh
+        own_hooks = self.heap.existing(*filter(self.is_own, hooks))
         self.heap.has_grown = True
         try:
             while self.heap.has_grown:
@@ -97,7 +98,8 @@ class Analysis:
     def call_operators(self, values: Values) -> None:
         """Follow the special methods of the script's objects: any use of an object may call them."""
         for value in values:
-            if (kind := kind_of(value)) is not None and self.is_first_visit(("operators", value)):
+            kind = kind_of(value)
+            if kind is not None and self.is_first_visit(("operators", value)):
                 for base in filter(self.is_own, kind.__mro__):
                     for name, member in vars(base).items():
                         if (
@@ -170,7 +172,9 @@ class Analysis:
         return union(self._enter(Function(node, self._scopes[function]), arguments) for node in definitions)
 
     def _enter(self, function: Function, arguments: Arguments) -> Values:
-        heap, variables, parameters = self.heap, function.scope.variables, function.node.args
+        heap = self.heap
+        variables = function.scope.variables
+        parameters = function.node.args
         names = positional_names(function.node)
         given = dict(zip(names, arguments.positional, strict=False)) | arguments.keywords
         for name in (*names, *(each.arg for each in parameters.kwonlyargs)):
@@ -185,7 +189,8 @@ class Analysis:
     def _construct(self, kind: type, arguments: Arguments, place: Hashable) -> Values:
         made = self.heap.new(place, arguments.all, kind)
         for name in ("__new__", "__init__", "__post_init__"):
-            if _is_written(method := getattr(kind, name, None)) and self.is_own(method):
+            method = getattr(kind, name, None)
+            if _is_written(method) and self.is_own(method):
                 self.call_object(method, arguments.after({Existing(kind) if name == "__new__" else made}), place)
         return {made}
 

@@ -36,7 +36,9 @@ class LibraryCalls:
     """Evaluates library calls for an analysis, and passes the script's own callbacks and layers back to it."""
 
     def __init__(self, analysis: Calls, attributes: Attributes) -> None:
-        self._analysis, self._heap, self._attributes = analysis, analysis.heap, attributes
+        self._analysis = analysis
+        self._heap = analysis.heap
+        self._attributes = attributes
 
     def call_metric(self, metric: Value, name: str, arguments: Arguments, place: Hashable) -> Values:
         """Return the result of a torchmetric's method, and follow the script's own ``update`` and ``compute``."""
@@ -50,7 +52,8 @@ class LibraryCalls:
 
     def call_method(self, receiver: Value, name: str, arguments: Arguments, place: Hashable) -> Values:
         """Return the result of a method that a library defines."""
-        heap, kind = self._heap, kind_of(receiver) or object
+        heap = self._heap
+        kind = kind_of(receiver) or object
         target = receiver.target if isinstance(receiver, Existing) else None
         if issubclass(kind, torch.jit.ScriptModule | torch.jit.ScriptFunction):
             raise Doubt(UNRESOLVED)
@@ -113,7 +116,9 @@ class LibraryCalls:
 
     def call_function(self, function: Any, arguments: Arguments, place: Hashable) -> Values:
         """Return the result of a library's function or class."""
-        heap, module, name = self._heap, libraries.module_of(function), getattr(function, "__name__", "")
+        heap = self._heap
+        module = libraries.module_of(function)
+        name = getattr(function, "__name__", "")
         if not libraries.is_stateless(module, name):
             if module.partition(".")[0] not in sys.stdlib_module_names:
                 raise Doubt(UNRESOLVED)

@@ -31,8 +31,12 @@ class Walk:
     """Evaluates the statements of a function, and adds what it may return to ``returned``."""
 
     def __init__(self, analysis: Calls, attributes: Attributes, function: Function, returned: Values) -> None:
-        self._analysis, self._heap, self._attributes = analysis, analysis.heap, attributes
-        self._node, self._scope, self._returned = function.node, function.scope, returned
+        self._analysis = analysis
+        self._heap = analysis.heap
+        self._attributes = attributes
+        self._node = function.node
+        self._scope = function.scope
+        self._returned = returned
 
     def run(self) -> None:
         """Evaluate the whole body."""
@@ -145,7 +149,8 @@ class Walk:
                 values = self._heap.elements(self._collector(owner))
             case ast.Call(ast.Attribute(owner, "setdefault"), [key, default], []):
                 self._read(key)
-                owners, defaults = self._collector(owner), self._read(default)
+                owners = self._collector(owner)
+                defaults = self._read(default)
                 self._store({each for each in owners if isinstance(each, Temporary)}, defaults)
                 values = self._heap.elements(owners)
             case _:
@@ -209,7 +214,8 @@ class Walk:
             case ast.BinOp():
                 return self._operate(node, self._operands(node))
             case ast.NamedExpr(target, value):
-                self._assign(target, values := self._read(value))
+                values = self._read(value)
+                self._assign(target, values)
                 return values
             case ast.Lambda():
                 return self._define(node)
@@ -258,8 +264,10 @@ class Walk:
                 if given:
                     kinds, receivers = map(self._read, given)
                 else:
-                    kinds, receivers = self._variable("__class__"), self._variable(self._node.args.args[0].arg)
-                if len(kinds) != 1 or not isinstance(kind := kinds.pop(), Existing):
+                    kinds = self._variable("__class__")
+                    receivers = self._variable(self._node.args.args[0].arg)
+                kind = kinds.pop() if len(kinds) == 1 else None
+                if not isinstance(kind, Existing):
                     raise Doubt(UNRESOLVED)
                 return union(self._attributes.of_class(receiver, name, after=kind.target) for receiver in receivers)
             case ast.Attribute(owner, name):

@@ -27,7 +27,8 @@ class Doubt(Exception):
     """
 
     def __init__(self, verb: str) -> None:
-        self.verb, self.reason = verb, ""
+        self.verb = verb
+        self.reason = ""
 
 
 WRITES, UNRESOLVED = "updates", "makes a call that cannot be analyzed,"
@@ -183,7 +184,8 @@ class Heap:
             return value.contents | {self.fresh} if value is self.fresh or value.kind else value.contents
         if not isinstance(value, Existing) or isinstance(value.target, torch.Tensor | np.ndarray):
             return {value}
-        if isinstance(target := value.target, Iterator):
+        target = value.target
+        if isinstance(target, Iterator):
             raise Doubt(WRITES)
         if value not in self._elements:
             items = (
