@@ -49,7 +49,10 @@ class ListView:
     """
 
     def __init__(self, store: Store, key: str, own: Arrival, awaited: Awaited) -> None:
-        self._store, self._key, self.own, self._awaited = store, key, own, cache(awaited)
+        self._store = store
+        self._key = key
+        self.own = own
+        self._awaited = cache(awaited)
         self._arrived: list[Arrival] = []
         self.caller: Arrival | None = None
         self.outcome: list[Arrival] | None = None
@@ -99,7 +102,9 @@ class SummaryView(ListView):
         is_last = self._position >= len(self._awaited(log_length))
         if is_last or (self._position == 1 and not self._heads):
             self._summarize(log_length)
-        elif (result := _decoded(get_compressed(self._store, f"{self._key}/result"))) and self._is_alike(result[0]):
+            return
+        result = _decoded(get_compressed(self._store, f"{self._key}/result"))
+        if result and self._is_alike(result[0]):
             self.caller, self.outcome = result[0], result
         elif (self.own.yields or self.caller is None) and time.monotonic() >= self._heads_due:
             self._read_heads()

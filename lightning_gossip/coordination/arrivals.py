@@ -96,7 +96,9 @@ def complete(arrivals: Sequence[Arrival], awaited: Callable[[int], Sequence[str]
         awaited: returns the processes that must arrive, after that many entries of the log of members.
     """
     counted = [arrival for arrival in arrivals if arrival.process and arrival.reason == arrivals[0].reason]
-    there, log_length, missing = set(), -1, set[str]()
+    there = set()
+    log_length = -1
+    missing = set[str]()
     for number, arrival in enumerate(counted, start=1):
         there.add(arrival.process)
         if arrival.log_length > log_length:

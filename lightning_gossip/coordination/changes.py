@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-LOST, LEFT, JOINING, JOINED = "lost", "left", "joining", "joined"
+LOST = "lost"
+LEFT = "left"
+JOINING = "joining"
+JOINED = "joined"
 
 
 @dataclass(frozen=True)
@@ -49,7 +52,8 @@ class FixedMembers:
     """A log of members that stays empty, so that all ranks take part. Fault tolerance extends it."""
 
     def __init__(self, world_size: int, replica_size: int = 1) -> None:
-        self.world_size, self.replica_size = world_size, replica_size
+        self.world_size = world_size
+        self.replica_size = replica_size
         self.changes: list[Change] = []
 
     @property

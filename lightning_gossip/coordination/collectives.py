@@ -36,8 +36,10 @@ _SMALLEST_PART = 1024
 
 def gathered(value: T) -> list[T]:
     """Return the values of all ranks, which must be picklable; a collective."""
-    if avoids_rings() and None not in (texts := gathered_json(as_text(value, _LONGEST_TEXT))):
-        return list(map(from_text, texts))
+    if avoids_rings():
+        texts = gathered_json(as_text(value, _LONGEST_TEXT))
+        if None not in texts:
+            return list(map(from_text, texts))
     values = [value] * group_size()
     if len(values) > 1:
         dist.all_gather_object(values, value, group=_group.get())
@@ -140,10 +142,13 @@ def broadcast_(tensor: Tensor, source: int = 0) -> None:
 
 def _scatter_and_gather_(flat: Tensor, source: int) -> None:
     """Broadcast so that every rank sends one copy: each gets a part from ``source``, and passes it to the others."""
-    ranks, swap = range(group_size()), partial(dist.all_to_all_single, group=_group.get())
+    ranks = range(group_size())
+    swap = partial(dist.all_to_all_single, group=_group.get())
     parts = [len(part) for part in flat.tensor_split(len(ranks) - 1)]
     parts.insert(source, 0)
-    own, empty, nothing = flat.new_empty(parts[group_rank()]), flat.new_empty(0), [0] * len(ranks)
+    own = flat.new_empty(parts[group_rank()])
+    empty = flat.new_empty(0)
+    nothing = [0] * len(ranks)
     if group_rank() == source:
         swap(own, flat, nothing, parts)
         swap(empty, own, nothing, nothing)

@@ -31,7 +31,8 @@ class LatestValues:
     """
 
     def __init__(self, rank: int, members: Callable[[], Sequence[int]]) -> None:
-        self._rank, self._members = rank, members
+        self._rank = rank
+        self._members = members
         self._own: dict[str, float | Tensor] = {}
         self._arriving: dict[str, tuple[Tensor, Any]] = {}  # copies from a device, each with the event after it
         self._others: dict[str, list[float]] = {}
@@ -60,7 +61,9 @@ class LatestValues:
             members = self._members()
             read = self._read_summary if is_large(len(members)) else self._read_all
             if (others := read(store, members)) is not None:
-                self._others, self.read_at = others, time.monotonic()
+                now = time.monotonic()
+                self._others = others
+                self.read_at = now
 
     def close(self) -> None:
         """Release the device's events, which a forked process must not collect."""
@@ -71,8 +74,10 @@ class LatestValues:
         return None if columns is None else {name: list(column.values()) for name, column in columns.items()}
 
     def _read_summary(self, store: Store, members: Sequence[int]) -> dict[str, list[float]] | None:
-        if self._rank == members[0] and (columns := _read_columns(store, members)) is not None:
-            set_compressed(store, "latest/summary", summary(columns))
+        if self._rank == members[0]:
+            columns = _read_columns(store, members)
+            if columns is not None:
+                set_compressed(store, "latest/summary", summary(columns))
         if (published := get_compressed(store, "latest/summary")) is None:
             return None
         others = {}

@@ -110,20 +110,25 @@ class LinkMonitor:
         interval: float = 3.0,
     ) -> None:
         self._store: Any = store  # torch's types lack `append`
-        self._threads, self._timeout = threads, timeout.total_seconds()
+        self._threads = threads
+        self._timeout = timeout.total_seconds()
         self._lost_after = math.inf if lost_after is None else lost_after.total_seconds()
         self._interval = min(interval, self._timeout / _CHECKS, self._lost_after / _CHECKS)
         self.own_progress_at = self.any_progress_at = -math.inf
-        self._name, self._added, self._progress = secrets.token_hex(8), 0, 0
+        self._name = secrets.token_hex(8)
+        self._added = 0
+        self._progress = 0
         self._watched: dict[str, _Watched] = {}
         self._asked: set[str] = set()  # links for which the store may hold an answer
-        self._lock, self._closing = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closing = threading.Event()
 
     def add(self, link: Monitored, is_synchronous: bool) -> str:
         """Watch ``link`` until :meth:`remove`, and return its id. Any progress keeps a synchronous one open."""
         with self._lock:
             self._added += 1
-            self._watched[link_id := f"{self._name}.{self._added}"] = _Watched(link, is_synchronous, LinkStatus())
+            link_id = f"{self._name}.{self._added}"
+            self._watched[link_id] = _Watched(link, is_synchronous, LinkStatus())
             if self._added == 1:
                 HelperThread(self._run, "monitor", self.close, self._threads)
         return link_id
@@ -152,15 +157,22 @@ class LinkMonitor:
 
     def _check(self, watched: _Watched) -> bool:
         """Fail the link if it has been silent for too long; return whether a long transfer is arriving on it."""
-        before, own = watched.own, watched.link.status()
+        before = watched.own
+        own = watched.link.status()
         earlier, peer = watched.peer, watched.answer
-        watched.own, watched.peer, watched.answer = own, peer or earlier, None
+        watched.own = own
+        watched.peer = peer or earlier
+        watched.answer = None
         receives = own.transfer == before.transfer and own.arrived > before.arrived
         if not receives and (own.activity != "waiting" or own.waits != before.waits):
-            watched.silent, watched.broken, watched.peer = 0, 0, None
+            watched.silent = 0
+            watched.broken = 0
+            watched.peer = None
             return False
         if receives or (peer and earlier and (peer.received, peer.arrived) > (earlier.received, earlier.arrived)):
-            self.own_progress_at, watched.silent, watched.broken = time.monotonic(), 0, 0
+            self.own_progress_at = time.monotonic()
+            watched.silent = 0
+            watched.broken = 0
             return receives
         watched.silent += 1
         if peer is not None:
@@ -174,18 +186,24 @@ class LinkMonitor:
     def _talk(self, links: dict[str, _Watched], is_receiving: bool) -> None:
         """Publish progress, answer questions, and ask about the links that wait. A lost question is asked again."""
         if (progress := self._store.add(_PROGRESS, int(is_receiving))) > self._progress:
-            self._progress, self.any_progress_at = progress, time.monotonic()
+            self.any_progress_at = time.monotonic()
+            self._progress = progress
         for question in set(self._take(f"links/questions/{self._name}").splitlines()):
             asker, asked = question.split()
-            status = watched.link.status() if (watched := self._watched.get(asked)) else LinkStatus()
+            watched = self._watched.get(asked)
+            status = watched.link.status() if watched else LinkStatus()
             self._store.set(f"links/answer/{asker}", json.dumps(status))
         while self._asked and not self._closing.is_set():
-            if (answer := self._take(f"links/answer/{(link_id := self._asked.pop())}")) and link_id in links:
+            link_id = self._asked.pop()
+            answer = self._take(f"links/answer/{link_id}")
+            if answer and link_id in links:
                 links[link_id].answer = LinkStatus(*json.loads(answer))
         for link_id, watched in links.items():
-            if watched.silent and (peer_id := watched.link.peer_id):
-                self._asked.add(link_id)
-                self._store.append(f"links/questions/{peer_id.partition('.')[0]}", f"{link_id} {peer_id}\n")
+            if watched.silent:
+                peer_id = watched.link.peer_id
+                if peer_id:
+                    self._asked.add(link_id)
+                    self._store.append(f"links/questions/{peer_id.partition('.')[0]}", f"{link_id} {peer_id}\n")
 
     def _take(self, key: str) -> str:
         if value := value_of(self._store, key):

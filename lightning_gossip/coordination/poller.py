@@ -35,7 +35,10 @@ class Poller:
         on_error: Callable[[Exception], None],
     ) -> None:
         self.obsolete: deque[str] = deque()
-        self._store, self._closing, self._look, self._on_error = store, closing, look, on_error
+        self._store = store
+        self._closing = closing
+        self._look = look
+        self._on_error = on_error
         self._hurry = threading.Event()
         self.thread = HelperThread(self._run, f"control-{rank}", self.ask_to_end)
 

@@ -31,10 +31,13 @@ class PostedRounds:
     """
 
     def __init__(self, store: Store, next_barrier: Callable[[], int]) -> None:
-        self._store, self._next_barrier = store, next_barrier
+        self._store = store
+        self._next_barrier = next_barrier
         self.follow: Callable[[int, int, int], None] | None = None
-        self._announced, self._first = "", 0
-        self._looks, self._has_found = 0, False
+        self._announced = ""
+        self._first = 0
+        self._looks = 0
+        self._has_found = False
 
     def announce(self, step: int, content: int) -> None:
         """Publish that this rank posts a round at ``step``."""

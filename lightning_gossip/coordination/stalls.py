@@ -28,10 +28,14 @@ class Stalls:
     """
 
     def __init__(self, rank: int) -> None:
-        self.stall, self.waited, self.is_awaited = "", 0.0, False
+        self.stall = ""
+        self.waited = 0.0
+        self.is_awaited = False
         self._rank = rank
         self._answered: int | None = None  # the number of the last question; None outside a stall
-        self._asked_after, self._key, self._logged = 0.0, "", 0
+        self._asked_after = 0.0
+        self._key = ""
+        self._logged = 0
 
     def poll(self, store: Store) -> None:
         """Answer new questions, and log new answers."""

@@ -83,16 +83,21 @@ class Watchdog:
         report_failure: Callable[[str], object],
         waits: tuple[str, ...],
     ) -> None:
-        self._coordinator, self._progress, self._report_failure = coordinator, progress, report_failure
-        self._rank, self._timeout = coordinator().rank, coordinator().timeout.total_seconds()
+        self._coordinator = coordinator
+        self._progress = progress
+        self._report_failure = report_failure
+        self._rank = coordinator().rank
+        self._timeout = coordinator().timeout.total_seconds()
         self._limit = math.inf if progress_timeout is None else progress_timeout.total_seconds()
-        self._last, self._waits = progress(), waits
+        self._last = progress()
+        self._waits = waits
         self._idle = self._stalled = 0.0  # seconds since the last progress, and since the last progress or wait
         self._since_stop = 0.0
         self._has_logged = self._awaits_device = self.has_siblings = False
         self.is_device_busy: Callable[[], bool] = lambda: False
         self.after_stop: Callable[[float, bool], None] = lambda seconds, is_in_collective: None
-        self._closing, self._cleanup = threading.Event(), ExitStack()
+        self._closing = threading.Event()
+        self._cleanup = ExitStack()
         self._interrupt: Callable[[Exception], None] = lambda error: None
 
     def start(self) -> None:
@@ -161,7 +166,8 @@ class Watchdog:
         log.warning("rank %d %s.%s Its stack:\n%s", self._rank, self._describe(frame), advice, "\n".join(calls[::-1]))
 
     def _run(self) -> None:
-        interval, before = min(1.0, self._timeout / 8, self._limit / 8), time.monotonic()
+        interval = min(1.0, self._timeout / 8, self._limit / 8)
+        before = time.monotonic()
         while not self._closing.wait(interval):
             now = time.monotonic()
             # the time in which the whole process was suspended does not count

@@ -139,11 +139,13 @@ def refuse_public(address: str, what: str) -> None:
     meant = [address]
     if ip_address(address).is_unspecified:
         meant = [own for some in interfaces().values() for own in some if family_of(own) == family_of(address)]
-    if not allows_public() and (public := next(filter(is_public, meant), None)):
-        raise PublicAddress(
-            f"{what} would use the public address {public}, without encryption: whoever reaches it can run code in"
-            f" this run. Start it with `lightning-gossip run`, or set {ALLOW_PUBLIC}=1 behind a firewall"
-        )
+    if not allows_public():
+        public = next(filter(is_public, meant), None)
+        if public:
+            raise PublicAddress(
+                f"{what} would use the public address {public}, without encryption: whoever reaches it can run code in"
+                f" this run. Start it with `lightning-gossip run`, or set {ALLOW_PUBLIC}=1 behind a firewall"
+            )
 
 
 # -- links and process groups -----------------------------------------------------------------------------------------
@@ -163,7 +165,8 @@ def gloo_addresses(names: str | None = None) -> list[str]:
     """
     if forwarding.own_address():
         return [forwarding.own_address()]
-    names, known = os.environ.get(INTERFACE, "") if names is None else names, interfaces()
+    names = os.environ.get(INTERFACE, "") if names is None else names
+    known = interfaces()
     if not names:
         try:
             address = resolve(socket.gethostname())
@@ -212,7 +215,8 @@ def _bound_by_gloo() -> list[str]:
     gloo takes the first address in the system's order, which may begin with IPv6, so only a trial can tell. If that
     shows nothing, all addresses count that gloo might take. Without a public one among them, the result is empty.
     """
-    names, known = list(filter(None, os.environ.get(INTERFACE, "").split(","))), interfaces()
+    names = list(filter(None, os.environ.get(INTERFACE, "").split(",")))
+    known = interfaces()
     possible = [address for name in names or known for address in known.get(name, ())]
     if allows_public() or not any(map(is_public, possible)):
         return []

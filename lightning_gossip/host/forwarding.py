@@ -157,12 +157,16 @@ def _end_with_launcher() -> None:
 
 def _use_own_address(dist: Any) -> None:
     """Make groups listen at :func:`own_address`. torch can only be told an interface, and NCCL cannot use it."""
-    gloo, construct, init = dist.ProcessGroupGloo, dist.ProcessGroupGloo.__init__, dist.init_process_group
+    gloo = dist.ProcessGroupGloo
+    construct = dist.ProcessGroupGloo.__init__
+    init = dist.init_process_group
 
     def with_device(self: Any, store: Any, rank: int, size: int, options: Any = None, **named: Any) -> None:
         if not isinstance(options, gloo._Options):
-            timeout, options = named.get("timeout", options), gloo._Options()
-            options._devices, options._timeout = [gloo.create_device(own_address())], timeout or options._timeout
+            timeout = named.get("timeout", options)
+            options = gloo._Options()
+            options._devices = [gloo.create_device(own_address())]
+            options._timeout = timeout or options._timeout
             announce()
         construct(self, store, rank, size, options)
 

@@ -14,12 +14,16 @@ class AfterImport(MetaPathFinder):
     """Entry for ``sys.meta_path`` that finds the modules ``names`` as usual, and calls ``then`` after their import."""
 
     def __init__(self, names: Collection[str], then: Callable[[ModuleType], None]) -> None:
-        self._names, self._then = names, then
+        self._names = names
+        self._then = then
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return how to import the module; None if it is another one."""
         spec = PathFinder.find_spec(name, path, target) if name in self._names else None
-        if spec is None or (loader := spec.loader) is None:
+        if spec is None:
+            return spec
+        loader = spec.loader
+        if loader is None:
             return spec
 
         def exec_module(module: ModuleType) -> None:

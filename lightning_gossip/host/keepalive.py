@@ -8,7 +8,10 @@ import socket
 _INTERVAL = 2
 """Seconds between unanswered probes, unless more probes would be needed than Linux allows."""
 
-_MOST_PROBES, _LONGEST_INTERVAL, _MOST_MILLISECONDS = 127, 32767, 2**31 - 1  # the limits of Linux
+# the limits of Linux
+_MOST_PROBES = 127
+_LONGEST_INTERVAL = 32767
+_MOST_MILLISECONDS = 2**31 - 1
 
 
 def keep_alive(

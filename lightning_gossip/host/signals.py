@@ -40,7 +40,8 @@ class Signals:
     def __init__(self, on_sigterm: Callable[[], None]) -> None:
         self.on_sigterm = on_sigterm
         self.received_sigterm = self._is_deferred = self._is_closed = False
-        self._pid, self._interrupts = os.getpid(), 0
+        self._pid = os.getpid()
+        self._interrupts = 0
         self._installed = ExitStack()
 
     def handle_sigterm(self, *_: object) -> None:
@@ -66,7 +67,8 @@ class Signals:
         self._install(signal.SIGTERM, self._defer)
         self._install(signal.SIGINT, self._count_interrupt)
         if is_main_thread() and not self._is_closed:
-            counter, closing = SignalCounter(), threading.Event()
+            counter = SignalCounter()
+            closing = threading.Event()
             self._installed.callback(counter.close)
             thread = HelperThread(partial(self._limit_shield, seconds, counter, closing), "shield", closing.set)
             self._installed.callback(end_threads, [thread])
@@ -75,10 +77,13 @@ class Signals:
         self._interrupts += 1
 
     def _limit_shield(self, seconds: float, counter: SignalCounter, closing: threading.Event) -> None:
-        waited, interrupts, first_at = 0.0, 0, math.inf
+        waited = 0.0
+        interrupts = 0
+        first_at = math.inf
         while not closing.wait(_TICK):
             waited += _TICK  # the time in which the whole process was suspended does not count
-            before, interrupts = interrupts, max(self._interrupts, counter.count(signal.SIGINT))
+            before = interrupts
+            interrupts = max(self._interrupts, counter.count(signal.SIGINT))
             if interrupts and not before:
                 first_at = waited
                 hint = "This rank is saving and shutting down. Press Ctrl-C again to end it at once."

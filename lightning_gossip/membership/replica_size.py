@@ -42,7 +42,8 @@ def ranks_per_replica(size: ReplicaSize, nodes: Sequence[int]) -> int:
     world_size = len(nodes)
     if size == "node":
         counts = Counter(nodes)
-        (most, many), (least, few) = max((n, k) for k, n in counts.items()), min((n, k) for k, n in counts.items())
+        most, many = max((n, k) for k, n in counts.items())
+        least, few = min((n, k) for k, n in counts.items())
         if most != least:
             raise ValueError(
                 f"`replica_size='node'` needs the same number of ranks on every node, got {most} on node {many}"

@@ -24,5 +24,6 @@ class BorrowedBuffer:
         """Return the first ``nbytes`` of ``memory`` (1-D, uint8); None if it is too small, or a loan still lasts."""
         if self.lasts or not 0 < nbytes <= len(memory):
             return None
-        self._array = ref(array := memory[:nbytes].numpy())
+        array = memory[:nbytes].numpy()
+        self._array = ref(array)
         return torch.from_numpy(array)

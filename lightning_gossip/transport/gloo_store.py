@@ -46,7 +46,8 @@ class RendezvousStore(Store):
         self._store = store
         self._pause = pause
         self._late = late
-        self._timeout, self._is_excused = timeout, is_excused
+        self._timeout = timeout
+        self._is_excused = is_excused
         self.read: set[str] = set()
         """Keys whose values were read."""
 
@@ -91,9 +92,11 @@ class RendezvousStore(Store):
         self._wait_until(lambda: self._store.check(keys))
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
-        start, pause = time.monotonic(), 0.0005
+        start = time.monotonic()
+        pause = 0.0005
         while not condition():
-            if (waited := time.monotonic() - start) > self._timeout.total_seconds() and not self._is_excused():
+            waited = time.monotonic() - start
+            if waited > self._timeout.total_seconds() and not self._is_excused():
                 raise LinkError(f"{self._late} within {self._timeout.total_seconds():g} s")
             self._pause(pause)
             pause = min(2 * pause, max(0.02, waited / 4), POLL)
@@ -139,7 +142,8 @@ class GroupRendezvousStore(RendezvousStore):
 
     def _share(self, folder: str, index: int, size: int) -> None:
         """Wait for the addresses, which the first member compresses for all. They differ in only a few bytes."""
-        keys, shared = [f"{folder}/{member}" for member in range(size)], f"{folder}/all"
+        keys = [f"{folder}/{member}" for member in range(size)]
+        shared = f"{folder}/all"
         if index == 0:
             awaited = AwaitedKeys()
             self._wait_until(lambda: awaited.exist(self._store, keys))

@@ -60,14 +60,15 @@ def busy_probe(device: torch.device) -> Callable[[], bool]:
 
 
 class Stopwatch:
-    """Measures the time from now on in which ``device`` has none of the work that was queued until now.
+    """Measures elapsed time, without the time that ``device`` needs to finish the work that is already queued.
 
     The host runs ahead of a GPU. Whatever waits for the GPU next also waits for the queued steps, and the host's clock
     would count these as its own time.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._began = device, time.perf_counter()
+        self._device = device
+        self._began = time.perf_counter()
         self._queued = None if device.type == "cpu" else self._mark(None)
 
     def seconds(self) -> float:
@@ -77,7 +78,8 @@ class Stopwatch:
         with selected(self._device):
             if not self._queued.query():
                 return 0.0
-            (now := self._mark(_idle_stream(self._device))).synchronize()
+            now = self._mark(_idle_stream(self._device))
+            now.synchronize()
             return max(0.0, float(self._queued.elapsed_time(now)) / 1e3)
 
     def _mark(self, stream: torch.Stream | None) -> Any:

@@ -37,7 +37,8 @@ class InboxStore(Store):
         self._store: Any = store  # torch's types lack `append`
         self._own = own
         self._values: dict[str, bytes] = {}
-        self._fetched, self._fetch_due = b"", 0.0
+        self._fetched = b""
+        self._fetch_due = 0.0
         self._fetching = threading.Lock()
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -77,7 +78,8 @@ class InboxStore(Store):
             content = self._store.compare_set(f"inbox/{self._own}", self._fetched, _EMPTY)
             for key, value in map(json.loads, filter(None, content.removeprefix(self._fetched).splitlines())):
                 self._values[key] = b64decode(value)
-            self._fetched, self._fetch_due = content, time.monotonic() + _MIN_INTERVAL
+            self._fetch_due = time.monotonic() + _MIN_INTERVAL
+            self._fetched = content
         finally:
             self._fetching.release()
 

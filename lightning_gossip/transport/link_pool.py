@@ -37,10 +37,13 @@ class Links:
         threads: ThreadOwner | None = None,
         monitor: LinkMonitor | None = None,
     ) -> None:
-        self.generation, self.rewound = "", 0
+        self.generation = ""
+        self.rewound = 0
         self._run_store = self._store = store
         self._own = own
-        self._timeout, self._threads, self._monitor = timeout, threads, monitor
+        self._timeout = timeout
+        self._threads = threads
+        self._monitor = monitor
         self._device: Any = None
         self._links: dict[str, Link] = {}
         self._parted: Counter[str] = Counter()  # number of links to each peer that were closed since the last reset

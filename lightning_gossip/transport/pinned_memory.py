@@ -34,7 +34,8 @@ def host_bytes(nbytes: int, device: torch.device) -> Tensor:
     if device.type == "cpu" or not nbytes:
         return torch.empty(nbytes, dtype=torch.uint8, device="cpu")
     memory = mmap.mmap(-1, nbytes)  # whole pages, which a fork does not copy
-    lock(torch.frombuffer(memory, dtype=torch.uint8), device, owner := np.frombuffer(memory, dtype=np.uint8))
+    owner = np.frombuffer(memory, dtype=np.uint8)
+    lock(torch.frombuffer(memory, dtype=torch.uint8), device, owner)
     return torch.from_numpy(owner)
 
 

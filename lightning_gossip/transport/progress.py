@@ -19,7 +19,9 @@ class TransferProgress:
 
     def restart(self) -> None:
         """Begin the next transfer, and release the buffer of an incomplete payload."""
-        self._transfer, self._complete, self._markers = self._transfer + 1, 0, None
+        self._transfer = self._transfer + 1
+        self._complete = 0
+        self._markers = None
 
     def expect(self, buffer: Tensor) -> None:
         """Put markers into ``buffer`` (1-D, uint8, host memory), which the payload then overwrites."""

@@ -49,7 +49,8 @@ class SocketGroup:
     """
 
     def __init__(self, store: Store, index: int, address: str, timeout: timedelta, check: Callable[[], None]) -> None:
-        self._check, self._unsent = check, deque[memoryview]()
+        self._check = check
+        self._unsent = deque[memoryview]()
         with _as_runtime_error():
             if index == 0:
                 with socket.create_server((address, 0), family=family_of(address)) as listener:
@@ -115,7 +116,8 @@ class SocketGroup:
 
     def _receive(self, tensor: Tensor, tag: int, timeout: timedelta) -> None:
         deadline = time.monotonic() + timeout.total_seconds()
-        self._read(prefix := memoryview(bytearray(_PREFIX.size)), deadline)
+        prefix = memoryview(bytearray(_PREFIX.size))
+        self._read(prefix, deadline)
         if (sent := _PREFIX.unpack(prefix)) != (tag, tensor.nbytes):
             raise RuntimeError(
                 f"another message than expected arrived: {sent[1]} bytes for a buffer of {tensor.nbytes}"

@@ -69,7 +69,8 @@ def store_of_attempt(
     if forwarding.own_address() or not _has_several_nodes():
         attempts.set(_LAST, _name())
     elif _AGREED not in os.environ:
-        rank, started = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        rank = int(os.environ["RANK"])
+        started = int(os.environ["WORLD_SIZE"])
         with StoreWatch(store, timeout):
             os.environ[_AGREED] = agree(attempts, rank, started, timeout, run)
     return PrefixStore(_name(), attempts)
@@ -131,7 +132,8 @@ def agree(store: Store, rank: int, world_size: int, timeout: timedelta, run: str
     """
     everybody = range(world_size)
     last = store.get(_LAST).decode() if store.check([_LAST]) else "first"
-    in_turn, beats = itertools.cycle(everybody), dict[int, int]()
+    in_turn = itertools.cycle(everybody)
+    beats = dict[int, int]()
     deadline = time.monotonic() + timeout.total_seconds()
     store.set(f"token/{rank}", uuid.uuid4().hex)
     while True:
@@ -160,6 +162,7 @@ def _values(store: Store, keys: list[str]) -> list[bytes]:
 
 def _continues(store: Store, run: str, ranks: Iterable[int], beats: dict[int, int]) -> bool:
     """Whether one of ``ranks`` is alive in ``run``, and has not been told to stop; ``beats`` keeps the first looks."""
-    now = {rank: store.add(key, 0) for rank in ranks if store.check([key := f"{run}/alive/{rank}"])}
+    keys = {rank: f"{run}/alive/{rank}" for rank in ranks}
+    now = {rank: store.add(key, 0) for rank, key in keys.items() if store.check([key])}
     changed = [rank for rank, beat in now.items() if beats.setdefault(rank, beat) != beat]
     return bool(changed) and not store.check([f"{run}/stop"])

@@ -24,7 +24,8 @@ def existing_values(store: Store, keys: Sequence[str]) -> list[bytes]:
     if len(keys) > _BATCH_TRIPS and store.check(list(keys)):
         return store.multi_get(list(keys))
     if len(keys) <= FEW:
-        return [value for key in keys if (value := value_of(store, key)) is not None]
+        values = (value_of(store, key) for key in keys)
+        return [value for value in values if value is not None]
     half = len(keys) // 2
     return existing_values(store, keys[:half]) + existing_values(store, keys[half:])
 
@@ -44,7 +45,8 @@ class AwaitedKeys:
                 self._batch = max(FEW, len(batch) // 4)
                 return False
             self._seen.update(batch)
-            unseen, self._batch = unseen[len(batch) :], max(FEW, 2 * len(batch))
+            unseen = unseen[len(batch) :]
+            self._batch = max(FEW, 2 * len(batch))
         return True
 
 

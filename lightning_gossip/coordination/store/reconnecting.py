@@ -53,7 +53,8 @@ def interruptible_clone(store: Store) -> Store:
         # only on Linux does a copy leave the mode of a healthy socket alone
         return {each.getsockname()[1] for each in sockets.connected_to(tcp.port)} if systems.LINUX else set()
 
-    before, clone = local_ports(), store.clone()
+    before = local_ports()
+    clone = store.clone()
     _ports[clone] = local_ports() - before
     return clone
 
@@ -102,9 +103,11 @@ class ReconnectingStore(WatchedStore):
         super().__init__()
         tcp: Any = tcp_store_of(connection)
         self.address = tcp.host, tcp.port
-        self._timeout, self._prefix = timeout.total_seconds(), prefix
+        self._timeout = timeout.total_seconds()
+        self._prefix = prefix
         self._patience = math.inf if lost_after is None else lost_after.total_seconds() / 3
-        self._lock, self._closed = threading.RLock(), threading.Event()
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
         self._identity = b""
         self._unconfirmed: list[Callable[[Store], Any]] = []
         self._silence: _Silence | None = None  # of the current request
@@ -114,7 +117,8 @@ class ReconnectingStore(WatchedStore):
 
     def watch(self) -> None:
         """Replace a silent connection, and confirm the last writes. Call it regularly; it does not block."""
-        if (silence := self._silence) is not None and silence.is_too_long(time.monotonic()):
+        silence = self._silence
+        if silence is not None and silence.is_too_long(time.monotonic()):
             self._interrupt()
         elif time.monotonic() > self._confirmation_due and not self._closed.is_set():
             self._confirmation_due = math.inf
@@ -133,9 +137,11 @@ class ReconnectingStore(WatchedStore):
         return self._keys.clone()
 
     def _request(self, method: str, *arguments: Any, has_answer: bool = True) -> Any:
-        request, patience = methodcaller(method, *arguments), self._patience
+        request = methodcaller(method, *arguments)
+        patience = self._patience
         with self._lock:
-            deadline, repeated = time.monotonic() + self._timeout, list[Callable[[Store], Any]]()
+            deadline = time.monotonic() + self._timeout
+            repeated = list[Callable[[Store], Any]]()
             while not self._closed.is_set():
                 self._silence = _Silence(patience, time.monotonic())
                 try:
@@ -165,19 +171,24 @@ class ReconnectingStore(WatchedStore):
         while not self._closed.wait(_RETRY) and time.monotonic() < deadline:
             if (listens := sockets.probe(*self.address)) is False:
                 break
-            if listens and (found := self._connect(deadline)) is not None:
-                connection, identity = found
-                if self._identity not in (b"", identity):
-                    break
-                self._use(connection)
-                text = "A connection to the store at %s:%d was interrupted, and has been replaced."
-                in_thread(partial(log.warning, text, *self.address), "store-log")  # heartbeats must not wait for a log
-                return
+            if listens:
+                found = self._connect(deadline)
+                if found is not None:
+                    connection, identity = found
+                    if self._identity not in (b"", identity):
+                        break
+                    self._use(connection)
+                    text = "A connection to the store at %s:%d was interrupted, and has been replaced."
+                    in_thread(
+                        partial(log.warning, text, *self.address), "store-log"
+                    )  # heartbeats must not wait for a log
+                    return
         self._closed.set()
 
     def _connect(self, deadline: float) -> tuple[Store, bytes] | None:
         def connect() -> tuple[Store, bytes]:
-            return (clone := interruptible_clone(self.underlying_store)), _identity_of(clone)
+            clone = interruptible_clone(self.underlying_store)
+            return clone, _identity_of(clone)
 
         connecting = in_thread(connect, "store-connect")
         while not wait([connecting], _RETRY).done:

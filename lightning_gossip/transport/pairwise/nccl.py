@@ -92,7 +92,10 @@ class NcclTransport(Transport):
 
 class _PostedOnStream(Posted):
     def __init__(self, works: list[dist.Work], transferred: Transferred, blame: Blame, group: Any) -> None:
-        self._works, self._transferred, self._blame, self._group = works, transferred, blame, group
+        self._works = works
+        self._transferred = transferred
+        self._blame = blame
+        self._group = group
 
     def wait(self) -> Transferred:
         coordinator, done = self._blame.coordinator, self._transferred

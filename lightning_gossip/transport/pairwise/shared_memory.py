@@ -51,7 +51,10 @@ SLOTS = 2
 
 _MEMFD_NAME = "lightning_gossip"
 _MFD_CLOEXEC = 1
-_TOKEN, _CLOCK, _HEADERS = 0, 1, 2  # indices of integers; there is a header per slot, then one integer per reader
+# indices of integers; there is a header per slot, then one integer per reader
+_TOKEN = 0
+_CLOCK = 1
+_HEADERS = 2
 _HEADER_WORDS = len(Header(0, 0, 0).words())
 _READERS = _HEADERS + SLOTS * _HEADER_WORDS
 
@@ -263,7 +266,8 @@ def memfd_create(name: str) -> int:
     if (create := getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)) is None:
         raise OSError(errno.ENOSYS, "the C library has no memfd_create")
     if (descriptor := create(name.encode(), _MFD_CLOEXEC)) < 0:
-        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
     return descriptor
 
 
