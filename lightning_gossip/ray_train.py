@@ -60,8 +60,10 @@ class RayReportCallback(RayTrainReportCallback):
 
     @override
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        strategy, done = trainer.strategy, threading.Event()
-        coordinator, barrier = strategy.coordinator, get_train_context().get_synchronization_actor()
+        strategy = trainer.strategy
+        done = threading.Event()
+        coordinator = strategy.coordinator
+        barrier = get_train_context().get_synchronization_actor()
         lost = coordinator.lost
 
         def release_after_loss() -> None:  # Ray does it only once, perhaps before this rank has begun to wait

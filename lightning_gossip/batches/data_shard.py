@@ -74,7 +74,9 @@ class ShardedBatches:
     """A data shard of each batch of a batch sampler, with the attributes of accelerate's ``BatchSamplerShard``."""
 
     def __init__(self, batch_sampler: Any, shard: DataShard) -> None:
-        self.batch_sampler, self.batch_size, self._shard = batch_sampler, sum(shard.turn_sizes), shard
+        self.batch_sampler = batch_sampler
+        self.batch_size = sum(shard.turn_sizes)
+        self._shard = shard
 
     def __len__(self) -> int:
         return len(self.batch_sampler) * len(self._shard.of([], []))

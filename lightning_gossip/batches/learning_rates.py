@@ -62,7 +62,9 @@ class LearningRateCheck:
     """
 
     def __init__(self, connect: Callable[[], Store], rank: int, remedy: str) -> None:
-        self._connect, self._rank, self._remedy = connect, rank, remedy
+        self._connect = connect
+        self._rank = rank
+        self._remedy = remedy
         self._window: _Window | None = None
         self._requests: dict[Future[bytes], _Window] = {}
         self._rewinds = 0  # the learning-rate finder repeats the first steps with other learning rates

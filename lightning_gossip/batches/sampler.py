@@ -131,7 +131,8 @@ def mark_of(batches: list[Any]) -> int:
 
 def drawn(sampler: Iterable[Any], seed: int) -> list[Any]:
     """Return what a sampler yields with the random numbers of torch on the CPU, Python and NumPy from ``seed``."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
+    of_python = random.getstate()
+    of_numpy = np.random.get_state()
     try:
         with torch.random.fork_rng(devices=()):
             torch.default_generator.manual_seed(seed % 2**64)
@@ -175,7 +176,8 @@ def shares_in_turn(loader: DataLoader[Any], divides: bool, source: Any, seed: in
         source: its batch sampler or sampler.
         seed: the seed for samplers that use the global random numbers.
     """
-    sources, divider = [source], divider_of(source)
+    sources = [source]
+    divider = divider_of(source)
     if divides:
         sources = [
             source if k == divider.rank else twin_of(source, loader.dataset) for k in range(divider.num_replicas)
@@ -207,7 +209,8 @@ def mark_of_draws(sampler: Any, dataset: Any, draw: Callable[[Any, int], list[An
 
 def check_mark(batches: list[Any], mark: int, rank: int, epoch: int, remedy: str) -> None:
     """Raise ``RuntimeError`` if a rank's ``batches`` are not those with the ``mark`` of the epoch's queue."""
-    if mark != (own := mark_of(batches)):
+    own = mark_of(batches)
+    if mark != own:
         raise RuntimeError(
             f"Rank {rank} and the first rank of epoch {epoch} have different batches ({own:08x}, {mark:08x}). {remedy}"
         )

@@ -101,12 +101,14 @@ def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool 
     except FileNotFoundError as error:
         raise ReplicaFileError(f"replica file {file} is missing") from error
     except Exception as error:
-        if isinstance(error, pickle.UnpicklingError) and (refused := REFUSED.search(str(error))):
-            raise ReplicaFileError(
-                f"replica file {file} contains {refused[1]}, which torch does not load by default. If you trust it,"
-                f" call `torch.serialization.add_safe_globals([{refused[1].rpartition('.')[2]}])`. If you trust the"
-                " whole file, use `fit(…, weights_only=False)`"
-            ) from error
+        if isinstance(error, pickle.UnpicklingError):
+            refused = REFUSED.search(str(error))
+            if refused:
+                raise ReplicaFileError(
+                    f"replica file {file} contains {refused[1]}, which torch does not load by default. If you trust it,"
+                    f" call `torch.serialization.add_safe_globals([{refused[1].rpartition('.')[2]}])`. If you trust the"
+                    " whole file, use `fit(…, weights_only=False)`"
+                ) from error
         raise ReplicaFileError(
             f"replica file {file} is incomplete or unreadable ({type(error).__name__}: {error})"
         ) from error
@@ -297,8 +299,10 @@ def find_save(save_id: str, *paths: str) -> str:
     """
     for given in paths:
         with contextlib.suppress(Exception):  # a place that this node cannot list; reading reports the cause
-            own = f"{replica_folder(path := resolved(given))}/{save_id}"
-            beside = () if (local := local_path(path)) is None else _beside(local, save_id)
+            path = resolved(given)
+            own = f"{replica_folder(path)}/{save_id}"
+            local = local_path(path)
+            beside = () if local is None else _beside(local, save_id)
             if found := own if names_in(own) else next(iter(beside), None):
                 return str(found)
     return f"{replica_folder(resolved(paths[0]))}/{save_id}"
@@ -318,7 +322,11 @@ def save_ids_in(file: Path) -> frozenset[str] | None:
 
 def number_in(path: str, key: str) -> int | None:
     """Return the integer under the first ``key`` in a local file of torch's format, without unpickling it."""
-    if (file := local_path(path)) is None or (pickled := _pickle_in(file)) is None:
+    file = local_path(path)
+    if file is None:
+        return None
+    pickled = _pickle_in(file)
+    if pickled is None:
         return None
     values = (value for code, value, _ in pickletools.genops(pickled) if not code.name.endswith(("PUT", "MEMOIZE")))
     with contextlib.suppress(ValueError):  # a damaged file

@@ -75,14 +75,18 @@ class EmergencyCheckpoints:
         """Note the checkpoint from which this run continues, with this package's entry in it."""
         self._resumed_at = step
         if EMERGENCY in entry:
-            self._ancestors, self.prefers_regular = [*entry.get(_ANCESTORS, ()), os.path.basename(path)], False
+            self._ancestors = [*entry.get(_ANCESTORS, ()), os.path.basename(path)]
+            self.prefers_regular = False
         else:
             self._ancestors, self._regular = [], path
 
     def note_regular(self, path: str, step: int) -> None:
         """Note a complete regular checkpoint, and delete the emergency checkpoints that have led to it."""
         self._regular = path
-        if not self._ancestors or step <= self._resumed_at or (directory := self.directory()) is None:
+        if not self._ancestors or step <= self._resumed_at:
+            return
+        directory = self.directory()
+        if directory is None:
             return
         ancestors, self._ancestors = self._ancestors, []
         runs = {match["run"] for match in map(_FILE_NAME_PATTERN.fullmatch, ancestors) if match}
@@ -146,9 +150,11 @@ def last_of(
     one, and has more steps. Time alone would prefer a rank that left early and saved slowly, and steps alone an
     abandoned run in the same directory.
     """
-    marked = [path for path in paths if (name := _FILE_NAME_PATTERN.fullmatch(os.path.basename(path))) and name["last"]]
+    names = ((path, _FILE_NAME_PATTERN.fullmatch(os.path.basename(path))) for path in paths)
+    marked = [path for path, name in names if name and name["last"]]
     if regular is not None and marked:
-        written, step = os.path.getmtime(regular), step_in(regular) or 0
+        written = os.path.getmtime(regular)
+        step = step_in(regular) or 0
         later = [path for path in marked if os.path.getmtime(path) >= written]
         marked = [path for path in later if (step_in(path) or 0) > step]
     return max(marked, key=os.path.getmtime) if marked else regular
@@ -187,21 +193,23 @@ def _locked(directory: str) -> Iterator[bool]:
     """Wait for the other processes of this node that write to ``directory``; yield False if it cannot be locked."""
     with ExitStack() as stack:
         is_locked = False
-        if sys.platform != "win32" and (local := local_path(directory)) is not None:
-            import fcntl
+        if sys.platform != "win32":
+            local = local_path(directory)
+            if local is not None:
+                import fcntl
 
-            # Locking the directory itself leaves no file behind, even after SIGKILL.
-            local.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(local, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            deadline = time.monotonic() + SHUTDOWN_TIMEOUT
-            with suppress(OSError):  # a file system without locks
-                while not is_locked and time.monotonic() < deadline:
-                    try:
-                        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                        is_locked = True
-                    except BlockingIOError:
-                        time.sleep(0.02)
+                # Locking the directory itself leaves no file behind, even after SIGKILL.
+                local.mkdir(parents=True, exist_ok=True)
+                descriptor = os.open(local, os.O_RDONLY)
+                stack.callback(os.close, descriptor)
+                deadline = time.monotonic() + SHUTDOWN_TIMEOUT
+                with suppress(OSError):  # a file system without locks
+                    while not is_locked and time.monotonic() < deadline:
+                        try:
+                            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                            is_locked = True
+                        except BlockingIOError:
+                            time.sleep(0.02)
         yield is_locked
 
 
@@ -214,7 +222,8 @@ class Stored(NamedTuple):
 
 def newest(paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in) -> tuple[int, str] | None:
     """Return the fields of the :class:`Stored` with the highest step, as a tuple that can travel with a barrier."""
-    return max(((step, path) for path in paths if (step := step_in(path)) is not None), default=None)
+    steps = ((step_in(path), path) for path in paths)
+    return max(((step, path) for step, path in steps if step is not None), default=None)
 
 
 def warn_of_newer(source: int, loaded: Stored, newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:

@@ -69,7 +69,10 @@ class Loading:
     """One load of the checkpoint at ``path``, on one rank."""
 
     def __init__(self, ranks: Ranks, disk: Disk, path: str, by_rank: bool) -> None:
-        self._ranks, self._disk, self._path, self._by_rank = ranks, disk, path, by_rank
+        self._ranks = ranks
+        self._disk = disk
+        self._path = path
+        self._by_rank = by_rank
         self._files: dict[int, dict[str, Any] | None] = {}  # None if this disk lacks it
         self._errors: dict[int, str] = {}
         self._save_id = self._folder = ""
@@ -89,7 +92,8 @@ class Loading:
         if not mapped and self._disk.maps(self._path) and self._files[CHECKPOINT] is not None:
             self._files[CHECKPOINT] = self._disk.read(self._path)  # optimizers would keep tensors that are in the file
         whole = Reference(CHECKPOINT, ())
-        if whole not in (found := self._fetch([whole])):
+        found = self._fetch([whole])
+        if whole not in found:
             raise RuntimeError(f"The rank that has {self._path} was lost. Start the run again.")
         return Loaded(None, found[whole], problem, paths[1])
 
@@ -121,7 +125,8 @@ class Loading:
         return entry, [self._path, decides["path"], *([had] if is_near else [])]
 
     def _other_ranks(self, entry: Mapping[str, Any]) -> str:
-        saved, present = entry["world_size"], len(self._ranks.members())
+        saved = entry["world_size"]
+        present = len(self._ranks.members())
         return "" if saved == present else f"it was saved by {saved} ranks, and there are {present} now"
 
     def _replica(
@@ -132,7 +137,8 @@ class Loading:
         ranks = list(entry.get("ranks", range(len(members))))  # version 0.1 saved all ranks
         if self._by_rank and set(ranks) == set(members):  # a rank that had rejoined was the last member
             ranks = list(members)
-        self._save_id, self._folder = entry["save_id"], find_save(entry["save_id"], *paths)
+        self._folder = find_save(entry["save_id"], *paths)
+        self._save_id = entry["save_id"]
         own = Reference(ranks[members.index(self._ranks.rank())], ())
         self._open(own.file, mapped=False)
         replica = self._fetch([own]).get(own)
@@ -158,7 +164,8 @@ class Loading:
             try:
                 self._files[file] = read_replica(self._disk, self._folder, self._save_id, file, mapped)
             except ReplicaFileError as error:
-                self._files[file], self._errors[file] = None, str(error)
+                self._errors[file] = str(error)
+                self._files[file] = None
         return self._files[file]
 
     def _on_disk(self, wanted: Collection[Reference]) -> dict[Reference, Any]:

@@ -85,7 +85,8 @@ class Duplicates:
             firsts: dict[tuple[str, bytes], Reference] = {}
             for theirs, row in zip(everybody, rows, strict=True):
                 for index, mark in enumerate(similar):
-                    name, where = (mark, row[_HASH * index : _HASH * (index + 1)]), theirs.get(mark)
+                    name = (mark, row[_HASH * index : _HASH * (index + 1)])
+                    where = theirs.get(mark)
                     if where is not None and firsts.setdefault(name, where) != where and where.file != CHECKPOINT:
                         moved[where] = firsts[name]
 

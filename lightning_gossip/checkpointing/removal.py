@@ -71,7 +71,8 @@ class Removal:
         with self._lock:
             self._pending.pop(save_id, None)
             if written:
-                self._written[name := _name(path)] = save_id
+                name = _name(path)
+                self._written[name] = save_id
                 self._read.pop(Path(name), None)
             elif is_writer:  # the file may have been replaced all the same
                 self._written[_name(path)] = None
@@ -100,7 +101,8 @@ class Removal:
     def note_removed(self, path: str) -> None:
         """Note that the checkpoint at ``path`` is removed, here or on the first rank's disk."""
         with self._lock:
-            self._written[name := _name(path)] = ""
+            name = _name(path)
+            self._written[name] = ""
             for users in self._told.values():
                 for paths in users.values():
                     paths.discard(name)
@@ -123,9 +125,11 @@ class Removal:
                 for save_id in unused:
                     with contextlib.suppress(FileNotFoundError):
                         remove_save(disk, f"{replica_folder(name)}/{save_id}")
-                if unused and name not in self._pending.values() and (local := local_path(name)) is not None:
-                    with contextlib.suppress(OSError):  # fails unless the folder is empty
-                        os.rmdir(replica_folder(local))
+                if unused and name not in self._pending.values():
+                    local = local_path(name)
+                    if local is not None:
+                        with contextlib.suppress(OSError):  # fails unless the folder is empty
+                            os.rmdir(replica_folder(local))
             users = {each: set() for each, is_led in self._led_here.items() if is_led} | users
             # relative paths stay relative: another node may work in another directory
             given = {_directory(path): os.path.dirname(path) for path in paths}

@@ -65,9 +65,11 @@ class CheckpointWriter:
         Raises:
             OSError: if a file cannot be written. Earlier checkpoints stay.
         """
-        if is_folder and (local := local_path(path)) is not None:
-            for file in local.parent.parent.glob(f"*/{local.name}"):
-                self._removal.note_loaded(str(file))
+        if is_folder:
+            local = local_path(path)
+            if local is not None:
+                for file in local.parent.parent.glob(f"*/{local.name}"):
+                    self._removal.note_loaded(str(file))
         while (saved := self._attempt(str(path), checkpoint, replica, disk, known or {}, own_paths)) is None:
             pass
         return saved
@@ -81,8 +83,10 @@ class CheckpointWriter:
         known: Mapping[Keys, Reference],
         own_paths: bool,
     ) -> tuple[str, str] | None:
-        ranks, members = self._ranks, self._ranks.members()
-        is_first, own_id = ranks.is_first(), uuid.uuid4().hex[:16]
+        ranks = self._ranks
+        members = self._ranks.members()
+        is_first = ranks.is_first()
+        own_id = uuid.uuid4().hex[:16]
         own = {} if replica is None else replica()
         duplicates = Duplicates(ranks.rank(), own, checkpoint if is_first and own else {}, known)
 
@@ -93,7 +97,8 @@ class CheckpointWriter:
             return paths[0], ids[0], duplicates.references(marks)
 
         firsts, save_id, references = ranks.collective("the id of a checkpoint", agree)
-        self._removal.begin(path := path if own_paths else firsts, save_id)
+        path = path if own_paths else firsts
+        self._removal.begin(path, save_id)
         if ranks.members() != members:
             return None
         folder = f"{replica_folder(path)}/{save_id}"
@@ -157,7 +162,8 @@ class CheckpointWriter:
 
     def _tidy(self, path: str, disk: Disk) -> None:
         """Remove on each node the replica sets at and beside ``path`` whose checkpoints are gone; a collective."""
-        ranks, first = self._ranks, self._ranks.members()[0]
+        ranks = self._ranks
+        first = self._ranks.members()[0]
         users: Users | None = self._removal.tidy(disk, path) if ranks.is_first() else None
         told = ranks.gather("the checkpoint is written", users).get(first)
         if told is not None and self._tidies_for_first:

@@ -42,11 +42,15 @@ class LoopBatches:
     """
 
     def __init__(self, membership: Membership, comparison: Comparison | None = None) -> None:
-        self.progress, self.samples, self.waits = 0.0, 0, False
-        self._membership, self._comparison = membership, comparison or Comparison(membership)
+        self.progress = 0.0
+        self.samples = 0
+        self.waits = False
+        self._membership = membership
+        self._comparison = comparison or Comparison(membership)
         self._client = QueueClient(membership.place.connect, membership.coordinator)
         self._joins = membership.coordinator.incarnation > 0  # the fixed ticket of its first epoch is not its own
-        self._epoch, self._turn = -1, 0
+        self._epoch = -1
+        self._turn = 0
         self._sizes: dict[int, int] = {}  # of the ranks that share the current epoch; 0 for another batch sampler
         self._differ = False  # stays set while a rank is lost: it may return with its size
         self._asked: object = None  # the processes that have told their sizes
@@ -68,19 +72,23 @@ class LoopBatches:
             raise ValueError(f"`loader` must be a DataLoader over the whole of a map-style dataset, but {why}.")
         if epoch <= self._epoch:
             raise ValueError(f"`epoch` must be above that of the last call, {self._epoch}, got {epoch}")
-        source, rank = source_of(loader), self._membership.place.rank
+        source = source_of(loader)
+        rank = self._membership.place.rank
         size = source.batch_size if type(source) is BatchSampler else 0
         self._comparison.facts |= of_loader("the training dataset", loader, loader.sampler)
         first = self._learn_sizes(size, epoch, donors)
         batches = self._draw(source, size, epoch, joins=bool(donors))
         own = BatchQueue(len(batches), self._membership.members, mark=mark_of(batches))
-        queue, self._epoch, self._joins = self._client.open(epoch, own, self._joins), epoch, False
+        queue = self._client.open(epoch, own, self._joins)
+        self._epoch = epoch
+        self._joins = False
         check_mark(batches, queue.mark, rank, epoch, "Use the same dataset and sampler on all.")
         numbers: Iterator[int] = iter(self._client.next, None)
         if self._differ:
             self._watch_optimizers()
             shard = DataShard.among(rank if rank in self._sizes else min(self._sizes), self._sizes)
-            batches, numbers = list(ShardedBatches(batches, shard)), iter(range(first, queue.total))
+            batches = list(ShardedBatches(batches, shard))
+            numbers = iter(range(first, queue.total))
         twin = copy.copy(loader)
         vars(twin).update(in_order=True, persistent_workers=False)
         # the batches that were meant for another rank may be too large for one that joins
@@ -122,7 +130,8 @@ class LoopBatches:
         """Learn the batch sizes of all ranks; return the turn of the epoch with which this rank begins."""
         membership = self._membership
         if donors:
-            self._sizes, self._differ = dict(donors["sizes"]), donors["differ"]
+            self._sizes = dict(donors["sizes"])
+            self._differ = donors["differ"]
             return donors["turn"] if donors["epoch"] == epoch else 0
         # no barrier otherwise, so that a rank which begins an epoch late does not hold up the queue
         if self._differ or self._asked != (membership.members, membership.incarnations):

@@ -55,7 +55,8 @@ class Run:
         """Return a run for each logger's ``prefix`` in this folder, without it and with steps that count updates."""
         prefixes = sorted({found[1] for found in map(_MONITORED.fullmatch, self.tags) if found}) or [""]
         owners = {tag: max(filter(tag.startswith, prefixes), key=len, default=None) for tag in self.tags}
-        logged, runs = pd.concat(self.ranks.values()), []
+        logged = pd.concat(self.ranks.values())
+        runs = []
         spans = logged.groupby(logged["tag"].map(owners).to_numpy())["seconds"].agg(["min", "max"])
         for prefix in prefixes:
             names = {tag: tag.removeprefix(prefix) for tag, owner in owners.items() if owner in (prefix, None)}
@@ -66,11 +67,12 @@ class Run:
     def _of_prefix(self, prefix: str, names: Mapping[str, str], start: float) -> Run:
         """Return the run with only the tags in ``names``, under these names, and with seconds since ``start``."""
         validated = {name for name in names.values() if _VALIDATION_WORDS.intersection(_words(name))}
-        ranks = {
-            rank: at_updates(own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start), validated)
-            for rank, frame in self.ranks.items()
-            if len(own := frame[frame["tag"].isin(names)])
-        }
+        ranks = {}
+        for rank, frame in self.ranks.items():
+            own = frame[frame["tag"].isin(names)]
+            if len(own):
+                renamed = own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start)
+                ranks[rank] = at_updates(renamed, validated)
         parts = tuple(part._of_prefix(prefix, names, start) for part in self.parts)
         return replace(self, ranks=ranks, prefix=prefix, parts=parts)
 
@@ -125,7 +127,8 @@ class Run:
             outside = {"left": np.nan, "right": np.nan}
             return np.array([np.interp(steps, table["step"], table[column], **outside) for table in tables])
 
-        values, seconds = on_all_steps("value"), on_all_steps("seconds")
+        values = on_all_steps("value")
+        seconds = on_all_steps("seconds")
         finite = pd.DataFrame(np.where(np.isinf(values), np.nan, values))  # its reductions leave out nan
         spread = {"mean": finite.mean(), "low": finite.min(), "high": finite.max()}
         ranks = np.sum(~np.isnan(seconds), axis=0)
@@ -159,7 +162,8 @@ class Run:
 
     def _tables(self, tag: str | None) -> list[pd.DataFrame]:
         tag = tag and tag.removeprefix(self.prefix)
-        return [table for frame in self.ranks.values() if len(table := frame[frame["tag"] == tag])]
+        tables = (frame[frame["tag"] == tag] for frame in self.ranks.values())
+        return [table for table in tables if len(table)]
 
     def validation_tag(self, quantity: str, *, consensus: bool = False) -> str | None:
         """Return the tag of a validation quantity; see :func:`choose_tag`."""
@@ -283,7 +287,9 @@ def _event_files(path: Path) -> list[Path]:
 
 def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
     """Return the scalars in each of a rank's files, the Unix times of their opening, and the logger's records."""
-    frames, opened, of_logger = [], [], []
+    frames = []
+    opened = []
+    of_logger = []
     for file in sorted(folder.glob(_EVENT_FILES)):
         size = file.stat().st_size  # read first, because a run in progress appends records
         # the event reader stops at a damaged record without an error
@@ -293,7 +299,8 @@ def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float], list[Reco
             raise UnreadableRunError(f"{file.relative_to(folder.parent)} is damaged or cut off at byte {whole}")
         opened += [Event.FromString(record).wall_time for record in records[:1]]
         for event in (Event.FromString(record) for record in records if _RECORD in record):
-            if (message := event.log_message.message).startswith(_RECORD.decode()):
+            message = event.log_message.message
+            if message.startswith(_RECORD.decode()):
                 of_logger.append(json.loads(message) | {"time": event.wall_time, "step": event.step})
         scalars = SummaryReader(str(file), event_types={"scalars"}, extra_columns={"wall_time"}).scalars
         if len(scalars):

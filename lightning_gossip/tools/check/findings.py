@@ -123,12 +123,14 @@ class Findings:
         for package, first in self.infos[0].versions.items():
             release = first.partition("+")[0]  # builds for the CPU and for CUDA work together
             for node, info in self.infos.items():
-                if (own := info.versions.get(package, "none")).partition("+")[0] != release:
+                own = info.versions.get(package, "none")
+                if own.partition("+")[0] != release:
                     yield f"node {node} has {package} {own}, node 0 has {first}. Install the same version on both."
 
     def _resources(self) -> Iterator[str]:
         for node, info in self.infos.items():
-            if abs(ahead := self.routes.get((0, node), Route()).ahead) > _CLOCKS:
+            ahead = self.routes.get((0, node), Route()).ahead
+            if abs(ahead) > _CLOCKS:
                 yield (
                     f"the clock of node {node} differs by {ahead:+.0f} s from that of node 0, and so will the times"
                     " in its logs. Run `timedatectl set-ntp true` on both."

@@ -31,7 +31,9 @@ def answering(address: str) -> Iterator[Target]:
     token = secrets.token_hex(8)
 
     class Server(socketserver.ThreadingTCPServer):
-        address_family, daemon_threads, request_queue_size = family_of(address), True, socket.SOMAXCONN
+        address_family = family_of(address)
+        daemon_threads = True
+        request_queue_size = socket.SOMAXCONN
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
@@ -59,7 +61,9 @@ def _answer(connection: socket.socket, token: str) -> None:
 
 
 def _received_mbit(connection: socket.socket, seconds: float) -> float:
-    buffer, count, began = bytearray(_CHUNK), 0, time.monotonic()
+    buffer = bytearray(_CHUNK)
+    count = 0
+    began = time.monotonic()
     while size := connection.recv_into(buffer):  # at least once on a busy node, because a rate of 0 means a stall
         count += size
         if time.monotonic() - began >= seconds:
@@ -78,7 +82,8 @@ def round_trip(target: Target) -> tuple[float, float]:
         for _ in range(5):
             began = time.monotonic()
             connection.sendall(_CLOCK)
-            theirs, seconds = _number(connection), time.monotonic() - began
+            theirs = _number(connection)
+            seconds = time.monotonic() - began
             trips.append((seconds, theirs + seconds / 2 - time.time()))
     return min(trips)
 

@@ -46,7 +46,8 @@ def _workload(arguments: argparse.Namespace) -> Workload:
     if len(step_ms) > 1 and arguments.straggler != 1:
         raise ValueError(f"`straggler` must be 1 with a `step_ms` for each node, got {arguments.straggler:g}")
     if arguments.checkpoint is None:
-        parameters, nbytes = plan_inputs.parse_parameters(arguments.parameters), None
+        parameters = plan_inputs.parse_parameters(arguments.parameters)
+        nbytes = None
     else:
         parameters, nbytes = plan_inputs.read_checkpoint(arguments.checkpoint)
     given = {name: getattr(arguments, name) for name in ("mbit", "latency_ms", "straggler", "cores_per_rank")}
@@ -59,7 +60,7 @@ def _workload(arguments: argparse.Namespace) -> Workload:
 
 def _training(arguments: argparse.Namespace, workload: Workload) -> speedup.Training | None:
     names = ("validations", "validation_seconds")
-    given = {name: value for name in names if (value := getattr(arguments, name)) is not None}
+    given = {name: getattr(arguments, name) for name in names if getattr(arguments, name) is not None}
     step_ms = arguments.step_ms or []
     if arguments.steps is None:
         if given or len(step_ms) > 1:

@@ -22,8 +22,12 @@ _MODELS = ("adapter_model.safetensors", "adapter_model.bin", "model.safetensors"
 """Files of ``save_pretrained``. A folder may hold its model several times, and the first of these counts."""
 MOST_MEASURED = 250_000_000
 """Largest number of parameters to measure; with gradients and momentum they take 3 GB."""
-_LAYERS, _BATCH, _STEPS = 4, 32, 10
-_ADAPTER, _FROZEN = re.compile(r"lora_|modules_to_save"), "base_layer."  # in the names that peft gives
+_LAYERS = 4
+_BATCH = 32
+_STEPS = 10
+# in the names that peft gives
+_ADAPTER = re.compile(r"lora_|modules_to_save")
+_FROZEN = "base_layer."
 
 
 def parse_parameters(text: str) -> int:
@@ -91,8 +95,12 @@ def _files(path: Path) -> list[Path]:
         if shard := _SHARD.search(file.name):
             numbers = (str(number).zfill(len(shard[1])) for number in range(1, int(shard[2]) + 1))
             files |= {file.with_name(_SHARD.sub(f"-{number}-of-{shard[2]}", file.name)) for number in numbers}
-    if files != {path} and (missing := sorted(file.name for file in files if not file.exists())):
-        raise ValueError(f"`checkpoint` {str(path)!r} lacks {missing[0]}. Download all shards, or pass `parameters`.")
+    if files != {path}:
+        missing = sorted(file.name for file in files if not file.exists())
+        if missing:
+            raise ValueError(
+                f"`checkpoint` {str(path)!r} lacks {missing[0]}. Download all shards, or pass `parameters`."
+            )
     return sorted(files)
 
 

@@ -78,10 +78,13 @@ def gossip_distances(start: Tensor, noise: float, period: int, delay: int, steps
         period, delay: same as the arguments of ``ElasticGossipStrategy``.
         steps: number of steps.
     """
-    values, generator, distances = start.clone(), torch.Generator().manual_seed(0), []
+    values = start.clone()
+    generator = torch.Generator().manual_seed(0)
+    distances = []
     for partners, is_due in _steps(len(values), period, delay, steps):
         if partners is not None:
-            own, received = values.flatten().clone(), values[torch.from_numpy(partners)].flatten()
+            own = values.flatten().clone()
+            received = values[torch.from_numpy(partners)].flatten()
         values += noise * torch.randn(values.shape, generator=generator)
         if is_due:
             mix([values], own, [received], ALPHA)
@@ -95,7 +98,8 @@ def gossip_times(hardware: Hardware, period: int, delay: int, steps: int) -> np.
     A transfer starts when both ranks are ready, and a rank waits for it when it is due.
     """
     ranks = len(hardware.speeds)
-    now, times = np.zeros(ranks), []
+    now = np.zeros(ranks)
+    times = []
     for partners, is_due in _steps(ranks, period, delay, steps):
         if partners is not None:
             is_paired = partners != np.arange(ranks)

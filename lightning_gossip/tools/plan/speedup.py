@@ -105,7 +105,9 @@ def speedups(workload: Workload, training: Training) -> list[Speedup]:
 def _gain(workload: Workload, training: Training, steps: Sequence[float], alone: float) -> Speedup:
     fastest, slowest = steps[0], steps[-1]
     transfer, own = workload.round_transfer, workload.round_work
-    between, ranks, once = seconds_between_rounds(steps, transfer, own), len(steps), workload.hardware.transfer
+    between = seconds_between_rounds(steps, transfer, own)
+    ranks = len(steps)
+    once = workload.hardware.transfer
     code = code_for(ranks, workload.parameters, once / (8 * workload.payload), fastest, own)
     if has_signs := workload.wire_dtype == "auto" and code:
         transfer = once * bits_sent(code, ranks) / bits_sent(0, 2) + 2 * workload.hardware.latency

@@ -77,7 +77,8 @@ def write_report(
     written: list[Path] = []
     results = [plot for plot in report_plots.accuracy_and_loss(runs, accuracy_tag, loss_tag) if plot.curves]
     network = [plot for plot in report_plots.network(runs) if plot.curves]
-    network[:0] = [plot for result in results if (plot := report_plots.against_traffic(result, runs)).curves]
+    by_traffic = (report_plots.against_traffic(result, runs) for result in results)
+    network[:0] = [plot for plot in by_traffic if plot.curves]
     with without_missing("report", "the PNG plots are left out"):
         from lightning_gossip.tools.report.png import draw
 

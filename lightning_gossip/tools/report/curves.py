@@ -75,9 +75,11 @@ def accuracy_and_loss(
         subjects = {label: _SUBJECTS.get(each.subject, "") for label, each in models.items()}
         plots.append(Plot(name, axis, curves, consensus if curves else {}, subjects=subjects))
     tags = {label: run.training_loss_tag() for label, run in runs.items()}
-    if loss_tag is None and (training := _interpolated(runs, tags)):
-        name = "train_loss" if plots[-1].curves else plots.pop().name
-        plots.append(Plot(name, "Training loss", training))
+    if loss_tag is None:
+        training = _interpolated(runs, tags)
+        if training:
+            name = "train_loss" if plots[-1].curves else plots.pop().name
+            plots.append(Plot(name, "Training loss", training))
     return plots
 
 
@@ -105,13 +107,15 @@ def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
     def with_bytes(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
         return {label: c.assign(bytes=_sent_by(c["step"], sent[label])) for label, c in curves.items() if label in sent}
 
-    curves, consensus = with_bytes(plot.curves), with_bytes(plot.consensus)
+    curves = with_bytes(plot.curves)
+    consensus = with_bytes(plot.consensus)
     return replace(plot, curves=curves, consensus=consensus, traffic=f"Cumulative traffic per rank ({unit})")
 
 
 def _sent_by(steps: pd.Series, sent: pd.DataFrame) -> np.ndarray:
     """Interpolate the traffic at ``steps``, which count from 0. After its last value, it grows at its mean rate."""
-    known, updates = sent["step"].to_numpy() + 1, steps.to_numpy() + 1
+    known = sent["step"].to_numpy() + 1
+    updates = steps.to_numpy() + 1
     return np.interp(updates, [0, *known], [0, *sent["mean"]]) * np.maximum(1, updates / known[-1])
 
 
@@ -126,7 +130,8 @@ def network(runs: Mapping[str, Run]) -> list[Plot]:
     """Return the plots of consensus and partner distance, traffic, waiting, staleness and lags."""
     sent, unit = _traffic(runs)
     waits = {label: _scaled(curve, 1e3) for label, curve in _logged(runs, "wait_seconds", _WINDOWS).items()}
-    distance, busy = _evaluations(runs, _tags(runs, "consensus_distance")), _logged(runs, "busy")
+    distance = _evaluations(runs, _tags(runs, "consensus_distance"))
+    busy = _logged(runs, "busy")
     partners, staleness, lags = (
         _logged(runs, name, _WINDOWS) for name in ("partner_distance", "staleness", "partner_step_lag")
     )

@@ -100,18 +100,22 @@ def _lead(job: Namespace, given: str, shared: list[str]) -> Launcher:
         shared = list(dict.fromkeys(["nproc_per_node", *shared]))
     check_integer("--max-restarts", job.max_restarts, low=0)
     check_integer("--port", job.port, low=1, high=65535)
-    secret, both = given or secrets.token_hex(16), not job.host and socket.has_dualstack_ipv6()
+    secret = given or secrets.token_hex(16)
+    both = not job.host and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if both else family_of(job.host)
     with socket.create_server((job.host, job.port), family=family, backlog=1024, dualstack_ipv6=both) as listener:
         options = [word for name in shared for word in (_flag(name), f"{getattr(job, name):g}")]
         command = shlex.join(["lightning-gossip", "run", *options, *["--direct"] * job.direct, *job.words])
         line = f"{JOIN}={'SECRET' if given else secret}@HOST:{job.port} {command}"
         tell(f"run this on each other node, with the address and port at which it reaches this one:\n{line}")
-        tls, restarts = context_of(secret, is_server=True), 0
-        while (launcher := asyncio.run(_attempt(job, listener, tls, restarts))).rejoins and restarts < job.max_restarts:
+        tls = context_of(secret, is_server=True)
+        restarts = 0
+        while True:
+            launcher = asyncio.run(_attempt(job, listener, tls, restarts))
+            if not launcher.rejoins or restarts >= job.max_restarts:
+                return launcher
             restarts += 1
             tell(f"{launcher.cause}; restarting all ranks ({restarts} of {job.max_restarts})")
-        return launcher
 
 
 async def _attempt(job: Namespace, listener: socket.socket, tls: SSLContext, restart_count: int) -> Launcher:

@@ -71,7 +71,9 @@ class DirectPaths:
     """
 
     def __init__(self, job: Namespace, control: Stream, own: str, serve: Handler) -> None:
-        self._job, self._control, self._serve = job, control, serve
+        self._job = job
+        self._control = control
+        self._serve = serve
         self._name = secrets.token_hex(4)
         self._peers: dict[int, _Peer] = {}
         listener = _listen(job.host or own, job.port, is_mapped=job.advertise is not None)
@@ -85,7 +87,8 @@ class DirectPaths:
     def update(self, listeners: Mapping[int, Sequence[Any]]) -> None:
         """Follow the relay's list, which has the name and the addresses of each launcher; nothing for a lost one."""
         for node, entry in listeners.items():
-            if (peer := self._peers.get(node)) is not None and peer.name not in entry:
+            peer = self._peers.get(node)
+            if peer is not None and peer.name not in entry:
                 self._peers.pop(node).spare.cancel()
                 for stream in list(peer.streams):  # a node that is cut off closes nothing
                     stream.abort()
@@ -100,14 +103,16 @@ class DirectPaths:
 
     async def connect(self, node: int, resumes: bool = False) -> Stream | None:
         """Return a connection on which to name a port of ``node``; None if the relay must carry it."""
-        if resumes and (peer := self._peers.get(node)) is not None and peer.is_direct:
-            # the spare connection has probably broken too, and so may the whole path
-            _discard(peer.spare)
-            peer.spare = spawn(self._open(peer))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_PATIENCE):
-                    return await self.connect(node)
-            return None
+        if resumes:
+            peer = self._peers.get(node)
+            if peer is not None and peer.is_direct:
+                # the spare connection has probably broken too, and so may the whole path
+                _discard(peer.spare)
+                peer.spare = spawn(self._open(peer))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_PATIENCE):
+                        return await self.connect(node)
+                return None
         if (peer := self._peers.get(node)) is None:
             return None
         await until(lambda: peer.is_direct is not None, peer.tried_at + _PATIENCE - time.monotonic())
@@ -115,7 +120,8 @@ class DirectPaths:
             if peer.spare.done() and time.monotonic() > peer.tried_at + _RETRY:
                 peer.spare = spawn(self._open(peer))
             return None
-        opening, peer.spare = peer.spare, spawn(self._open(peer))
+        opening = peer.spare
+        peer.spare = spawn(self._open(peer))
         if (line := await opening) is None:
             return None
         line.say("ready")
@@ -127,7 +133,8 @@ class DirectPaths:
 
     async def _open(self, peer: _Peer) -> Stream | None:
         """Dial all addresses of ``peer`` at once, and keep the first connection that it accepts."""
-        attempts, line = [spawn(self._dial(peer, *address)) for address in peer.addresses], None
+        attempts = [spawn(self._dial(peer, *address)) for address in peer.addresses]
+        line = None
         try:
             with suppress(TimeoutError):
                 for attempt in asyncio.as_completed(attempts, timeout=HANDSHAKE):
@@ -135,13 +142,16 @@ class DirectPaths:
                         break
         finally:
             for task in attempts:
-                if not task.cancel() and not task.cancelled() and (other := task.result()) and other is not line:
-                    other.abort()
+                if not task.cancel() and not task.cancelled():
+                    other = task.result()
+                    if other and other is not line:
+                        other.abort()
         if peer.is_direct != (line is not None):
             tried = " or ".join(f"{host}:{port}" for host, port in peer.addresses)
             path = "are direct" if line else f"go through the relay, because it does not answer at {tried}"
             tell(f"connections to node {peer.node} {path}")
-        peer.is_direct, peer.tried_at = line is not None, time.monotonic()
+        peer.is_direct = line is not None
+        peer.tried_at = time.monotonic()
         return line
 
     async def _dial(self, peer: _Peer, host: str, port: int) -> Stream | None:
@@ -180,8 +190,10 @@ class DirectPaths:
 
 
 def _discard(opening: asyncio.Task[Stream | None]) -> None:
-    if not opening.cancel() and not opening.cancelled() and (line := opening.result()):
-        line.abort()
+    if not opening.cancel() and not opening.cancelled():
+        line = opening.result()
+        if line:
+            line.abort()
 
 
 def _listen(host: str, port: int, is_mapped: bool) -> socket.socket:

@@ -54,11 +54,16 @@ class Launcher:
         before: Launcher | None = None,
         sessions: Sessions | None = None,
     ):
-        self._job, self._dial, self._is_back = job, connect, before is not None
+        self._job = job
+        self._dial = connect
+        self._is_back = before is not None
         self._token: str = before._token if before else secrets.token_hex(8)
-        self.cause, self.signal = "", 0
-        self._state, self._ranks = State(), LocalRanks(job)
-        self._sessions, self._is_remote = sessions or Sessions(job.timeout), sessions is None
+        self.cause = ""
+        self.signal = 0
+        self._state = State()
+        self._ranks = LocalRanks(job)
+        self._sessions = sessions or Sessions(job.timeout)
+        self._is_remote = sessions is None
         self._session: Session | None = None  # carries the control connection
         self._tunnels: Tunnels | None = None
         self._ports: dict[int, list[int]] = {}  # by node
@@ -89,7 +94,8 @@ class Launcher:
         line = await self._reach()
         self._control = await self._open_session(line) if self._is_remote else line
         self._ask_to_join(self._control)
-        following, has_succeeded = spawn(self._follow()), False
+        following = spawn(self._follow())
+        has_succeeded = False
         await until(lambda: self._state.sizes or self.cause)  # the relay limits this wait
         if not self.cause:
             await self._run_ranks()
@@ -197,7 +203,8 @@ class Launcher:
     async def _adopt(self, state: State) -> None:
         if self._tunnels is None:
             self._control.say("seen", state.sent)  # at once, because it measures the round trip
-            loop, name = asyncio.get_running_loop(), forwarding.launcher_at(state.address)
+            loop = asyncio.get_running_loop()
+            name = forwarding.launcher_at(state.address)
             server = await loop.create_unix_server(lambda: Stream(self._answer).protocol, name)
             spawn(server.serve_forever())  # so that it closes with the event loop
             self._tunnels = Tunnels(state, self._sessions, lambda kind: self._connect(kind, state.node), self._publish)
@@ -223,7 +230,8 @@ class Launcher:
         while not self._control.is_closed():
             if self._session is None or self._session.is_connected:  # in an outage, only that one keeps dialing
                 with suppress(OSError):
-                    self._control.dependents.add(stream := await self._dial())
+                    stream = await self._dial()
+                    self._control.dependents.add(stream)
                     stream.say(kind, node, self._token)
                     if await stream.hear(HANDSHAKE):
                         return stream
@@ -233,7 +241,8 @@ class Launcher:
 
     async def _publish(self, lost_after: float = 0) -> None:
         """Send this node's ports to all nodes, and wait until they have opened them."""
-        self._control.say("ports", ports_at(self._state.address), lost_after, request := time.monotonic())
+        request = time.monotonic()
+        self._control.say("ports", ports_at(self._state.address), lost_after, request)
         await until(lambda: self._opened >= request or self._control.is_closed(), look=0.002)
 
     # -- the ranks ----------------------------------------------------------------------------------------------
@@ -248,7 +257,8 @@ class Launcher:
             for rank in ranks.poll():
                 await self._report_failure(rank)
             if (statuses := [rank.status for rank in ranks.by_number.values()]) != reported:
-                self._control.say("ranks", reported := statuses)
+                reported = statuses
+                self._control.say("ranks", reported)
             ranks.restart_due(self._state, is_ending=bool(self.cause))
             ranks.kill_overdue()
         if sum(self._state.sizes) > 1 and not (self._has_heard_ranks or self.cause or ranks.failure):
@@ -300,7 +310,8 @@ class Launcher:
 
     def _on_signal(self, number: signal.Signals) -> None:
         """Pass the first signal on to the ranks, which need their connections to exit; a second one kills them."""
-        node, now = self._state.node, time.monotonic()
+        node = self._state.node
+        now = time.monotonic()
         # a closing terminal sends SIGHUP twice, and systemd sends it right after SIGTERM
         if not self._state.network or (now >= self._kills_from and number != signal.SIGHUP):
             self._task.cancel()

@@ -85,7 +85,8 @@ class Rank:
                 tell(f"warning: rank {self.number} cannot be restarted alone, because it calls `init_process_group`")
             else:
                 self.max_restarts = max_restarts
-        self.stage, self.min_ranks = max(self.stage, stage), min_ranks
+        self.stage = max(self.stage, stage)
+        self.min_ranks = min_ranks
 
     def send(self, number: int, to_children: bool = True) -> None:
         """Send a signal to the process, and by default to its process group."""

@@ -49,7 +49,8 @@ class _Node:
 
     def news(self, name: str, table: dict[int, Any]) -> list[tuple[int, Any]]:
         """Return the entries that have changed since the last call. Whole tables would take quadratic traffic."""
-        known, self.known[name] = self.known.get(name, {}), dict(table)
+        known = self.known.get(name, {})
+        self.known[name] = dict(table)
         return [(node, entry) for node, entry in table.items() if known.get(node) != entry]
 
     def drop_offers(self) -> None:
@@ -68,7 +69,9 @@ class Relay:
     """The middle of a run. The first node that joins is its own."""
 
     def __init__(self, job: Namespace, restart_count: int = 0) -> None:
-        self._job, self._network = job, f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"  # one for each run
+        self._job = job
+        # one for each run
+        self._network = f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
         self._nodes: dict[int, _Node] = {}
         self._sizes, self._ports = [0] * job.nnodes, {0: [self._store.port]}
@@ -82,11 +85,13 @@ class Relay:
         self._admitting: asyncio.Task[None] | None = None
         self._statuses: dict[int, RankStatus] = {}
         self._barrier = StartBarrier(job.wait, quiet=PATIENCE)
-        self._restart_count, self._restarts_all = restart_count, restart_count < job.max_restarts
+        self._restart_count = restart_count
+        self._restarts_all = restart_count < job.max_restarts
 
     async def serve(self, listener: socket, tls: SSLContext) -> None:
         """Admit nodes, and keep this one until no other needs the store and the relay."""
-        job, began = self._job, time.monotonic()
+        job = self._job
+        began = time.monotonic()
         await until(lambda: self._nodes)
         self._admitting = spawn(admit(listener, self.greet, job.timeout, tls))
         try:
@@ -109,7 +114,8 @@ class Relay:
             case ["join", self._job.version, token, ranks, host]:
                 await self._follow(_Node(token, host, stream, session, address), ranks)
             case ["join", version, *_, host]:
-                tell(text := f"{host} has lightning-gossip {version}, node 0 {self._job.version}. Install the same")
+                text = f"{host} has lightning-gossip {version}, node 0 {self._job.version}. Install the same"
+                tell(text)
                 stream.say("end", text)
             case [kind, number, token] if (node := self._nodes.get(number)) and node.token == token:
                 node.control.dependents.add(stream)
@@ -133,16 +139,21 @@ class Relay:
 
     async def _pass_on(self, caller: Stream, offer_of: Callable[[_Node], Awaitable[Stream | None]]) -> None:
         call = await caller.hear()
-        if call and (callee := self._nodes.get(call[0])) and (offer := await offer_of(callee)):
-            offer.say(*call[1:])
-            await splice(caller, offer)
+        if call:
+            callee = self._nodes.get(call[0])
+            if callee:
+                offer = await offer_of(callee)
+                if offer:
+                    offer.say(*call[1:])
+                    await splice(caller, offer)
 
     async def _waiting_offer(self, callee: _Node) -> Stream | None:
         await until(lambda: callee.has_offer() or callee.control.is_closed(), HANDSHAKE, 0.005)
         return callee.offers.popleft() if callee.offers else None
 
     async def _new_offer(self, callee: _Node) -> Stream | None:
-        callee.control.say("dial", ticket := secrets.token_hex(8))
+        ticket = secrets.token_hex(8)
+        callee.control.say("dial", ticket)
         offer = self._tickets[ticket] = asyncio.get_running_loop().create_future()
         await asyncio.wait([offer], timeout=HANDSHAKE)
         self._tickets.pop(ticket, None)
@@ -150,7 +161,8 @@ class Relay:
 
     async def _follow(self, node: _Node, ranks: int) -> None:
         """Give a node a place, and answer it until it leaves."""
-        control, number = node.control, self._place(node.token, ranks)
+        control = node.control
+        number = self._place(node.token, ranks)
         if self._cause and self._restarts_all:
             return control.close()  # it connects again, and reaches the next relay
         if self._cause or number is None:
@@ -166,14 +178,17 @@ class Relay:
             self._sizes = [size if k in self._nodes else self._sizes[0] for k, size in enumerate(self._sizes)]
             self._has_begun = True
         self._send_state()
-        while (message := await control.hear(self._silence(number))) and self._nodes.get(number) is node:
+        while message := await control.hear(self._silence(number)):
+            if self._nodes.get(number) is not node:
+                break
             match message:
                 case ["seen", sent]:
                     if number and not node.seen:
                         tell(f"{news}; round trip {1000 * (time.monotonic() - sent):.0f} ms")
                     node.seen = sent
                 case ["ports", ports, lost_after, request]:
-                    self._ports[number], self._lost_after = ports, max(self._lost_after, lost_after)
+                    self._ports[number] = ports
+                    self._lost_after = max(self._lost_after, lost_after)
                     spawn(self._confirm(node, request))
                 case ["direct", name, addresses]:
                     seen_as = node.address
@@ -246,7 +261,8 @@ class Relay:
             cause=self._cause,
         )
         for number, node in self._nodes.items():
-            ports, listeners = node.news("ports", self._ports), node.news("listeners", self._listeners)
+            ports = node.news("ports", self._ports)
+            listeners = node.news("listeners", self._listeners)
             own = state._replace(node=number, silence=self._silence(number), ports=ports, listeners=listeners)
             node.control.say("state", *own._replace(departures=node.news("departures", self._departures)))
         return state.sent
@@ -266,7 +282,9 @@ class Relay:
     def _dismiss(self, number: int, is_lost: bool = False) -> None:
         """Free the place of a node, and close its connections and ports."""
         node = self._nodes.pop(number)
-        control, self._ports[number], self._listeners[number] = node.control, [], []
+        control = node.control
+        self._ports[number] = []
+        self._listeners[number] = []
         self._departures[number] += 1
         ranks = self._statuses.keys() & ranks_of(number, self._sizes)
         if is_lost:

@@ -63,7 +63,9 @@ class StreamState:
     def connect(self) -> None:
         """Begin a new connection, and discard the incomplete frames of the previous one."""
         self._connections += 1
-        self._header, self._missing, self.has_answer = b"", 0, False
+        self._header = b""
+        self._missing = 0
+        self.has_answer = False
         self._outgoing = [HEADER.pack(RESUME, self.received, 0), HEADER.pack(ACK, self.acknowledged, 0)]
         if self._connections == 1:  # the other end has nothing yet, which saves a round trip
             self._repeat_from(0)
@@ -73,7 +75,8 @@ class StreamState:
         self._kept.append((self._sent, data))
         if self.has_answer or self._connections == 1:
             self._frame(self._sent, data)
-        self._sent, self.has_closed = self._sent + (len(data) or 1), not data
+        self._sent = self._sent + (len(data) or 1)
+        self.has_closed = not data
 
     def acknowledge(self, offset: int) -> None:
         """Tell the other end that the application has taken the data up to ``offset``."""
@@ -91,7 +94,8 @@ class StreamState:
         Raises:
             ProtocolError: for an impossible offset or an unknown frame.
         """
-        rest, data = memoryview(arrived), []
+        rest = memoryview(arrived)
+        data = []
         while rest:
             count = min(len(rest), self._missing or HEADER.size - len(self._header))
             part, rest = rest[:count], rest[count:]

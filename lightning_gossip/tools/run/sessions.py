@@ -60,15 +60,21 @@ class Session:
     def __init__(
         self, owner: Sessions, connect: Callable[[], Awaitable[Stream]], node: int | None, dial: Dial | None
     ) -> None:
-        self.node, self.attempt, self.was_reset = node, -1, False
+        self.node = node
+        self.attempt = -1
+        self.was_reset = False
         self.is_dispensable: Callable[[], object] = lambda: False
         self.on_resume: Callable[[], None] = lambda: None
-        self._owner, self._dial, self._state = owner, dial, StreamState()
+        self._owner = owner
+        self._dial = dial
+        self._state = StreamState()
         self._line: Stream | None = None
         self._accepted: asyncio.Queue[Stream] = asyncio.Queue()
         self._is_new = True
         self._silence = self._line_silence = self._since_reset = 0  # in checks
-        self._has_room, self._has_data, self._ending = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._has_room = asyncio.Event()
+        self._has_data = asyncio.Event()
+        self._ending = asyncio.Event()
         self.task = spawn(self._run(connect))
 
     @property
@@ -131,10 +137,14 @@ class Session:
 
     async def _receive(self, line: Stream) -> None:
         """Pass on what arrives on ``line``, until it breaks."""
-        state, self._line, self._line_silence = self._state, line, 0
+        state = self._state
+        self._line = line
+        self._line_silence = 0
         state.connect()
         self._flush()
-        while (arrived := await line.read(2 * CHUNK)) and line is self._line:
+        while arrived := await line.read(2 * CHUNK):
+            if line is not self._line:
+                break
             self._silence = self._line_silence = 0
             had_answer = state.has_answer
             try:
@@ -157,7 +167,9 @@ class Session:
         return None
 
     def _note_answer(self) -> None:
-        self._is_new, self.was_reset, self._since_reset = False, False, 0
+        self._is_new = False
+        self.was_reset = False
+        self._since_reset = 0
         self._flush()
         self._owner.note_resume(self)
         if self.attempt:
@@ -171,7 +183,8 @@ class Session:
                 self._owner.note_break(self, why)
 
     def _flush(self) -> None:
-        if (outgoing := self._state.take_outgoing()) and self._line is not None and not self._line.is_closed():
+        outgoing = self._state.take_outgoing()
+        if outgoing and self._line is not None and not self._line.is_closed():
             self._line.writer.write(outgoing)
 
     async def _watch(self) -> None:
@@ -239,7 +252,8 @@ class Sessions:
     ) -> Session | None:
         """Continue or begin the session that ``opening`` names; return None if this process does not have it."""
         if opening.is_new and opening.id not in self._accepted:
-            self._accepted[opening.id] = weakref.ref(new := Session(self, connect, node, None))
+            new = Session(self, connect, node, None)
+            self._accepted[opening.id] = weakref.ref(new)
             # If its answers were lost, the other end dials again, and must not deliver its data twice.
             later = asyncio.get_running_loop().call_later
             new.task.add_done_callback(lambda _: later(2 * self.timeout, self._accepted.pop, opening.id))

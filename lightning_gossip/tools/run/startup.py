@@ -26,9 +26,11 @@ class StartBarrier:
     """
 
     def __init__(self, wait: float, quiet: float) -> None:
-        self._wait, self._quiet = wait, quiet
+        self._wait = wait
+        self._quiet = quiet
         self._since: float | None = None
-        self.stage, self.notice = 0, ""
+        self.stage = 0
+        self.notice = ""
         self.absent: list[int] = []
 
     def update(
@@ -53,7 +55,8 @@ class StartBarrier:
             return
         if self._since is None:
             self._since = now
-        world_size, is_late = sum(sizes), now - self._since > self._wait
+        world_size = sum(sizes)
+        is_late = now - self._since > self._wait
         stage = min(status.stage for status in waiting.values())
         needed = min(world_size, max(status.min_ranks or world_size for status in waiting.values()))
         missing = [node for node in range(len(sizes)) if set(ranks_of(node, sizes)) - waiting.keys() - exited]

@@ -38,7 +38,8 @@ _tasks: set[asyncio.Task[Any]] = set()  # asyncio itself refers to them only wea
 
 def spawn(job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
     """Run ``job`` in the background."""
-    _tasks.add(task := asyncio.create_task(job))
+    task = asyncio.create_task(job)
+    _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return task
 
@@ -68,7 +69,8 @@ class Stream(asyncio.StreamReader):
         self.protocol = asyncio.StreamReaderProtocol(self, self._connected)
 
     def _connected(self, _: object, writer: asyncio.StreamWriter) -> None:
-        self.writer, self.socket = writer, writer.get_extra_info("socket")
+        self.writer = writer
+        self.socket = writer.get_extra_info("socket")
         if self._handle is not None:
             spawn(self._handle(self))
 
@@ -125,7 +127,8 @@ async def splice(one: Stream, other: Stream) -> None:
 
 async def dial(host: str, port: int, timeout: float | None = None, tls: SSLContext | None = None) -> Stream:
     """Return a connection to that port; with ``timeout``, one that ends if it is idle and unanswered for so long."""
-    loop, stream = asyncio.get_running_loop(), Stream()
+    loop = asyncio.get_running_loop()
+    stream = Stream()
     async with asyncio.timeout(HANDSHAKE):  # `wait_for` of Python 3.11 can swallow the cancellation of its caller
         await loop.create_connection(
             lambda: stream.protocol,

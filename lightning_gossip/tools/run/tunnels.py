@@ -55,8 +55,12 @@ class Tunnels:
         connect: Callable[[str], Awaitable[Stream]],
         publish: Callable[[], Awaitable[None]],
     ) -> None:
-        self._network, self._address, self._node = state.network, state.address, state.node
-        self._sessions, self._connect, self._publish = sessions, connect, publish
+        self._network = state.network
+        self._address = state.address
+        self._node = state.node
+        self._sessions = sessions
+        self._connect = connect
+        self._publish = publish
         self.direct: DirectPaths | None = None
         self._mirrors: dict[tuple[int, int], asyncio.Server] = {}
         self._carrying: WeakSet[Session] = WeakSet()
@@ -103,7 +107,8 @@ class Tunnels:
 
         The ranks of a killed launcher on this host outlive it for a moment, in which their node looks remote.
         """
-        address, call = f"{self._network}.{node}", partial(self._call, node, port)
+        address = f"{self._network}.{node}"
+        call = partial(self._call, node, port)
         try:
             return await serve(call, address, port)
         except OSError:
@@ -118,7 +123,8 @@ class Tunnels:
 
     async def _dial(self, node: int, port: int, opening: Opening) -> Stream:
         call = (port, self._node, *opening)
-        if self.direct is not None and (line := await self.direct.connect(node, resumes=opening.attempt > 0)):
+        line = None if self.direct is None else await self.direct.connect(node, resumes=opening.attempt > 0)
+        if line:
             line.say(*call)
         else:
             line = await (self._connect("recall") if opening.attempt else self._call_relay())
@@ -128,12 +134,14 @@ class Tunnels:
     async def _call_relay(self) -> Stream:
         while True:
             self._calls.append(asyncio.ensure_future(self._connect("call")))
-            if not (line := await self._calls.popleft()).at_eof():  # a proxy may have closed an idle connection
+            line = await self._calls.popleft()
+            if not line.at_eof():  # a proxy may have closed an idle connection
                 return line
 
     async def _offer(self) -> None:
         """Wait with a connection until another node wants a port."""
-        self._offers.add(line := await self._connect("offer"))
+        line = await self._connect("offer")
+        self._offers.add(line)
         call = await line.hear()
         self._offers.remove(line)
         spawn(self._offer())
