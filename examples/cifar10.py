@@ -74,7 +74,11 @@ class Classifier(pl.LightningModule):
     ) -> None:
         super().__init__()
         self.network = network
-        self.lr, self.momentum, self.seed, self.augment, self.schedule = lr, momentum, seed, augment, schedule
+        self.lr = lr
+        self.momentum = momentum
+        self.seed = seed
+        self.augment = augment
+        self.schedule = schedule
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
         if batch_idx == 0:  # each rank draws its own crops and flips, and a resumed run draws the same
@@ -111,7 +115,9 @@ class CIFAR10(pl.LightningDataModule):
 
     def __init__(self, args: argparse.Namespace) -> None:
         super().__init__()
-        self.args, self.source, self.sets = args, image_data.SOURCES["cifar10"], None
+        self.args = args
+        self.source = image_data.SOURCES["cifar10"]
+        self.sets = None
 
     def prepare_data(self) -> None:  # torchvision downloads the images, unless --data-dir has them
         image_data.prepare(self.source, self.args.data_dir)
@@ -154,7 +160,8 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def default_to_model(args: argparse.Namespace) -> None:
     """Fill in the options that were left out."""
-    if (width := getattr(args, "width", None)) is not None and (width < 1 or args.model != "preact_resnet18"):
+    width = getattr(args, "width", None)
+    if width is not None and (width < 1 or args.model != "preact_resnet18"):
         raise ValueError(f"--width must be at least 1 and needs preact_resnet18, got {width} for {args.model}")
     lr = command_line.downpour_lr(0.1, args.n_push) if command_line.sums_updates(args) else 0.1
     defaults = {

@@ -37,7 +37,8 @@ def main() -> None:
     fabric.seed_everything(1)
     network = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2))
     model, optimizer = fabric.setup(network, torch.optim.SGD(network.parameters(), lr=0.1, momentum=0.9))
-    data, test = blobs(512, seed=1), blobs(512, seed=2)
+    data = blobs(512, seed=1)
+    test = blobs(512, seed=2)
     sampler: DistributedSampler = DistributedSampler(data, fabric.world_size, fabric.global_rank)
     loader = DataLoader(data, 16, sampler=sampler)  # Fabric's own restarts its epoch count on resume
     file = args.folder / f"rank_{fabric.global_rank}.pt"

@@ -67,7 +67,8 @@ def main() -> None:
     pl.seed_everything(args.seed, verbose=False)
     try:
         tokenizer = AutoTokenizer.from_pretrained(args.model)
-        check_text(data := TokenData(args, tokenizer))
+        data = TokenData(args, tokenizer)
+        check_text(data)
         pretrained = load(args.model)
     except (OSError, ValueError) as error:  # no such model, or none that predicts the next token
         end_with(error)

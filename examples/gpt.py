@@ -44,7 +44,8 @@ def main() -> None:
     args = parse(parser, fill_in, share_gpus=True)
     pl.seed_everything(args.seed, verbose=False)
     size = SIZES[args.model]
-    check_text(data := TextData(args, size.context))
+    data = TextData(args, size.context)
+    check_text(data)
     model = LanguageModel(size, args.lr, args.momentum)
     train_and_test(args, "gpt", model, data, metric="test_loss")
 

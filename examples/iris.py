@@ -49,7 +49,9 @@ class Classifier(pl.LightningModule):
     ) -> None:
         super().__init__()
         self.network = network
-        self.lr, self.momentum, self.seed = lr, momentum, seed
+        self.lr = lr
+        self.momentum = momentum
+        self.seed = seed
         self.augment, self.schedule = augment, schedule  # functions of a batch's inputs, and of the optimizer
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:

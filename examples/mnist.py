@@ -53,7 +53,9 @@ class Classifier(pl.LightningModule):
     ) -> None:
         super().__init__()
         self.network = network
-        self.lr, self.momentum, self.seed = lr, momentum, seed
+        self.lr = lr
+        self.momentum = momentum
+        self.seed = seed
         self.augment, self.schedule = augment, schedule  # functions of a batch's inputs, and of the optimizer
 
     def training_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> Tensor:
@@ -89,7 +91,9 @@ class MNIST(pl.LightningDataModule):
 
     def __init__(self, args: argparse.Namespace) -> None:
         super().__init__()
-        self.args, self.source, self.sets = args, image_data.SOURCES["mnist"], None
+        self.args = args
+        self.source = image_data.SOURCES["mnist"]
+        self.sets = None
 
     def prepare_data(self) -> None:  # torchvision downloads the images, unless --data-dir has them
         image_data.prepare(self.source, self.args.data_dir)

@@ -55,7 +55,8 @@ def main() -> None:
     file = args.folder / f"rank_{dist.get_rank()}.pt"
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    data, test = blobs(512, seed=1), blobs(512, seed=2)
+    data = blobs(512, seed=1)
+    test = blobs(512, seed=2)
     sampler: DistributedSampler = DistributedSampler(data)
     loader = DataLoader(data, 16, sampler=sampler)
 

@@ -43,7 +43,8 @@ def main() -> None:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    data, test = blobs(512, seed=1), blobs(512, seed=2)
+    data = blobs(512, seed=1)
+    test = blobs(512, seed=2)
     membership = {"store": store, "rank": args.rank, "world_size": args.ranks, "min_replicas": args.min_replicas}
     options = {"period": args.period, "asynchronous": args.asynchronous, "on_heal": optimizer.state.clear}
 

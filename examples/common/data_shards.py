@@ -37,7 +37,8 @@ class IndexSampler(Sampler[int]):
 
     def __init__(self, indices: Tensor, seed: int, rank: int) -> None:
         self.indices = indices
-        self._seed, self._rank = seed, rank
+        self._seed = seed
+        self._rank = rank
         self._epoch = 0
 
     def set_epoch(self, epoch: int) -> None:
@@ -65,7 +66,8 @@ class Whole(Dataset[Any]):
     """
 
     def __init__(self, samples: int, cut: Callable[[Tensor], Any]) -> None:
-        self.samples, self.cut = samples, cut
+        self.samples = samples
+        self.cut = cut
 
     def __len__(self) -> int:
         return self.samples

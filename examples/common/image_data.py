@@ -156,7 +156,8 @@ def _mnist_files(folder: Path) -> list[Path]:
 
 
 def _read_mnist(images: Path, labels: Path, advice: str) -> Labelled:
-    pixels, classes = _read_idx(images, 3, advice), _read_idx(labels, 1, advice)
+    pixels = _read_idx(images, 3, advice)
+    classes = _read_idx(labels, 1, advice)
     if len(pixels) != len(classes):
         raise DataNotFoundError(
             f"{labels} has {len(classes)} labels for the {len(pixels)} images of {images.name}. {advice}"
@@ -174,7 +175,8 @@ def _read_idx(file: Path, dimensions: int, advice: str) -> Tensor:
         if len(content) <= header.size or content[:4] != bytes([0, 0, 8, dimensions]):
             raise ValueError(f"its {len(content):,} bytes are not an array in the IDX format")
         shape = header.unpack_from(content)
-        if len(content) != (size := header.size + math.prod(shape)):
+        size = header.size + math.prod(shape)
+        if len(content) != size:
             raise ValueError(f"it has {len(content):,} bytes instead of {size:,}")
     except (ValueError, EOFError, gzip.BadGzipFile, zlib.error) as error:
         raise DataNotFoundError(f"{file} is damaged: {error}. {advice}") from error
@@ -186,7 +188,8 @@ def _cifar_problem(folder: Path) -> str | None:
     from torchvision.datasets import CIFAR10, utils
 
     for name, md5 in (*CIFAR10.train_list, *CIFAR10.test_list, (CIFAR10.meta["filename"], CIFAR10.meta["md5"])):
-        if not utils.check_integrity(file := folder / name, md5):
+        file = folder / name
+        if not utils.check_integrity(file, md5):
             return f"{file} is {'damaged' if file.exists() else 'missing'}"
     return None
 

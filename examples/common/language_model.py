@@ -39,9 +39,12 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.heads = heads
-        self.attention_norm, self.perceptron_norm = nn.LayerNorm(width), nn.LayerNorm(width)
-        self.qkv, self.project = nn.Linear(width, 3 * width), nn.Linear(width, width)
-        self.widen, self.narrow = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+        self.attention_norm = nn.LayerNorm(width)
+        self.perceptron_norm = nn.LayerNorm(width)
+        self.qkv = nn.Linear(width, 3 * width)
+        self.project = nn.Linear(width, width)
+        self.widen = nn.Linear(width, 4 * width)
+        self.narrow = nn.Linear(4 * width, width)
 
     def forward(self, x: Tensor) -> Tensor:
         batch, length, width = x.shape
@@ -100,7 +103,11 @@ class TokenPredictor(pl.LightningModule):
     ) -> None:
         super().__init__()
         self.network = network
-        self.lr, self.beta, self.warmup, self.final, self.decay = lr, beta, warmup, final, decay
+        self.lr = lr
+        self.beta = beta
+        self.warmup = warmup
+        self.final = final
+        self.decay = decay
 
     def logits(self, tokens: Tensor) -> Tensor:
         return self.network(tokens)

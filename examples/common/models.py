@@ -75,7 +75,8 @@ def crop_and_flip(images: Tensor, padding: int = 4) -> Tensor:
         images: shape ``(batch, channels, height, width)``.
         padding: pixels of the border.
     """
-    batch, device = len(images), images.device
+    batch = len(images)
+    device = images.device
     top, left = torch.randint(2 * padding + 1, (2, batch, 1), device=device)
     flip = torch.rand(batch, 1, device=device) < 0.5
     return crop_at(images, padding, top, left, flip)

@@ -72,7 +72,8 @@ class TensorLoader:
     """
 
     def __init__(self, data: Labelled, batch_size: int, sampler: Sampler[int] | None = None) -> None:
-        self.data, self.batch_size = data, batch_size
+        self.data = data
+        self.batch_size = batch_size
         self.sampler = SequentialSampler(data.labels) if sampler is None else sampler  # Lightning calls its `set_epoch`
         self.batch_sampler = None  # Lightning checks whether it shuffles
         self.in_order = sampler is None

@@ -139,7 +139,10 @@ class WindowLoader:
         batch_size: int,
         sampler: Sampler[int] | None = None,
     ) -> None:
-        self.data, self.windows, self.context, self.batch_size = data, windows, context, batch_size
+        self.data = data
+        self.windows = windows
+        self.context = context
+        self.batch_size = batch_size
         self.in_order = sampler is None
         self.sampler = SequentialSampler(windows) if sampler is None else sampler
         self.batch_sampler = None  # Lightning checks whether it shuffles
@@ -175,7 +178,8 @@ class TextData(pl.LightningDataModule):
 
     def __init__(self, args: argparse.Namespace, context: int) -> None:
         super().__init__()
-        self.args, self.context = args, context
+        self.args = args
+        self.context = context
         self.data: NDArray[np.uint8] = np.empty(0, np.uint8)
         self.split = split(0)
 
@@ -184,7 +188,8 @@ class TextData(pl.LightningDataModule):
 
     def check(self) -> None:
         """Print what is read; raise ``ValueError`` if it is too little for a batch, a validation and a test."""
-        print_sources(file := self._file())
+        file = self._file()
+        print_sources(file)
         rounds, rest = divmod(least_windows(self.args) - 1, BLOCK * (PARTS - 2))
         least = max(BLOCK * (PARTS - 1) + 1, rounds * BLOCK * PARTS + rest + 1) * self.context + 1
         if (size := file.stat().st_size) < least:

@@ -59,7 +59,9 @@ class Texts:
 
     def __init__(self, path: Path | None, encoding: str | None = None, field: str | None = None) -> None:
         self.path = Path(sysconfig.get_path("stdlib")) if path is None else path.expanduser()
-        self._encoding, self._field, self._is_library = encoding, field and field.lower(), path is None
+        self._encoding = encoding
+        self._field = field and field.lower()
+        self._is_library = path is None
         self._notes: dict[str, list[Path]] = defaultdict(list)
         self._total = ""
         if not self.path.exists():
@@ -81,7 +83,8 @@ class Texts:
 
     def identity(self) -> str:
         """Return a text that changes when the documents do."""
-        stats = [(str(path), (stat := path.stat()).st_size, stat.st_mtime_ns) for path in self.files]
+        statuses = [path.stat() for path in self.files]
+        stats = [(str(path), stat.st_size, stat.st_mtime_ns) for path, stat in zip(self.files, statuses, strict=True)]
         return repr((stats, self._encoding, self._field))
 
     def documents(self, limit: int | None, chat: Chat = as_lines, record_end: str = "") -> Iterator[bytes]:
@@ -123,11 +126,13 @@ class Texts:
         try:
             text, encoding = _decode(path, self._encoding)
             if (records := self._records(text, path.suffix.lower())) is None:
-                texts, note = iter([text]), f"read as {encoding}"
+                texts = iter([text])
+                note = f"read as {encoding}"
             else:
                 texts = (found + record_end for found in self._texts(records, chat))
                 note = f"read as records in {encoding}"
-            if not (first := next(texts, "")).strip():
+            first = next(texts, "")
+            if not first.strip():
                 raise LeftOut("empty")
             self._notes[note].append(path)
             yield first.encode(errors="replace")
@@ -191,7 +196,8 @@ class Texts:
 def _header(text: str, delimiter: str, has_text: Callable[[list[str]], object]) -> tuple[int, list[str]]:
     """Return the number of rows up to the header, and its names; none if it has no column with text."""
     for number, row in enumerate(islice(csv.reader(io.StringIO(text[:_HEAD]), delimiter=delimiter), 20), start=1):
-        if has_text(names := [cell.strip().lower() for cell in row]):
+        names = [cell.strip().lower() for cell in row]
+        if has_text(names):
             return number, names
         if sum(map(bool, names)) > 1:  # neither a title nor an empty row
             break
@@ -207,7 +213,10 @@ def _is_quoted(text: str, delimiter: str) -> bool:
 
 def _json_records(text: str, suffix: str) -> Records:
     """Yield the values that follow each other in ``text``, and of an array its elements."""
-    decoder, visible, end, line = json.JSONDecoder(), re.compile(r"\S"), 0, 1
+    decoder = json.JSONDecoder()
+    visible = re.compile(r"\S")
+    end = 0
+    line = 1
     while found := visible.search(text, end):
         line += text.count("\n", end, found.start())
         try:
@@ -250,7 +259,9 @@ def _decode(path: Path, fallback: str | None) -> tuple[str, str]:
         head = file.read(_HEAD)
     encoding = next((name for name, marks in _MARKS.items() if head.startswith(marks)), None)
     if encoding is None and b"\0" in head:
-        even, odd = head[::2].count(0), head[1::2].count(0)  # in UTF-16, Latin letters and spaces have a zero byte
+        # in UTF-16, Latin letters and spaces have a zero byte
+        even = head[::2].count(0)
+        odd = head[1::2].count(0)
         if max(even, odd) > max(20 * min(even, odd), len(head) / 20):
             encoding = "utf-16-le" if odd > even else "utf-16-be"
     sample = head.decode(encoding or "latin-1", errors="replace")
@@ -261,7 +272,8 @@ def _decode(path: Path, fallback: str | None) -> tuple[str, str]:
     damaged = text.count("\ufffd") - data.count("\ufffd".encode())
     if encoding is None and 2 * damaged > len(text) - len(text.encode("ascii", errors="ignore")):
         encoding = fallback or _guess(data)
-        text, damaged = data.decode(encoding, errors="replace"), 0
+        text = data.decode(encoding, errors="replace")
+        damaged = 0
         encoding += "" if fallback else " (a guess; --encoding names another)"
     name = (encoding or "utf-8") + (" with damaged characters" if damaged > 0 else "")
     return re.sub("[\ufeff\0]", "", text).replace("\r\n", "\n").replace("\r", "\n"), name

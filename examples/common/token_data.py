@@ -38,7 +38,9 @@ def windows(
         ValueError: if there is less than one window for either.
     """
     every = torch.load(_tokens(tokenizer, folder, limit, **options))
-    train, rest = every[: (cut := round(len(every) * (1 - HELD_OUT)))], every[cut:]
+    cut = round(len(every) * (1 - HELD_OUT))
+    train = every[:cut]
+    rest = every[cut:]
     if len(rest) <= context:
         raise ValueError(f"{len(every)} tokens of text are too few for windows of {context}: give more text")
     rest = _cut(rest, context)
@@ -86,13 +88,16 @@ class TokenData(TensorData):
 
     def __init__(self, args: argparse.Namespace, tokenizer: Any, held_out: int = 64) -> None:
         super().__init__(args)
-        self._tokenizer, self._held_out = tokenizer, held_out
+        self._tokenizer = tokenizer
+        self._held_out = held_out
 
     def check(self) -> None:
         """Print what is read; raise ``ValueError`` if it is too little for a batch and a held-out window."""
         args = self.args
         print_sources(_tokens(self._tokenizer, args.data_dir, args.text_bytes, **reading(args)))
-        if (found := len(self.load().train.labels)) < (least := least_windows(args)):
+        found = len(self.load().train.labels)
+        least = least_windows(args)
+        if found < least:
             raise ValueError(
                 f"{found} training windows of {args.context} tokens are less than a batch of {least}:"
                 " give more text, or lower --batch-size or --context"
