@@ -123,7 +123,7 @@ def planned(seeds: list[int]) -> Iterator[Run]:
 
 def better_ddp(task: str, nodes: int) -> str:
     """Return DDP with the learning rate that was better with the first of ``SEEDS``."""
-    return "ddp-lr2" if nodes >= (4 if task == "resnet" else 8) else "ddp"
+    return "ddp-lr2" if (task, nodes) in (("resnet", 4), ("resnet", 8), ("gpt-small", 16)) else "ddp"
 
 
 def simulation_of(run: Run, data_dir: Path | None) -> Simulation:
