@@ -93,6 +93,36 @@ def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.Monk
             exec(compiled, names)
 
 
+def outer_momenta() -> Iterator[Any]:
+    """Yield the arguments of each call and command with gossip's outer momentum, and its optimizers' momenta."""
+    for page in [*PAGES, "examples/README.md", "examples/gpt.py", "examples/cifar10.py"]:
+        text = (ROOT / page).read_text()
+        for command in re.findall(r"python examples/.*--outer-momentum.*", text):
+            flags = dict(re.findall(r"--([\w-]+) ([^-\s]\S*)", command))
+            if flags.get("strategy", "elastic-gossip") == "elastic-gossip":
+                period = int(flags.get("period", 25 if "gpt.py" in command else 1))
+                options = {"period": period, "outer_momentum": float(flags["outer-momentum"])}
+                yield pytest.param(options, [float(flags.get("momentum", 0.9))], id=page)
+        for _, code in examples(page):
+            calls = [ast.unparse(node) for node in ast.walk(code) if isinstance(node, ast.Call)]
+            if not any("outer_momentum" in call for call in calls):
+                continue
+            optimizers = [call for call in calls if call.startswith("torch.optim.") and "lr_scheduler" not in call]
+            groups = [eval(call, {"torch": torch, "model": Model(), "self": Model()}).defaults for call in optimizers]
+            momenta = [group["betas"][0] if "betas" in group else group["momentum"] for group in groups]
+            for call in calls:
+                if call.startswith(("ElasticGossipStrategy(", "Gossip(")) and "outer_momentum" in call:
+                    options = eval(call, {call.partition("(")[0]: dict})
+                    yield pytest.param(options, momenta or [0.9], id=page)  # the usual one, if the page names none
+
+
+@pytest.mark.parametrize(("options", "momenta"), list(outer_momenta()))
+def test_no_example_has_two_high_momenta(options: dict[str, Any], momenta: list[float]) -> None:
+    scheme = lightning_gossip.ElasticGossipStrategy(**options).scheme
+    assert scheme.momentum_warning(0.99), "the example has an outer momentum"
+    assert [scheme.momentum_warning(momentum) for momentum in momenta] == [""] * len(momenta)
+
+
 def run_guide(name: str, folder: Path) -> list[str]:
     """Run the script that a guide starts with on its four ranks, and return the lines that it prints."""
     script = folder / "train.py"

@@ -13,7 +13,7 @@ from helpers.waiting import LIMIT
 from torch import nn
 from torch.distributed import HashStore
 
-from benchmarks.from_scratch import ratios, report
+from benchmarks.from_scratch import outer_momentum, ratios, report
 from benchmarks.from_scratch.__main__ import main
 from benchmarks.from_scratch.plan import DROP_IN, LARGE, SMALL, planned, recommended
 from benchmarks.from_scratch.simulation import METHODS, Case, Simulation
@@ -140,6 +140,42 @@ def test_the_wall_clock_speedup_interpolates_the_single_nodes_steps():
     run = {"loss": "2", "seconds": "25", "single_node_step": "0.5"}
     assert ratios.wall_clock_speedup(run, alone) == pytest.approx(4)
     assert math.isnan(ratios.wall_clock_speedup(run | {"loss": "0.9"}, alone))
+
+
+@pytest.mark.parametrize("gain", [False, 2])
+@pytest.mark.parametrize("optimizer", [partial(torch.optim.SGD, momentum=0.9), torch.optim.Adam], ids=["sgd", "adam"])
+def test_the_simulated_recipe_equals_real_ranks(monkeypatch, optimizer, gain):
+    monkeypatch.setitem(TASKS, "tiny", replace(TINY, optimizer=optimizer, lr=0.05, batches=4 * 44))
+    run = outer_momentum.Run("tiny", "classes", 4, "outer-gain2" if gain else "outer", seed=0)
+    simulation = outer_momentum.simulation_of(run, None)
+    store = HashStore()
+
+    def train(rank):
+        module = copy.deepcopy(simulation.simulator.nodes[rank].model)
+        if optimizer is torch.optim.Adam:
+            own = torch.optim.Adam(module.parameters(), 0.025, betas=(0.0, 0.999))
+        else:
+            own = torch.optim.SGD(module.parameters(), 0.1)
+        options = {"period": 8, "delay": 3, "outer_momentum": 0.8, "orthogonalize": gain}
+        with Gossip(module, store=store, rank=rank, world_size=4, min_replicas=4, **options) as replicas:
+            for step, samples in enumerate(simulation.batches[:, rank], 1):
+                own.param_groups[0]["lr"] = own.defaults["lr"] * simulation.lr_factor(step)
+                with replicas.step():
+                    own.zero_grad()
+                    TINY.loss(module, *simulation.train_set.part(samples)).backward()
+                    own.step()
+        return list(module.parameters())
+
+    with ThreadPoolExecutor(4) as pool:
+        real = list(pool.map(train, range(4), timeout=LIMIT))
+    simulation.run()
+    torch.testing.assert_close(real, [list(node.model.parameters()) for node in simulation.simulator.nodes])
+
+
+def test_nodes_with_their_own_classes_draw_only_these():
+    labels = torch.arange(40) % 4
+    batches = outer_momentum.batches_by_class(labels, torch.Size([5, 2, 8]))
+    assert [labels[batches[:, node]].unique().tolist() for node in range(2)] == [[0, 1], [2, 3]]
 
 
 def test_the_plan_has_every_method_on_every_task_and_size():

@@ -58,7 +58,7 @@ def test_row_ids_match_the_published_tables(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "row_id", ["EG-4", "GS-4-0.3", "GS-4-0.125-0.5", "AR-4-0.125", "EG-4-0.125-1.5", "XX-4", "EG-0-0.5"]
+    "row_id", ["EG-4", "GS-4-0.3", "GS-4-0.125-0.5", "AR-4-0.125", "EG-4-0.125-1.5", "XX-4", "OM-4-0.125", "EG-0-0.5"]
 )
 def test_invalid_ids_are_refused(row_id: str) -> None:
     with pytest.raises(ValueError, match=row_id):
