@@ -104,7 +104,7 @@ class Run:
 
 
 def planned(seeds: list[int]) -> Iterator[Run]:
-    """Yield the recipe and DDP with each seed, and with the first one also what they are compared with."""
+    """Yield the recipes and DDP with each seed, and with the first one also what they are compared with."""
     tasks = ("resnet", "gpt-small")
     for seed in seeds:
         is_first = seed == seeds[0]
@@ -115,8 +115,8 @@ def planned(seeds: list[int]) -> Iterator[Run]:
             else:
                 recipes.append(better_ddp(task, nodes))
             yield from (Run(task, "iid", nodes, recipe, seed) for recipe in recipes)
+        yield from (Run(task, "iid", 4, recipe, seed) for task, recipe in product(tasks, _ROUNDS))
         if is_first:
-            yield from (Run(task, "iid", 4, recipe, seed) for task, recipe in product(tasks, _ROUNDS))
             yield Run("resnet", "iid", 4, "both-momenta", seed)
             yield from (Run("resnet", "classes", 4, recipe, seed) for recipe in _BY_CLASS)
 
