@@ -43,7 +43,7 @@ help: ## list these targets
 demo-faults: $(DEMO) ## kill and restart two of 4 ranks during a run
 	$(BIN)/python examples/faults.py
 
-thesis: $(THESIS) ## reproduce the thesis' main comparison in 10 to 30 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
+thesis: $(THESIS) ## train the first 8 of 100 epochs of the thesis' main comparison, in 10 to 30 minutes [TABLE=… DATA_DIR=… RESULTS_DIR=…]
 	$(BIN)/python -m benchmarks.thesis --table $(TABLE) --results-dir "$(RESULTS_DIR)" $(if $(DATA_DIR),--data-dir "$(DATA_DIR)")
 
 benchmark: $(THESIS) ## time to 60 and 65 % on CIFAR-10: one node against gossip and Downpour on two [DATA_DIR=… RESULTS_DIR=… ARGS=…]

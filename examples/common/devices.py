@@ -10,7 +10,12 @@ import torch
 
 
 def add_accelerator_option(parser: argparse.ArgumentParser | argparse._ArgumentGroup) -> None:
-    parser.add_argument("--accelerator", default="auto", help="cpu, cuda, or auto: cuda if the GPUs suffice, else cpu")
+    parser.add_argument(
+        "--accelerator",
+        default="auto",
+        help="cpu, cuda, or auto: cuda if each rank has a GPU, else cpu. The ranks of mnist.py, cifar10.py, gpt.py and"
+        " slow_links.py share GPUs, so one is enough for them",
+    )
 
 
 def choose_accelerator(given: str, gpus: int) -> str:
