@@ -130,7 +130,7 @@ def _largest(values: Tensor) -> float:
 
 
 def momentum_factor(momentum: float) -> float:
-    """Return the factor of the corrections for an optimizer with this momentum or β₁; 1 up to ``HEAVY_MOMENTUM``."""
+    """Return the corrections' factor for a momentum or β₁: ((1 − β) / 0.05)² above ``HEAVY_MOMENTUM``, else 1."""
     return 1.0 if momentum <= HEAVY_MOMENTUM else (max(0.0, 1 - momentum) / (1 - HEAVY_MOMENTUM)) ** 2
 
 
@@ -144,8 +144,8 @@ def initial_damping(block: Tensor) -> Tensor:
 def damp(change: Tensor, update: Tensor, state: Tensor) -> Tensor:
     """Scale a block's :func:`correction` by its strength, in place, and update ``state``.
 
-    The strength is halved if ``update`` points against the previous correction. Otherwise it recovers toward 1. All
-    three arguments may also be stacks.
+    The strength is halved if ``update`` points against the previous correction, with a cosine below ``_UNDONE``.
+    Otherwise it recovers by ``_RECOVERY``, up to 1. All three arguments may also be stacks.
     """
     strength, previous = state[..., 0], state[..., 1:]
     sample, latest = (_sample(each.flatten(strength.dim())) for each in (update, change))

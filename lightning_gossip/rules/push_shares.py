@@ -7,6 +7,8 @@ others add little. The weight does not depend on who pushes, so every step count
 The weight rises while workers wait, for example for the end of an epoch. If they all returned with that weight, the
 server would move up to n times too fast. Recent steps cannot tell a waiting worker from a slow one, so a worker says
 when a wait begins and ends. If the weight has risen in between, the window of recent steps restarts with equal shares.
+It also does so when a worker fails, and a run starts and resumes that way. A worker that stalls in the script's own
+code says nothing, so it counts as slow.
 """
 
 from __future__ import annotations

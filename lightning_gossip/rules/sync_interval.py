@@ -59,6 +59,9 @@ def signs_for(ranks: int, elements: int) -> list[int]:
 def code_for(ranks: int, elements: int, bit_seconds: float, step: float, own: float, measured: int = 0) -> int:
     """Return the widest code that keeps the parts going round, or else the narrowest.
 
+    The whole model must pass within :data:`CYCLE` steps, or within the interval that :data:`OWN_WORK` imposes if that
+    is longer.
+
     Args:
         ranks, elements: number of replicas, and of elements that they exchange.
         bit_seconds: time of a bit on the link.
@@ -87,7 +90,8 @@ def _bits_within(seconds: float, elements: int, bit_seconds: float) -> float:
 def parts_for(step_seconds: Sequence[float], transfer_seconds: float, round_trip: float, elements: int) -> int:
     """Return the number of parts that rounds carry in turn: a power of two, and 1 if the link is fast enough.
 
-    A part takes at least as long as the waits around it: for the ends of steps, and for round trips.
+    A part takes at least as long as the waits around it: for the ends of steps, and for two round trips. With
+    ``min_replicas`` the ranks also vote on each round, so the caller passes twice the round-trip time.
 
     Args:
         step_seconds: duration of a step on each replica.
@@ -106,6 +110,10 @@ def seconds_between_rounds(
     step_seconds: Sequence[float], transfer_seconds: float, own_seconds: float = 0.0, parts: int = 1
 ) -> float:
     """Return the least seconds of training from one round to the next.
+
+    A round of the whole model waits for :data:`LEAST_STEPS`, :data:`TRANSFERS` and :data:`OWN_WORK`. Parts follow each
+    other without a rest, so one transfer is enough for all of them. Every round also waits for one step of the slowest
+    replica, so that all replicas contribute to it.
 
     Args:
         step_seconds: duration of a step on each replica.
