@@ -5,6 +5,9 @@
 
 Each training has its own cosine schedule. One node alone trains for several lengths, between which its time to a
 loss is interpolated. Its losses do not depend on the clock, so only the set-up "clock" sleeps, and gives its step time.
+
+"far:10" has a round trip of 40 ms, and a bandwidth at which sending the 4-bit model takes 10 steps. "far-auto:…" adds
+``wire_dtype="auto"``. Pass ``--step 0.13`` for the "far" set-ups to compare with their stored rows.
 """
 
 from __future__ import annotations

@@ -8,6 +8,10 @@
 The Trainer has its defaults: a sanity check, and a validation and a checkpoint after each epoch. A step changes all
 weights, and sleeps for the rest of its time, which is proportional to its batch size. ``batches`` counts in batches of
 the first node's size.
+
+"equal:100" and similar cases name the further nodes and the bandwidth in Mbit/s. "far:…" has two equal nodes at
+100 Mbit/s with a round trip of 40 ms. "short:…" has a smaller model, 30 Mbit/s, and a second node that is three times
+slower. The throughput overstates the speedup in time to a target loss, which ``second_machine.loss`` measures.
 """
 
 from __future__ import annotations
