@@ -144,7 +144,7 @@ class Timer:
 
     @property
     def parts(self) -> int:
-        """Number of parts that rounds carry in turn."""
+        """Number of parts that rounds carry in turn. Signs probe an unknown link with an eighth of the model."""
         if self.code and all(report["request"] is None for report in self._reports):  # the link may be very slow
             return PARTS
         return rule.parts_for(*self._times()[:2], self._latency, self.elements) if self._reports else 1
