@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
+import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from lightning_gossip.coordination.changes import LEFT
@@ -15,6 +17,12 @@ from lightning_gossip.host.signals import Signals, is_from_sigterm_handler
 from lightning_gossip.membership.fixed import Membership
 
 log = logging.getLogger(__name__)
+
+GRACE = 5.0
+"""Seconds after SIGTERM in which a rank may finish its batch, with the validation and the checkpoints that follow.
+
+That leaves time to save within Docker's 10.
+"""
 
 _UPDATING = (
     "torch.optim.",
@@ -32,6 +40,7 @@ class Failure:
         signals: handles SIGTERM.
         finishes_batch: whether SIGTERM lets this rank's waits go on until :meth:`stop_after_sigterm`, because the
             training loop stops by itself after the current batch.
+        precedes_metrics: whether SIGTERM has arrived outside the hook in which a validation computes its metrics.
         others_continue: whether the run continues without this rank.
     """
 
@@ -39,13 +48,38 @@ class Failure:
         self._membership = membership
         self.signals = Signals(self._on_sigterm)
         self.finishes_batch = False
+        self.precedes_metrics = False
+        self._computes_metrics: Callable[[], bool] = lambda: False
+        self._validation_seconds = 0.0  # of the last one
+        self._validation_end = -math.inf  # as expected, while one runs
         self.others_continue = self._is_reported = False
         self._own_doubt = ""
         self._saved_changes = 0  # the length of the members' log at the last regular checkpoint
 
     def _on_sigterm(self) -> None:
-        if not self.finishes_batch:
+        self.precedes_metrics |= not self._computes_metrics()
+        has_time = self._validation_end <= time.monotonic() + GRACE
+        if not (self.finishes_batch and has_time):
             self.stop_after_sigterm()
+
+    @contextmanager
+    def validating(self, is_scheduled: bool, computes_metrics: Callable[[], bool]) -> Iterator[None]:
+        """Return the context of a validation. SIGTERM lets it finish if it is expected to end within ``GRACE``.
+
+        The previous validation gives the duration. One that is not scheduled is never finished, because callbacks
+        would count it. ``computes_metrics`` returns whether the validation is in that hook now.
+        """
+        began = time.monotonic()
+        self._validation_end = began + self._validation_seconds if is_scheduled else math.inf
+        self._computes_metrics = computes_metrics
+        try:
+            if self.signals.received_sigterm:
+                self._on_sigterm()
+            yield
+            self._validation_seconds = time.monotonic() - began
+        finally:
+            self._validation_end = -math.inf
+            self._computes_metrics = lambda: False
 
     def stop_after_sigterm(self) -> None:
         """If this process has received SIGTERM, make its next check or wait raise."""

@@ -27,7 +27,7 @@ from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.updates import followed_by
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation, SinglePass
-from lightning_gossip.trainer.internals import counters, interruptions, loaders, methods
+from lightning_gossip.trainer.internals import counters, hooks, interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.run_strategy import RunStrategy
 from lightning_gossip.trainer.timing import CHECKPOINTS, VALIDATIONS
@@ -95,7 +95,10 @@ class FitStages:
         run = followed_by(run, validated)
         self._decisions.settle_logged_values()
         self._context.is_validated = True
-        with self._timing(VALIDATIONS):
+        # Lightning adds a validation if `should_stop` is set, as by a script's SIGTERM handler
+        is_scheduled = not self._context.trainer.should_stop
+        computes_metrics = partial(hooks.ends_validation_epoch, self._context.trainer)
+        with self._run.failure.validating(is_scheduled, computes_metrics), self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
                 return self._passes.run(run)

@@ -21,8 +21,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, TIMEOUT, until
 
+from lightning_gossip.exchange import failure
 from lightning_gossip.trainer.checkpoints import files
-from lightning_gossip.trainer.launch import blocked_ranks
 
 
 @dataclass
@@ -69,7 +69,7 @@ def reach(point):
     if 1 in SETTINGS.slow:
         until((FOLDER / "waits").exists)
     if 0 in SETTINGS.slow:
-        blocked_ranks._GRACE = 0
+        failure.GRACE = 0
     os.kill(SCRIPT, signal.SIGTERM)
     until(lambda: trainer.received_sigterm)
     if 0 in SETTINGS.slow:
@@ -137,7 +137,7 @@ class Disk(files.AtomicCheckpointIO):
         super().save_checkpoint(*args, **kwargs)
 
 
-blocked_ranks._GRACE = LIMIT
+failure.GRACE = LIMIT
 signal.signal(signal.SIGURG, lambda *_: looks.append(None))
 trainer = pl.Trainer(
     accelerator="cpu",

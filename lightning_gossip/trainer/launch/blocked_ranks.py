@@ -12,10 +12,11 @@ from contextlib import contextmanager
 from types import FrameType
 
 from lightning_gossip.coordination.faults import TERMINATED
+from lightning_gossip.exchange import failure
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.helper_thread import HelperThread, end_threads
 from lightning_gossip.host.hung_thread import module_of, on_wake
-from lightning_gossip.trainer.internals import loaders
+from lightning_gossip.trainer.internals import hooks, loaders
 from lightning_gossip.trainer.internals.names import SIGTERMException
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
@@ -23,12 +24,6 @@ log = logging.getLogger(__name__)
 
 _LOOK = 0.4
 """Seconds between two looks at the rank. It waits for data if both find it in the request for the same batch."""
-
-_GRACE = 5.0
-"""Seconds after SIGTERM in which a rank may finish its batch, with the validation and the checkpoints that follow.
-
-That leaves time to save within Docker's 10.
-"""
 
 
 def terminated() -> SystemExit:
@@ -55,7 +50,7 @@ def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
             run = strategy.current_run
             if run is not None and run.failure.is_terminated:
                 began = min(began, time.monotonic())
-                if time.monotonic() >= began + _GRACE:
+                if time.monotonic() >= began + failure.GRACE:
                     run.failure.stop_after_sigterm()
                 wake()
 
@@ -67,7 +62,11 @@ def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
         earlier = request
         request = _request_for_data(frame)
         waits_for_data = request is not None and request is earlier
-        limit = min(patience, _time_for_data(strategy, run)) if waits_for_data else patience
+        limit = patience
+        if waits_for_data:
+            limit = min(patience, _time_for_data(strategy, run))
+        elif run.failure.precedes_metrics and hooks.ends_validation_epoch(strategy.module.trainer):
+            limit = min(patience, failure.GRACE)  # a slow metric must not cost the emergency checkpoint
         if time.monotonic() >= began + limit:
             closing.set()
             if _trains_on_stateful_loader(strategy):
@@ -88,7 +87,7 @@ def _time_for_data(strategy: RunStrategy, run: Run) -> float:
     if _trains_on_stateful_loader(strategy):  # it may have counted the batch already, so this is the last resort
         return strategy.options.timeout.total_seconds()
     # Hooks may look for the signal after the batch. Without a signal of its own, this rank has nothing to wait for.
-    return _GRACE if run.failure.signals.received_sigterm else 0.0
+    return failure.GRACE if run.failure.signals.received_sigterm else 0.0
 
 
 def _trains_on_stateful_loader(strategy: RunStrategy) -> bool:

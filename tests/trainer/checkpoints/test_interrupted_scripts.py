@@ -7,6 +7,8 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,6 +17,7 @@ from helpers.own_nodes import logs_of, run_nodes
 from helpers.waiting import LIMIT, SOON
 from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging
 
+from lightning_gossip.exchange import failure as failure_module
 from lightning_gossip.host.signals import Signals
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
@@ -136,6 +139,57 @@ def test_a_make_up_that_has_failed_does_not_block_the_next_resume(tmp_path, hook
     for each in resumed:
         assert each["last"] == 2 * STEPS
         torch.testing.assert_close(each["state"]["layer.1.weight"], saved["layer.1.weight"])
+
+
+def note(trainer):
+    Path(f"validated_{trainer.global_step}").touch()
+
+
+def test_a_handler_that_sets_should_stop_adds_no_validation(tmp_path):
+    def install(trainer):
+        signal.signal(signal.SIGTERM, lambda *_: setattr(trainer, "should_stop", True))
+
+    def run(*callbacks):
+        stopping = EarlyStopping("val_loss", patience=1, min_delta=100)
+        return run_nodes(tmp_path, "ab", fitting(stopping, *callbacks, val_check_interval=0.5))
+
+    step = STEPS // 2 + 1  # between the first two validations
+    preemption = at(0, install, "setup", ranks=(0, 1)), at(step, preempt, ranks=(0, 1))
+    assert run(*preemption, at(step, note, "on_validation_end")) == [None, None]
+    assert list(tmp_path.rglob("validated_*")) == []
+    assert [(rank["first"], rank["last"]) for rank in run()] == [(step, STEPS)] * 2
+
+
+@pytest.mark.cases("slow-on_train_batch_end", "quick-on_train_batch_end")
+@pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_batch_start"])
+@pytest.mark.parametrize("speed", ["slow", "quick"])
+def test_a_validation_is_finished_only_if_the_last_one_was_quick_enough(tmp_path, monkeypatch, speed, hook):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
+    monkeypatch.setattr(failure_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    seconds = 2 * LIMIT if speed == "slow" else LIMIT / 2
+    first = at(STEPS, lambda _: setattr(clock, "now", seconds), "on_validation_epoch_end", ranks=(0, 1))
+    second = at(2 * STEPS, note, "on_validation_epoch_end")
+    body = fitting(first, at(2 * STEPS, preempt, hook), second, max_epochs=3)
+    assert run_nodes(tmp_path, "ab", body) == [None, None]
+    assert len(list(tmp_path.rglob("validated_*"))) == (speed == "quick")
+    assert len(emergencies(tmp_path)) == 2
+
+
+@pytest.mark.cases("on_validation_batch_start")
+@pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_batch_start"])
+def test_a_slow_metric_that_begins_after_the_signal_is_interrupted(tmp_path, monkeypatch, hook):
+    def compute(trainer):
+        failure_module.GRACE = 0
+        threading.Event().wait(SOON)
+        note(trainer)
+
+    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
+    callbacks = at(STEPS, preempt, hook, ranks=(0, 1)), at(STEPS, compute, "on_validation_epoch_end")
+    assert run_nodes(tmp_path, "ab", fitting(*callbacks)) == [None, None]
+    assert list(tmp_path.rglob("validated_*")) == []
+    assert [file.name[:5] for file in emergencies(tmp_path)] == ["last-"] * 2
+    assert [rank["first"] for rank in run_nodes(tmp_path, "ab", fitting())] == [STEPS] * 2
 
 
 class Improving(Normalized):

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.checkpointing.emergency import is_emergency
+from lightning_gossip.exchange import failure as failure_module
 from lightning_gossip.trainer import start
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 from lightning_gossip.trainer.launch import blocked_ranks, launchers
@@ -191,7 +192,7 @@ def set_grace(monkeypatch, seconds, patience=LIMIT):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, min_replicas):
     set_grace(monkeypatch, LIMIT)
-    monkeypatch.setattr(blocked_ranks, "_GRACE", 1)
+    monkeypatch.setattr(failure_module, "GRACE", 1)
     blocking = Blocking(tmp_path)
     blocking.end(train=DataLoader(Stream(blocking), num_workers=workers), min_replicas=min_replicas)
     assert emergency_steps(tmp_path)
@@ -224,7 +225,7 @@ def test_a_validation_that_takes_too_long_is_cut_off(tmp_path, monkeypatch):
             return repeat(regression()[0])
 
     set_grace(monkeypatch, LIMIT)
-    monkeypatch.setattr(blocked_ranks, "_GRACE", 1)
+    monkeypatch.setattr(failure_module, "GRACE", 1)
     settings = {"callbacks": [ModelCheckpoint(tmp_path)], "enable_checkpointing": True, "num_sanity_val_steps": 0}
     began = time.monotonic()
     with pytest.raises(SystemExit, match="143"):
@@ -271,7 +272,7 @@ def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, 
         both.wait(LIMIT)
 
     monkeypatch.setattr(start, "grace_of", lambda timeout: 1)
-    monkeypatch.setattr(blocked_ranks, "_GRACE", LIMIT)
+    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
     in_hook, in_loader = {"callbacks": [LambdaCallback(on_train_end=work)]}, {"train": DataLoader(Stream(work))}
     where = in_hook if place == "hook" else in_loader
     strategy = ElasticGossipStrategy(start_method="fork", min_replicas=min_replicas)
