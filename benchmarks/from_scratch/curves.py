@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from itertools import pairwise
 
 import numpy as np
@@ -14,6 +15,10 @@ from benchmarks.shared.rows import Row, find
 TARGET, CHANCE = 0.65, 0.1
 TARGETS = (0.60, TARGET)
 """The curves are flat near the last target, so its times are noisy."""
+
+PLAIN_NODE = ("alone", "alone-outer")
+ORTHOGONALIZED_NODE = ("alone-orthogonalized", "alone-outer-orthogonalized")
+"""The single nodes. A speedup is over the faster one of a pair."""
 
 SLOWER, SHORTEST = 1.5, 45.0
 
@@ -39,6 +44,11 @@ def is_slower(point: Row, alone: list[Row]) -> bool:
     return float(point["seconds"]) >= max(SHORTEST, SLOWER * to_target(alone, target=float(point["accuracy"])))
 
 
+def fastest_time(of_seed: list[Row], nodes: Iterable[str], target: float) -> float:
+    """Return the seconds in which the fastest of these single nodes reaches ``target``; infinite if none does."""
+    return min((to_target(curve, target=target) for node in nodes for curve in curves(of_seed, node)), default=math.inf)
+
+
 def speedups(rows: list[Row], method: str, link: str, *baselines: str, target: float = TARGET) -> list[float]:
     """Return the time of the fastest baseline over that of a method, for each seed with which one reached the target.
 
@@ -46,9 +56,7 @@ def speedups(rows: list[Row], method: str, link: str, *baselines: str, target: f
     """
     ratios = []
     for curve in curves(rows, method, link):
-        of_seed = find(rows, {"seed": curve[0]["seed"]})
-        times = [to_target(alone, target=target) for baseline in baselines for alone in curves(of_seed, baseline)]
-        fastest = min(times, default=math.inf)
+        fastest = fastest_time(find(rows, {"seed": curve[0]["seed"]}), baselines, target)
         if math.isfinite(fastest):
             ratios.append(fastest / to_target(curve, target=target))
     return ratios

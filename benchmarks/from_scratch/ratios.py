@@ -66,3 +66,9 @@ def gaps_to_ddp(runs: list[Row], rows: list[Row]) -> list[float]:
     same = ({name: run[name] for name in ("task", "nodes", "work", "seed")} for run in runs)
     ddp = (find(rows, given | {"method": "ddp", "lr": 1.0, "gain": 0.0}) for given in same)
     return [mean_loss([run]) / mean_loss(other) - 1 for run, other in zip(runs, ddp, strict=True) if other]
+
+
+def with_ddp(rows: list[Row], of_outer_momentum: list[Row]) -> list[Row]:
+    """Return ``rows`` and the DDP runs of :mod:`.outer_momentum`, which has further seeds, for :func:`gaps_to_ddp`."""
+    settings = {"method": "ddp", "work": "1", "lr": "1", "gain": "0"}
+    return [*rows, *(run | settings for run in find(of_outer_momentum, {"recipe": "ddp", "split": "iid"}))]

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch.plan import DROP_IN, recommended
-from benchmarks.from_scratch.ratios import gaps_to_ddp, grouped
+from benchmarks.from_scratch.ratios import gaps_to_ddp, grouped, with_ddp
 from benchmarks.from_scratch.simulation import Case
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.wall_clock import TaskModule
@@ -95,7 +95,7 @@ def final_loss(run: RealRun, data_dir: Path | None) -> float:
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
     """Yield each setting with its seeds, its loss and the difference to DDP's."""
-    simulated = read(RESULTS / "from_scratch.csv")
+    simulated = with_ddp(read(RESULTS / "from_scratch.csv"), read(RESULTS / "outer_momentum.csv"))
     for runs in grouped(rows, *SETTING):
         losses = median_and_range([float(run["loss"]) for run in runs], ".4g")
         gaps = median_and_range(gaps_to_ddp(runs, simulated), "+.1%")

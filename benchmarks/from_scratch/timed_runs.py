@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks.from_scratch.curves import ORTHOGONALIZED_NODE, PLAIN_NODE
 from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.ddp_hooks import power_sgd
 from benchmarks.shared.namespaces import Network
@@ -97,10 +98,7 @@ METHODS = {
     "pull": TimedMethod("gossiping SGD, orthogonalize=True", _pull),
 }
 
-PLAIN_NODE = ("alone", "alone-outer")
-ORTHOGONALIZED_NODE = ("alone-orthogonalized", "alone-outer-orthogonalized")
 ALONE = (*PLAIN_NODE, *ORTHOGONALIZED_NODE)
-"""The single nodes. A speedup is over the faster one of a pair."""
 
 
 @dataclass(frozen=True)

@@ -24,14 +24,22 @@ import torch
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch import tuning
-from benchmarks.from_scratch.curves import TARGET, TARGETS, curves, is_slower, median_curve, speedups, to_target
+from benchmarks.from_scratch.curves import (
+    ORTHOGONALIZED_NODE,
+    PLAIN_NODE,
+    TARGET,
+    TARGETS,
+    curves,
+    is_slower,
+    median_curve,
+    speedups,
+    to_target,
+)
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.from_scratch.timed_runs import (
     ALONE,
     LINKS,
     METHODS,
-    ORTHOGONALIZED_NODE,
-    PLAIN_NODE,
     TASK,
     TimedRun,
     training,
