@@ -61,6 +61,9 @@ def varies_between_runs(script, line):
         return True
     if script.outlasts_timeout and line[1:].startswith("warning"):  # timing decides which exchanges are skipped
         return True
+    # timing decides whether another node has sent its first events to node 0 before the run fails
+    if script["interruption"] == "exception" and re.match(r".file: a/tensorboard/version_0/rank_[1-9]/events", line):
+        return True
     return bool(re.match(r".file: [bc]/.*/metadata.json", line))  # all nodes have one host name here
 
 
@@ -191,6 +194,11 @@ INTENDED = [
         r"\+file: .*/rank_\w+/events",
     ),
     # 0.11.0
+    Change(
+        "warns once if both `outer_momentum`",
+        lambda s: "Gossip" in s.kind and s["outer_momentum"],
+        r"\+warning: Both momenta are high",
+    ),
     Change(
         "5 s to finish its validation and its checkpoints",
         is_stopped_at_validation,
