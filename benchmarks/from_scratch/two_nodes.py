@@ -55,7 +55,7 @@ SHORT = [*ALONE, "elastic-outer", "downpour-plain", "elastic-outer-orthogonalize
 BASELINES = ["ddp", "power-sgd"]
 HEAD = ("method", "link", "lr", "reached", "seconds", "batches", "speedup", "vs node with orthogonalize")
 TUNING = "time_to_accuracy_tuning.csv"
-TURN = 15.0
+TURN = 8.0
 """Seconds for which a run trains while the others are suspended. It is evaluated after each turn."""
 
 PLOTTED = {

@@ -59,6 +59,7 @@ def test_runs_take_turns_until_each_has_reached_the_target_or_is_cut_off(monkeyp
     data = (Labelled(torch.zeros(2), torch.zeros(2)),) * 2
     monkeypatch.setattr(two_nodes, "TASK", replace(timed_runs.TASK, data=lambda _: data))
     monkeypatch.setattr(two_nodes, "training", lambda run, _: nullcontext(Fit(run)))
+    monkeypatch.setattr(two_nodes, "TURN", 15.0)
     rows = two_nodes.measure([timed_runs.TimedRun(method, "", 0.1, 0) for method in gain_per_turn], [], 70, None)
     assert [row["seconds"] for row in rows] == [15] * 4 + [30] * 4 + [45] * 3 + [60] * 2 + [70]
     assert {row["method"]: row["seconds"] for row in rows} == {"alone": 60, "elastic": 30, "ddp": 45, "downpour": 70}
