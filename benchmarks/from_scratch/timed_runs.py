@@ -6,6 +6,7 @@ noise of the last steps. Unlike a decay, it needs no length of the run, which wo
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import signal
@@ -146,6 +147,17 @@ class Classifier(pl.LightningModule):
         self.after_step(self.network)
 
 
+def keep_freed_memory() -> None:
+    """Keep glibc from returning the gradients' memory to the system after each step.
+
+    By default, whether it does depends on the layout of a process's heap, and changes its step time by up to a tenth.
+    """
+    trim_threshold, mmap_threshold = -1, -3  # from malloc.h
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(trim_threshold, 2**30)
+        mallopt(mmap_threshold, 2**25)
+
+
 class Training:
     """The ranks of a run, which only compute during :meth:`advance`. Create it with :func:`training`.
 
@@ -211,6 +223,7 @@ class Training:
         cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, {cores[rank % len(cores)]})  # Downpour's server inherits the core of the first node
         torch.set_flush_denormal(True)
+        keep_freed_memory()
         warnings.simplefilter("ignore")
         logging.disable(logging.INFO)
         pl.seed_everything(self.run.seed, verbose=False)
