@@ -71,8 +71,8 @@ PLOTTED = {
 def measure(runs: list[TimedRun], stored: list[Row], limit: float, data_dir: Path | None) -> list[dict[str, Any]]:
     """Let the runs of one seed take turns, and return their rows.
 
-    A run ends at the target or after ``limit`` seconds. DDP also ends if it falls behind the single node, which is one
-    of ``runs`` or of the seed's ``stored`` rows.
+    A run ends at the target or after ``limit`` seconds. Plain DDP also ends if it falls behind the single node,
+    which is one of ``runs`` or of the seed's ``stored`` rows. PowerSGD is close enough that noise would end it.
     """
     train, test = TASK.data(data_dir)
     held_out = test.part(torch.arange(0, len(test.labels), 2))
@@ -85,7 +85,7 @@ def measure(runs: list[TimedRun], stored: list[Row], limit: float, data_dir: Pat
             accuracy, method = fit.accuracy(held_out), fit.run.method
             print(f"{fit.seconds:6.0f} s {fit.batches:6} batches {accuracy:6.1%}  {METHODS[method].label}", flush=True)
             rows.append(asdict(fit.run) | {"seconds": fit.seconds, "batches": fit.batches, "accuracy": accuracy})
-            is_behind = method in BASELINES and is_slower(rows[-1], find(stored + rows, {"method": "alone"}))
+            is_behind = method == "ddp" and is_slower(rows[-1], find(stored + rows, {"method": "alone"}))
             if not (accuracy >= TARGET or fit.has_diverged or fit.seconds >= limit or is_behind):
                 waiting.append(fit)
     return rows
