@@ -269,7 +269,7 @@ def settings(period: int, momentum: float, steps: int = 600, **where: Any) -> fl
         steps: updates.
         where: further columns of ``settings.csv``.
     """
-    outer = {} if period == 1 else {"outer_lr": 0.7, "outer_momentum": 0.9}
+    outer_step = {} if period == 1 else {"outer_lr": 0.7, "outer_momentum": 0.9}
     usual = {
         "model": "nano",
         "optimizer": "adamw",
@@ -282,7 +282,7 @@ def settings(period: int, momentum: float, steps: int = 600, **where: Any) -> fl
         "after": 600,
         "final_lr": 0.1,
     }
-    given = {"period": period, "momentum": momentum, "steps": steps} | outer | where
+    given = {"period": period, "momentum": momentum, "steps": steps} | outer_step | where
     return fmean(float(row["loss"]) for row in _best(_rows("settings", usual | given), ("lr",)))
 
 
@@ -341,24 +341,55 @@ def timed(method: str, percent: int, pick: Any = median, column: str = "seconds"
     return pick(curves.to_target(run, column, percent / 100) for run in runs)
 
 
-def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "alone") -> float:
-    """Return how many times longer a single node needs, by default the median over seeds."""
-    return pick(curves.speedups(_file("time_to_accuracy"), method, _link_of(method), over, percent / 100))
+def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "plain") -> float:
+    """Return how many times longer the faster ``"plain"`` or ``"orthogonalized"`` node needs, by default the median."""
+    nodes = _NODES[over]
+    return pick(curves.speedups(_file("time_to_accuracy"), method, _link_of(method), *nodes, target=percent / 100))
+
+
+def timed_node(percent: int, pick: Any = median, kind: str = "plain") -> float:
+    """Return the seconds of each seed's faster single node, by default their median."""
+    seeds = scratch_ratios.grouped(_file("time_to_accuracy"), "seed")
+    fastest = [curves.fastest_time(of_seed, _NODES[kind], percent / 100) for of_seed in seeds]
+    return pick(fastest)
+
+
+_NODES = {"plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
 
 
 def _link_of(method: str) -> str:
     return "" if method.startswith("alone") else "100"
 
 
-def step_cost(line: str, task: str) -> float:
-    """Return the step time of a recommended line over DDP's."""
-    return _ratio("step_cost", line, "ddp", task=task)
+def step_cost(line: str, task: str, over: str = "ddp") -> float:
+    """Return the step time of a recommended line over DDP's, or over that of another line."""
+    return _ratio("step_cost", line, over, task=task)
 
 
 def real_loss(line: str) -> float:
-    """Return the small GPT's final loss on four real ranks over DDP's, as the mean over seeds."""
+    """Return the small GPT's final loss on four real ranks over simulated DDP's, as the mean over seeds."""
     runs = _rows("recommended_loss", {"line": line, "task": "gpt-small", "nodes": 4, "mbit": 0, "work": 1})
-    return 1 + fmean(scratch_ratios.gaps_to_ddp(runs, _file("from_scratch")))
+    return 1 + fmean(
+        scratch_ratios.gaps_to_ddp(runs, scratch_ratios.with_ddp(_file("from_scratch"), _file("outer_momentum")))
+    )
+
+
+def outer(recipe: str, task: str, nodes: int = 4, column: str = "loss", split: str = "iid", pick: Any = fmean) -> float:
+    """Return a result of a simulated recipe, by default the mean over seeds. ``"tuned-ddp"`` has the better rate."""
+    where = {"task": task, "nodes": nodes, "split": split}
+    if recipe == "tuned-ddp":  # the benchmark repeats only that rate with further seeds
+        recipe = max(("ddp", "ddp-lr2"), key=lambda name: len(_rows("outer_momentum", where | {"recipe": name})))
+    return middle("outer_momentum", column, pick, recipe=recipe, **where)
+
+
+def outer_to_ddp(recipe: str, task: str, nodes: int = 4) -> float:
+    """Return the final loss of a simulated recipe over that of tuned DDP."""
+    return outer(recipe, task, nodes) / outer("tuned-ddp", task, nodes)
+
+
+def by_class(recipe: str) -> float:
+    """Return the small ResNet's accuracy in percent, if each of four nodes has its own classes."""
+    return outer(recipe, "resnet", column="accuracy", split="classes")
 
 
 def sooner(setup: str, which: Any = median) -> float:
@@ -390,7 +421,7 @@ FUNCTIONS = {
         updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
         shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
         scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len, slow_epoch,
-        narrow, behind, published_behind, alexnet,
+        narrow, behind, published_behind, alexnet, timed_node, outer, outer_to_ddp, by_class,
     )
 }  # fmt: skip
 
