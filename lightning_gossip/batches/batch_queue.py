@@ -47,13 +47,22 @@ import json
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TypedDict
 
 AHEAD = 2
 """Number of batches that a rank claims beyond the issued ones, if a request takes much less than a step."""
 
 TAIL = 3
 """Number of tickets that a rank can still expect, at its speed, when it begins to claim only one batch ahead."""
+
+
+class QueuePosition(TypedDict):
+    """What a checkpoint stores of the queue of its ``epoch``. The other keys are attributes of the next queue."""
+
+    epoch: int
+    shards: int
+    first: int
+    left: list[int]
 
 
 @dataclass(frozen=True)
@@ -106,16 +115,18 @@ class BatchQueue:
         """Return the ticket of the ``count``-th add to the counter, from 1."""
         return self.fixed * len(self.members) + count - 1
 
-    def rest(self, count: int, held: Iterable[int]) -> dict[str, Any]:
-        """Return the batches that remain, as plain values for the next queue's ``first`` and ``left``.
+    def rest(self, epoch: int, count: int, held: Iterable[int]) -> QueuePosition:
+        """Return the batches that remain.
 
         Args:
+            epoch: the epoch of this queue.
             count: adds to the counter.
             held: batches of all ranks that were claimed and not trained.
         """
         drawn = min(self.size, self.draw_at(count) + 1)
         left = sorted({*held, *self.left[drawn:]})
-        return {"first": min(self.total, self.first + max(0, drawn - len(self.left))), "left": left}
+        first = min(self.total, self.first + max(0, drawn - len(self.left)))
+        return QueuePosition(epoch=epoch, shards=self.shards, first=first, left=left)
 
     def to_json(self) -> str:
         """Return the queue as text."""
@@ -198,7 +209,8 @@ class ClaimedBatches:
 
     def issue_again(self, trained: int) -> None:
         """Issue the batches again that are not trained yet, for a new iteration of the loader."""
-        again, self.issued = self.issued[trained:], []
+        again = self.issued[trained:]
+        self.issued = []
         self._held.extendleft((-1, number) for number in reversed(again))
 
     def even_out(self) -> None:

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -42,8 +43,41 @@ FIRST_ROUNDS, FIRST_SECONDS = 3, 10.0
 WARM_BATCHES, STEP_SECONDS = 4, 2.0
 """The comparison of ranks leaves out so many batches, and covers three times as many, and at least these seconds."""
 
-Sheet = Mapping[str, float]
-"""Of one rank: ``node``, ``samples``, ``batches``, its seconds by kind, and ``round_trips`` with their seconds."""
+
+@dataclass(frozen=True)
+class RankTimes:
+    """What one rank has measured.
+
+    Attributes:
+        seconds: its time by kind, for each of ``KINDS``.
+        round_trips, round_trip_seconds: its requests to the store at barriers.
+        skipped, failed_in_a_row: its exchanges that did not take place, in all and since the last one that did.
+    """
+
+    node: int
+    samples: float
+    batches: float
+    seconds: dict[str, float]
+    round_trips: float
+    round_trip_seconds: float
+    skipped: int = 0
+    failed_in_a_row: int = 0
+
+    @property
+    def step_seconds(self) -> float:
+        """The time in its own steps, which is never 0."""
+        return max(self.seconds[STEPS], 1e-9)
+
+    def since(self, earlier: RankTimes) -> RankTimes:
+        """Return the samples, batches and times that were added after an ``earlier`` measurement."""
+        return replace(
+            self,
+            samples=self.samples - earlier.samples,
+            batches=self.batches - earlier.batches,
+            seconds={kind: self.seconds[kind] - earlier.seconds[kind] for kind in KINDS},
+            round_trips=self.round_trips - earlier.round_trips,
+            round_trip_seconds=self.round_trip_seconds - earlier.round_trip_seconds,
+        )
 
 
 def samples_in(batch: Any) -> int:
@@ -52,32 +86,35 @@ def samples_in(batch: Any) -> int:
     return next((leaf.size(0) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 1)
 
 
-def metrics_of(sheets: Sequence[Sheet], kinds: Sequence[str] = KINDS) -> dict[str, float]:
+def metrics_of(ranks: Sequence[RankTimes], kinds: Sequence[str] = KINDS) -> dict[str, float]:
     """Return shares, times and speeds by name. The speed of the run counts the time of the given ``kinds``."""
     samples: defaultdict[int, float] = defaultdict(float)
     speeds: defaultdict[int, float] = defaultdict(float)
-    for sheet in sheets:
-        samples[int(sheet["node"])] += sheet["samples"]
-        speeds[int(sheet["node"])] += sheet["samples"] / max(sheet[STEPS], 1e-9)
+    for times in ranks:
+        samples[times.node] += times.samples
+        speeds[times.node] += times.samples / times.step_seconds
     total = sum(samples.values())
     fastest = max(speeds, key=lambda node: speeds[node])
-    speed = total / max(sum(sheet[kind] for kind in kinds) for sheet in sheets)
-    farthest = max(sheets, key=lambda sheet: sheet["seconds_round_trips"])
-    there = next(sheet for sheet in sheets if sheet["node"] == fastest)
-    return (
-        {f"share_of_machine_{node}": samples[node] / total for node in sorted(samples)}
-        | {f"seconds_{kind}": there[kind] for kind in KINDS}
-        | {name: farthest[name] for name in ("round_trips", "seconds_round_trips")}
-        | {"fastest_machine": fastest, "samples_per_second": speed, "samples_per_second_alone": speeds[fastest]}
-        | {"speedup": speed / speeds[fastest]}
-    )
+    speed = total / max(sum(times.seconds[kind] for kind in kinds) for times in ranks)
+    farthest = max(ranks, key=lambda times: times.round_trip_seconds)
+    on_fastest = next(times for times in ranks if times.node == fastest)
+    return {
+        **{f"share_of_machine_{node}": samples[node] / total for node in sorted(samples)},
+        **{f"seconds_{kind}": on_fastest.seconds[kind] for kind in KINDS},
+        "round_trips": farthest.round_trips,
+        "seconds_round_trips": farthest.round_trip_seconds,
+        "fastest_machine": fastest,
+        "samples_per_second": speed,
+        "samples_per_second_alone": speeds[fastest],
+        "speedup": speed / speeds[fastest],
+    }
 
 
-def with_misses(metrics: dict[str, float], sheets: Sequence[Sheet]) -> dict[str, float]:
+def with_misses(metrics: dict[str, float], ranks: Sequence[RankTimes]) -> dict[str, float]:
     """Add the skipped exchanges, if any, and remove the speedup if a replica has stopped exchanging."""
-    if skipped := max(sheet["skipped"] for sheet in sheets):
+    if skipped := max(times.skipped for times in ranks):
         metrics = metrics | {"skipped_exchanges": skipped}
-    has_stalled = any(sheet["failed_in_a_row"] >= STALLED_AFTER for sheet in sheets)
+    has_stalled = any(times.failed_in_a_row >= STALLED_AFTER for times in ranks)
     return {name: value for name, value in metrics.items() if not (has_stalled and name == "speedup")}
 
 
@@ -125,7 +162,7 @@ class SpeedupMeter:
         self._since = time.monotonic()
         self._watch = Stopwatch(trainer.strategy.root_device)
         self._step = run.exchange.step
-        self._first: dict[str, tuple[float, Sheet]] = {}  # the count and the sheet with which each comparison began
+        self._first: dict[str, tuple[float, RankTimes]] = {}  # the count and the times at each comparison's start
         self._comparisons: dict[str, Future[None]] = {}
         self._counted = 0.0  # seconds of the current step's exchange that were part of a wait
         self._has_ended = threading.Event()
@@ -179,11 +216,12 @@ class SpeedupMeter:
         membership = self._run.membership
         for comparison in self._comparisons.values():
             comparison.result(membership.timeout.total_seconds())
-        misses = {name: getattr(self._run.exchange.stats, name, 0) for name in ("skipped", "failed_in_a_row")}
-        own = self._sheet() | misses
-        sheets = membership.gather(own, "the times of all ranks") if self._trainer.num_nodes > 1 else []
-        if any(sheet["samples"] for sheet in sheets):
-            metrics = with_misses(metrics_of(sheets), sheets)
+        if self._trainer.num_nodes == 1:
+            return
+        gathered = membership.gather(asdict(self._times()), "the times of all ranks")
+        ranks = [RankTimes(**fields) for fields in gathered]
+        if any(times.samples for times in ranks):
+            metrics = with_misses(metrics_of(ranks), ranks)
             rank_zero_info(summary(metrics))
             for logger in self._trainer.loggers:
                 logger.log_metrics({f"gain/{k}": v for k, v in metrics.items()}, hooks.logging_step(self._trainer))
@@ -202,43 +240,52 @@ class SpeedupMeter:
         self._kind = kind
         self._since = now
 
-    def _sheet(self) -> dict[str, float]:
+    def _times(self) -> RankTimes:
         coordinator = self._run.membership.coordinator
-        trips = {"round_trips": coordinator.round_trips, "seconds_round_trips": coordinator.round_trip_seconds}
-        return {"node": self._node} | trips | {name: self._totals[name] for name in ("samples", "batches", *KINDS)}
+        stats = self._run.exchange.stats
+        return RankTimes(
+            node=self._node,
+            samples=self._totals["samples"],
+            batches=self._totals["batches"],
+            seconds={kind: self._totals[kind] for kind in KINDS},
+            round_trips=coordinator.round_trips,
+            round_trip_seconds=coordinator.round_trip_seconds,
+            skipped=getattr(stats, "skipped", 0),
+            failed_in_a_row=getattr(stats, "failed_in_a_row", 0),
+        )
 
     def _compare_early(self, what: str, count: float, seconds: float) -> None:
         """Compare the times once ``count`` has grown for ``seconds``; in a thread, so that no step waits for it."""
         if what in self._comparisons or not count:
             return
-        now = self._sheet()
+        now = self._times()
         first, before = self._first.setdefault(what, (count, now))
-        sheet = {name: now[name] - before[name] for name in now}
-        if count >= first + FIRST_ROUNDS and sheet[STEPS] + sheet[WAITING] >= seconds:
+        times = now.since(before)
+        if count >= first + FIRST_ROUNDS and times.seconds[STEPS] + times.seconds[WAITING] >= seconds:
             threads = self._run.membership.coordinator.threads
-            self._comparisons[what] = in_thread(partial(self._publish, what, sheet), "gain", threads)
+            self._comparisons[what] = in_thread(partial(self._publish, what, times), "gain", threads)
 
-    def _publish(self, what: str, sheet: dict[str, float]) -> None:
+    def _publish(self, what: str, times: RankTimes) -> None:
         """Publish this replica's times. The first member waits for those of all, and warns."""
         membership, rank = self._run.membership, self._run.membership.place.rank
         keys = {each: f"gain/{what}/{each}" for each in membership.members if each % membership.replica_size == 0}
-        sheet |= {"node": self._node, "samples": sheet["samples"] * membership.replica_size}
+        of_replica = replace(times, samples=times.samples * membership.replica_size)
         with suppress(DistNetworkError):  # the coordinator reports a store that is gone
             store = membership.place.connect()
-            store.set(f"gain/{what}/{rank}", json.dumps(sheet))
+            store.set(f"gain/{what}/{rank}", json.dumps(asdict(of_replica)))
             if rank != membership.members[0]:
                 return
             while not store.check(list(keys.values())):
                 if self._has_ended.wait(POLL):
                     return
-            sheets = map(json.loads, store.multi_get(list(keys.values())))
-            if warning := self._warning(what, dict(zip(keys, sheets, strict=True))):
+            replicas = [RankTimes(**json.loads(text)) for text in store.multi_get(list(keys.values()))]
+            if warning := self._warning(what, dict(zip(keys, replicas, strict=True))):
                 log.warning("%s", warning)
 
-    def _warning(self, what: str, sheets: Mapping[int, Sheet]) -> str:
+    def _warning(self, what: str, by_rank: Mapping[int, RankTimes]) -> str:
         if what == "ranks" and self._advice is not None:
-            return self._advice({rank: max(sheet[STEPS], 1e-9) / sheet["batches"] for rank, sheet in sheets.items()})
-        metrics = metrics_of(list(sheets.values()), (STEPS, WAITING))
+            return self._advice({rank: times.step_seconds / times.batches for rank, times in by_rank.items()})
+        metrics = metrics_of(list(by_rank.values()), (STEPS, WAITING))
         if metrics["speedup"] >= 1:
             return ""
         return (

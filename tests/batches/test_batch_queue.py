@@ -208,7 +208,7 @@ def test_a_resumed_queue_has_only_untrained_batches(seed: int) -> None:
         for worker in workers:
             worker.ask()
         held = [number for rank, worker in enumerate(workers) for number in worker.claimed.held(counts[rank])]
-        rest = queue.rest(counter.count, held)
+        rest = queue.rest(0, counter.count, held)
         resumed = BatchQueue(total, tuple(range(rng.randint(1, 4))), rest["first"], tuple(rest["left"]))
         assert BatchQueue.from_json(resumed.to_json()) == resumed
         queue = resumed

@@ -21,17 +21,14 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import LocalSGDStrategy
 from lightning_gossip.trainer import speedup
-from lightning_gossip.trainer.speedup import KINDS, metrics_of, summary, with_misses
+from lightning_gossip.trainer.speedup import KINDS, RankTimes, metrics_of, summary, with_misses
 
 
 def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
-    times = {"validations": 15, "checkpoints": 5, "round_trips": 90, "seconds_round_trips": 0.1}
-    sheets = [
-        {"node": 0, "samples": 300, "steps": 75, "waiting": 5} | times,
-        {"node": 0, "samples": 300, "steps": 75, "waiting": 5} | times,
-        {"node": 1, "samples": 900, "steps": 72, "waiting": 8} | times | {"seconds_round_trips": 3.6},
-    ]
-    assert speedup.summary(speedup.metrics_of(sheets)).splitlines() == [
+    pauses = {"validations": 15, "checkpoints": 5}
+    near = RankTimes(0, 300, 75, {"steps": 75, "waiting": 5} | pauses, round_trips=90, round_trip_seconds=0.1)
+    far = RankTimes(1, 900, 75, {"steps": 72, "waiting": 8} | pauses, round_trips=90, round_trip_seconds=3.6)
+    assert speedup.summary(speedup.metrics_of([near, near, far])).splitlines() == [
         "Samples: node 0 40%, node 1 60%.",
         "Time on node 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
         " 90 round trips at barriers took 3.6 s.",
@@ -87,8 +84,8 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
 
 @pytest.mark.parametrize("in_a_row", [0, 3])
 def test_the_summary_names_skipped_exchanges_and_has_no_speedup_if_they_stopped(in_a_row):
-    sheet = dict.fromkeys(("samples", "round_trips", "seconds_round_trips", *KINDS), 1.0)
-    sheets = [sheet | {"node": k, "skipped": 5 * k, "failed_in_a_row": in_a_row * k} for k in range(2)]
-    text = summary(with_misses(metrics_of(sheets), sheets))
+    seconds = dict.fromkeys(KINDS, 1.0)
+    ranks = [RankTimes(k, 1, 1, seconds, 1, 1, skipped=5 * k, failed_in_a_row=in_a_row * k) for k in range(2)]
+    text = summary(with_misses(metrics_of(ranks), ranks))
     assert "Skipped exchanges: up to 5" in text
     assert ("times the" in text, "no speedup" in text) == (not in_a_row, bool(in_a_row))

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, TypedDict, cast
 
 import numpy as np
 from torch.utils.data import DistributedSampler
 
+from lightning_gossip.batches.batch_queue import QueuePosition
 from lightning_gossip.batches.data_shard import DataShard
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.data.samplers import (
+    RemainingSamples,
     ResumedBatches,
     ShardSampler,
     distributed_sampler_of,
@@ -32,6 +35,46 @@ KEY = "rows"
 
 _UNKNOWN_SIZE = 50
 """The batch size that advice assumes for a loader without a ``batch_size``."""
+
+
+class SavedPosition(TypedDict, total=False):
+    """What a checkpoint has under ``KEY``; empty if no epoch is resumed.
+
+    Attributes:
+        epoch, first, left: as in :class:`~lightning_gossip.trainer.data.samplers.RemainingSamples`.
+        seed: of the sampler's order.
+        differ: whether the ranks divided the samples by batch size.
+        samples: the length of the dataset. Earlier versions did not store it.
+    """
+
+    epoch: int
+    seed: int
+    first: int
+    left: list[Any]
+    differ: bool
+    samples: int
+
+
+@dataclass(frozen=True)
+class _RankLoader:
+    """What a rank tells the others about a training loader.
+
+    Attributes:
+        size: its batch size; 0 if unknown.
+        differ: whether the ranks have divided samples before.
+        total: the length of its dataset; 0 if its samples cannot be divided.
+        seed: of the sampler's order.
+        epoch, first, left: where the rank's checkpoint stopped. ``epoch`` is None if no epoch is resumed.
+    """
+
+    rank: int
+    size: int
+    differ: bool
+    total: int = 0
+    seed: int = 0
+    epoch: int | None = None
+    first: int = 0
+    left: list[Any] = field(default_factory=list)
 
 
 class BatchSizes:
@@ -72,41 +115,62 @@ class BatchSizes:
             return loader
         rank = self._membership.place.rank
         sampler = distributed_sampler_of(loader, self._membership)
-        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
-        rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
-        order = {"rows": 0} if sampler is None else {"rows": len(sampler.dataset), "seed": sampler.seed} | rest
-        own = order | {"rank": rank, "size": size if isinstance(size, int) else 0}
-        own["differ"] = self.differ or rest.get("differ", False)
-        found = self._membership.gather(own, f"the batch sizes of loader {len(self._loaders)}")
-        self._sizes = {each["rank"]: each["size"] for each in found}
+        own = self._describe(loader, sampler)
+        gathered = self._membership.gather(vars(own), f"the batch sizes of loader {len(self._loaders)}")
+        found = [_RankLoader(**fields) for fields in gathered]
+        self._sizes = {each.rank: each.size for each in found}
         if sampler is None:
             self._warn_of_undivided(loader)
-        if sampler is None or any(each["rows"] != own["rows"] for each in found):
+        if sampler is None or any(each.total != own.total for each in found):
             self._loaders.append(None)
             return loader
-        self.differ = len(set(self._sizes.values())) > 1 or any(each["differ"] for each in found)
-        shard = DataShard.among(rank, self._sizes | {rank: size})
-        sharded = ShardSampler(sampler, found[0]["seed"], shard, loader.batch_sampler.drop_last)
+        leader = found[0]
+        self.differ = len(set(self._sizes.values())) > 1 or any(each.differ for each in found)
+        shard = DataShard.among(rank, self._sizes | {rank: loader.batch_sampler.batch_size})
+        sharded = ShardSampler(sampler, leader.seed, shard, loader.batch_sampler.drop_last)
         self._loaders.append(sharded)
         if not self.differ:
-            return with_batches(loader, batch_size=found[0]["size"]) if joins_queue else loader
-        if "epoch" in found[0] and not self._membership.joining:
-            sharded.rest = found[0]
+            return with_batches(loader, batch_size=leader.size) if joins_queue else loader
+        if leader.epoch is not None and not self._membership.joining:
+            sharded.rest = RemainingSamples(leader.epoch, leader.first, leader.left, leader.total)
         return with_batches(loader, sampler=sharded)
+
+    def _describe(self, loader: Any, sampler: Any) -> _RankLoader:
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
+        size = size if isinstance(size, int) else 0
+        rank = self._membership.place.rank
+        saved = self._saved_position()
+        differ = self.differ or saved.get("differ", False)
+        if sampler is None:
+            return _RankLoader(rank, size, differ)
+        return _RankLoader(
+            rank,
+            size,
+            differ,
+            total=len(sampler.dataset),
+            seed=saved.get("seed", sampler.seed),
+            epoch=saved.get("epoch"),
+            first=saved.get("first", 0),
+            left=saved.get("left", []),
+        )
+
+    def _saved_position(self) -> SavedPosition:
+        return cast(SavedPosition, self._resumed(KEY) if self._trainer.fit_loop.restarting else {})
 
     def continue_epoch(self, loader: Any) -> Any:
         """Return a loader for equal steps and equal batch sizes that skips what a resumed epoch has trained."""
         sharded = self._loaders[0] if len(self._loaders) == 1 else None
-        rest = self._resumed(KEY) if self._trainer.fit_loop.restarting else {}
-        if sharded is None or not rest.get("first") or self._membership.joining:
+        saved = self._saved_position()
+        if sharded is None or not saved.get("first") or self._membership.joining:
             return loader
         if any(map(loaders.is_stateful, (loader, loader.batch_sampler, loaders.wrapped_by(sharded.sampler)))):
             return loader  # it restores its own position
         total = len(sharded.sampler.dataset)
-        if rest.get("samples", total) != total:
+        if saved.get("samples", total) != total:
             return loader  # the position refers to another dataset
-        sharded.rest, sharded.seed = rest | {"rows": total}, rest["seed"]
-        self._resumed_batches = ResumedBatches(loader.batch_sampler, sharded)
+        sharded.rest = RemainingSamples(saved["epoch"], saved["first"], saved["left"], total)
+        sharded.seed = saved["seed"]
+        self._resumed_batches = ResumedBatches(loader.batch_sampler, sharded, sharded.rest)
         return with_batch_sampler(loader, self._resumed_batches)
 
     @property
@@ -147,63 +211,84 @@ class BatchSizes:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
 
-    def state(self, queue: Mapping[str, Any] | None = None, batches: Sequence[Sequence[Any]] = ()) -> dict[str, Any]:
+    def state(self, queue: QueuePosition | None = None, batches: Sequence[Sequence[Any]] = ()) -> dict[str, Any]:
         """Return the remaining samples of the epoch, for a resume with any batch sizes.
 
         Args:
             queue, batches: the rest of the queue, and the batches that it numbers, if batches are load-balanced.
         """
         sharded = self._loaders[0] if len(self._loaders) == 1 else None
-        epoch = loaders.epoch_of(self._trainer)
-        progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
         if sharded is None or loaders.is_stateful(self._trainer.train_dataloader):
             return {}
-        if queue is None:
-            done = (progress.current.processed - self._before) * sum(sharded.shard.turn_sizes)
-            resumed = sharded.rest
-            is_resumed = resumed.get("epoch") == epoch
-            first = resumed["first"] if is_resumed else 0
-            left = resumed["left"] if is_resumed else []
-            first = first + max(0, done - len(left))
-            left = left[done:]
-            has_ended = progress.is_last_batch
-            if done and not (has_ended or self.differ) and loaders.wrapped_by(sharded.sampler) is not None:
-                # the script's own sampler drew from random numbers that a resumed run does not have
-                left = np.asarray([*left, *sharded.last_order()[first:]]).tolist()
-                first = len(sharded.sampler.dataset)
-        else:
-            # only the batches of whole steps cover a contiguous range of the order
-            step = math.lcm(queue["shards"], len(self._sizes))
-            end = math.ceil(queue["first"] / step) * step
-            numbers = [*queue["left"], *range(len(batches))[queue["first"] : end]]
-            left = np.asarray([index for number in numbers for index in batches[number]]).tolist()
-            first = end * sharded.shard.sizes[0]
-            has_ended = queue["first"] >= len(batches) and not left
-        rest = {"epoch": epoch, "seed": sharded.seed, "first": first, "left": left, "differ": self.differ}
-        return {} if has_ended else {KEY: rest | {"samples": len(sharded.sampler.dataset)}}
+        rest = self._rest_of_shards(sharded) if queue is None else self._rest_of_queue(sharded, queue, batches)
+        if rest is None:
+            return {}
+        position = SavedPosition(
+            epoch=rest.epoch,
+            seed=sharded.seed,
+            first=rest.first,
+            left=rest.left,
+            differ=self.differ,
+            samples=rest.total,
+        )
+        return {KEY: position}
+
+    def _rest_of_shards(self, sharded: ShardSampler) -> RemainingSamples | None:
+        """Return what an epoch with fixed shards has not trained; None if it has ended."""
+        progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
+        if progress.is_last_batch:
+            return None
+        epoch = loaders.epoch_of(self._trainer)
+        total = len(sharded.sampler.dataset)
+        start = sharded.rest
+        if start is None or start.epoch != epoch:
+            start = RemainingSamples(epoch, first=0, left=[], total=total)
+        done = (progress.current.processed - self._before) * sum(sharded.shard.turn_sizes)
+        first = start.first + max(0, done - len(start.left))
+        left = start.left[done:]
+        if done and not self.differ and loaders.wrapped_by(sharded.sampler) is not None:
+            # the script's own sampler drew from random numbers that a resumed run does not have
+            left = np.asarray([*left, *sharded.last_order()[first:]]).tolist()
+            first = total
+        return RemainingSamples(epoch, first, left, total)
+
+    def _rest_of_queue(
+        self, sharded: ShardSampler, queue: QueuePosition, batches: Sequence[Sequence[Any]]
+    ) -> RemainingSamples | None:
+        """Return what a load-balanced epoch has not trained; None if it has ended."""
+        # only the batches of whole steps cover a contiguous range of the order
+        step = math.lcm(queue["shards"], len(self._sizes))
+        end = math.ceil(queue["first"] / step) * step
+        numbers = [*queue["left"], *range(len(batches))[queue["first"] : end]]
+        left = np.asarray([index for number in numbers for index in batches[number]]).tolist()
+        if queue["first"] >= len(batches) and not left:
+            return None
+        first = end * sharded.shard.sizes[0]
+        return RemainingSamples(loaders.epoch_of(self._trainer), first, left, len(sharded.sampler.dataset))
 
     def begin_epoch(self, is_balanced: bool) -> None:
         """Set the batch counter of a resumed epoch, whose length changes with the number of samples per step."""
         progress: Any = self._trainer.fit_loop.epoch_loop.batch_progress
-        self._before, length = 0, self._trainer.num_training_batches
+        length = self._trainer.num_training_batches
+        self._before = 0
         if not self._trainer.fit_loop.restarting or not self._loaders:
             return
         sharded = self._loaders[0]
         if not sharded:
             return
-        if sharded.rest:
-            self._before = min(self._skipped(sharded), int(length) - 1)
+        if sharded.rest is not None:
+            self._before = min(self._skipped(sharded, sharded.rest), int(length) - 1)
             progress.is_last_batch = False
             progress.current.increment_by(self._before - progress.current.processed)
         elif progress.is_last_batch and not is_balanced:
             progress.current.increment_by(int(length) - progress.current.processed)
 
-    def _skipped(self, sharded: ShardSampler) -> int:
+    def _skipped(self, sharded: ShardSampler, rest: RemainingSamples) -> int:
         """Return the number of batches that count as trained when a resumed epoch continues."""
         trainer, resumed = self._trainer, self._resumed_batches
         if resumed is None:
-            order = range(sharded.rest["rows"])
-            return len(sharded.steps(order, None)) - len(sharded.steps(order, sharded.rest["epoch"]))
+            order = range(rest.total)
+            return len(sharded.steps(order, None)) - len(sharded.steps(order, rest.epoch))
         limit = trainer.limit_train_batches
         if isinstance(limit, int) and limit < len(resumed):
             # the epoch has this many steps on any number of ranks

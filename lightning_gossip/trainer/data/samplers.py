@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import chain, cycle, islice
 from typing import Any
 
@@ -17,6 +17,23 @@ from lightning_gossip.host.attributes import changed
 from lightning_gossip.membership.fixed import Membership
 
 
+@dataclass(frozen=True)
+class RemainingSamples:
+    """What a resumed epoch has not trained.
+
+    Args:
+        epoch: the resumed epoch.
+        first: the index in the sampler's order from which no sample was trained.
+        left: the samples before that index that were not trained.
+        total: the length of the order.
+    """
+
+    epoch: int
+    first: int
+    left: list[Any]
+    total: int
+
+
 @dataclass
 class ShardSampler:
     """A sampler of one rank's shard of the samples.
@@ -24,14 +41,14 @@ class ShardSampler:
     Args:
         sampler: gives the order, with ``seed`` in place of its own.
         drop_last: whether a short last step is left out.
-        rest: what a resumed ``epoch`` has not trained: the samples in ``left``, and the order from index ``first`` on.
+        rest: the samples that a resumed epoch has left; None if no epoch was resumed.
     """
 
     sampler: Any
     seed: int
     shard: DataShard
     drop_last: bool
-    rest: Mapping[str, Any] = field(default_factory=dict)
+    rest: RemainingSamples | None = None
 
     def set_epoch(self, epoch: int) -> None:
         """Set the epoch of the ``DistributedSampler``."""
@@ -66,17 +83,17 @@ class ShardSampler:
         total = len(self.sampler.dataset)
         return changed(self.sampler, num_replicas=1, rank=0, num_samples=total, total_size=total, seed=self.seed)
 
-    def remaining(self, order: Sequence[Any]) -> list[Any]:
-        """Return the samples that the resumed epoch has left, and enough others for the step that ends an epoch."""
-        samples = [*self.rest["left"], *order[self.rest["first"] :]]
+    def remaining(self, order: Sequence[Any], rest: RemainingSamples) -> list[Any]:
+        """Return the samples that a resumed epoch has left, and enough others for the step that ends an epoch."""
+        samples = [*rest.left, *order[rest.first :]]
         needed = sum(self.shard.turn_sizes) if self.drop_last else 1
         return [*samples, *order[: max(0, needed - len(samples))]]
 
     def steps(self, order: Sequence[Any], epoch: int | None) -> BatchSampler:
         """Return the samples of all ranks in each step that an epoch has left; at least one step."""
         size = sum(self.shard.turn_sizes)
-        if self.rest and self.rest["epoch"] == epoch:
-            order = self.remaining(order)
+        if self.rest is not None and self.rest.epoch == epoch:
+            order = self.remaining(order, self.rest)
         if self._pads:
             order = padded(order, len(self.shard.sizes))
         return BatchSampler(order, size, self.drop_last)
@@ -89,12 +106,14 @@ class ResumedBatches:
 
     Args:
         batches: the original batch sampler.
-        sharded: the order of its sampler, with the ``rest`` from the checkpoint.
+        sharded: the order of its sampler.
+        rest: the samples that the resumed epoch has left.
     """
 
-    def __init__(self, batches: Any, sharded: ShardSampler) -> None:
+    def __init__(self, batches: Any, sharded: ShardSampler, rest: RemainingSamples) -> None:
         self._batches = batches
         self._sharded = sharded
+        self._rest = rest
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -106,7 +125,7 @@ class ResumedBatches:
 
     def __iter__(self) -> Iterator[Any]:
         sharded = self._sharded
-        if sharded.sampler.epoch != sharded.rest["epoch"]:
+        if sharded.sampler.epoch != self._rest.epoch:
             yield from self._batches
         elif is_plain(self._batches):
             yield from self._remaining(sharded.order())
@@ -116,15 +135,15 @@ class ResumedBatches:
     @property
     def skipped(self) -> int:
         """Number of batches by which the resumed epoch is shorter than a whole one."""
-        sharded = self._sharded
         if is_plain(self._batches):
-            return len(self) - len(self._remaining(range(sharded.rest["rows"])))
-        return int(sharded.rest["first"] - len(sharded.rest["left"])) // sum(sharded.shard.turn_sizes)
+            return len(self) - len(self._remaining(range(self._rest.total)))
+        trained = int(self._rest.first) - len(self._rest.left)
+        return trained // sum(self._sharded.shard.turn_sizes)
 
     def _remaining(self, order: Sequence[Any]) -> BatchSampler:
         sharded = self._sharded
         ranks = len(self._sharded.shard.sizes)
-        samples = sharded.remaining(order)
+        samples = sharded.remaining(order, self._rest)
         each = max(1, len(samples) // ranks) if sharded.sampler.drop_last else -(-len(samples) // ranks)
         own = islice(chain(samples, cycle(order)), sharded.shard.rank, each * ranks, ranks)
         return BatchSampler(list(own), self._batches.batch_size, sharded.drop_last)

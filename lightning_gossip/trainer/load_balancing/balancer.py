@@ -17,7 +17,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lightning_gossip.batches.batch_queue import BatchQueue
+from lightning_gossip.batches.batch_queue import BatchQueue, QueuePosition
 from lightning_gossip.batches.queue_client import QueueClient
 from lightning_gossip.batches.sampler import (
     BalancedBatchSampler,
@@ -303,16 +303,17 @@ class LoadBalancer:
         self.evens_out = True
         self._queue_client.even_out()
 
-    def local_state(self) -> dict[str, Any] | None:
+    def local_state(self) -> QueuePosition | None:
         """Return :meth:`state` without a collective: all batches up to this rank's last trained one count as done."""
         if self._epoch is None or not self.is_open:
             return None
         queue, trained = self.queue, self._queue_client.claimed.issued[: self.trained]
         last = max(trained, default=-1)
         left = [number for number in queue.left if number > last]
-        return {"epoch": self._epoch.number, "shards": queue.shards, "first": max(queue.first, last + 1), "left": left}
+        first = max(queue.first, last + 1)
+        return QueuePosition(epoch=self._epoch.number, shards=queue.shards, first=first, left=left)
 
-    def state(self) -> dict[str, Any] | None:
+    def state(self) -> QueuePosition | None:
         """Return the remaining batches of the epoch, the same on all ranks, if they are load-balanced; a collective."""
         client = self._queue_client
         epoch = self._epoch if self.active else None
@@ -320,4 +321,4 @@ class LoadBalancer:
         held, counts = zip(*self._membership.gather(own, "the remaining batches of the epoch"), strict=True)
         if epoch is None:
             return None
-        return {"epoch": epoch.number, "shards": self.queue.shards} | self.queue.rest(max(counts), chain(*held))
+        return self.queue.rest(epoch.number, max(counts), chain(*held))
