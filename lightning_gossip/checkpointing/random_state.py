@@ -28,7 +28,8 @@ def rng_state() -> dict[str, Any]:
 
 def restore_rng_state(state: Mapping[str, Any]) -> None:
     """Restore all random number generators from the result of :func:`rng_state`."""
-    python, numpy = state["python"], state["numpy"]
+    python = state["python"]
+    numpy = state["numpy"]
     random.setstate((python["version"], tuple(python["words"].tolist()), python["gauss"]))
     torch.set_rng_state(state["torch"])
     if len(state["cuda"]) == torch.cuda.device_count():

@@ -117,7 +117,8 @@ class Watchdog:
         """Check the rank, ``seconds`` after the last check; return the cause if it has failed."""
         coordinator = self._coordinator()
         stalls = coordinator.stalls
-        self._idle, self._stalled = self._idle + seconds, self._stalled + seconds
+        self._idle += seconds
+        self._stalled += seconds
         if (progress := self._progress()) != self._last:
             self._last, self._idle = progress, 0.0
         frame = current_frame(progress.thread) if self._idle else None

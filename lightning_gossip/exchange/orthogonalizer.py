@@ -200,7 +200,8 @@ class Orthogonalizer(ExchangeWrapper):
             overwritten = [name for name, value in _hashes(self._parameters).items() if value != self._hashes[name]]
         else:
             overwritten = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
-        self._versions, self._hashes = {}, {}
+        self._versions = {}
+        self._hashes = {}
         if overwritten:
             self._restart(overwritten)
             self._warn_once(

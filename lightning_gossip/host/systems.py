@@ -12,7 +12,8 @@ import psutil
 
 from lightning_gossip.host.versions import installed_version, minor_version
 
-LINUX, WINDOWS = sys.platform == "linux", sys.platform == "win32"
+LINUX = sys.platform == "linux"
+WINDOWS = sys.platform == "win32"
 
 _NEW_PROCESS_GROUP = 0x200  # `subprocess` has the name only on Windows
 _HANDLES = range(4, 2**16, 4)

@@ -147,7 +147,8 @@ def damp(change: Tensor, update: Tensor, state: Tensor) -> Tensor:
     The strength is halved if ``update`` points against the previous correction, with a cosine below ``_UNDONE``.
     Otherwise it recovers by ``_RECOVERY``, up to 1. All three arguments may also be stacks.
     """
-    strength, previous = state[..., 0], state[..., 1:]
+    strength = state[..., 0]
+    previous = state[..., 1:]
     sample, latest = (_sample(each.flatten(strength.dim())) for each in (update, change))
     margin = vecdot(sample, previous).addcmul_(sample.norm(dim=-1), previous.norm(dim=-1), value=-_UNDONE)
     torch.clamp(torch.where(margin < 0, strength / 2, strength + _RECOVERY), max=1, out=strength)

@@ -337,7 +337,8 @@ def _pair_up(first: NDArray[np.int64], second: NDArray[np.int64], rng: np.random
     choices = np.full(round_.world_size, -1, dtype=np.int64)
     if round_.probability < 1:
         heads = rng.random(len(first)) < round_.probability
-        first, second = first[heads], second[heads]
+        first = first[heads]
+        second = second[heads]
     choices[first] = second
     choices[second] = first
     return choices

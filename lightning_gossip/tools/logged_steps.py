@@ -104,7 +104,8 @@ def at_updates(frame: pd.DataFrame, validated: Collection[str]) -> pd.DataFrame:
     known = frame[counts_updates & (frame["step"] > 0)].sort_values("seconds")
     if known.empty:
         return frame
-    times, updates = np.r_[0, known["seconds"]], np.r_[0, known["step"], np.inf]
+    times = np.r_[0, known["seconds"]]
+    updates = np.r_[0, known["step"], np.inf]
     is_monitors = np.r_[False, known["tag"] != "epoch", False]
     tables = [frame[counts_updates]]
     for tag, table in frame[~counts_updates].groupby("tag"):

@@ -36,6 +36,12 @@ _UNDER_WAY = 2
 _LEAST = 2048
 """Number of elements from which a tensor is rounded."""
 
+_FINER_ABOVE = 1 / 8
+"""Distance from the reference, relative to a tensor's norm, above which it gets the finer codec."""
+
+_EXACT_ABOVE = 2
+"""The same distance above which it is sent as it is."""
+
 WIRE, FINER, EXACT = range(3)
 """How a tensor travels: in the run's codec, in a finer one (8 bits instead of 4), or as it is."""
 
@@ -55,8 +61,8 @@ def precisions(tensors: Mapping[str, Tensor], reference: Mapping[str, Tensor], c
         start = sample(reference[name]).cpu().double()
         distance = float((own - start).norm())
         norm = float(own.norm())
-        if distance <= 2 * norm:
-            found[name] = FINER if has_finer and distance > norm / 8 else WIRE
+        if distance <= _EXACT_ABOVE * norm:
+            found[name] = FINER if has_finer and distance > _FINER_ABOVE * norm else WIRE
 
     with overlapped():
         for name, tensor in tensors.items():

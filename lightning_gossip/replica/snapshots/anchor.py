@@ -72,7 +72,7 @@ class CurrentAnchor:
         self.used = self._codec is not None and self._codec.needs_anchor
         self.value = Anchor()
         self._name = name_of(wire_dtype)
-        self._is_known = True
+        self._is_known = True  # False after a resume without an anchor: the replicas have no values in common
         self._rounds = 0  # since the anchor was renewed
 
     @property

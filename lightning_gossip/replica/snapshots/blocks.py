@@ -130,7 +130,8 @@ class EncodedSegment(Segment):
         """Divide the tensors into chunks of ``at_once`` frames."""
         block = self.codec.block_size
         nbytes = self.codec.nbytes()
-        frames, most = self.nbytes // nbytes, at_once * self.codec.frame_size
+        frames = self.nbytes // nbytes
+        most = at_once * self.codec.frame_size
         ends = [(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]
         chunks = [_Chunk(last - first, slice(first * nbytes, last * nbytes)) for first, last in ends]
         position = 0  # among the values of all blocks

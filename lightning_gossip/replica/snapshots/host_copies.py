@@ -174,7 +174,8 @@ def to_host(value: Tensor, use: Callable[[Tensor], object]) -> None:
 
 def _pinned_stretch(chunks: Sequence[Tensor]) -> Tensor | None:
     """Return one view of several chunks, if they follow each other in a pinned buffer."""
-    first, last = chunks[0], chunks[-1]
+    first = chunks[0]
+    last = chunks[-1]
     if first is last or not (first.is_cpu and first.is_pinned() and _are_alike(chunks)):
         return None
     are_adjacent = all(one.data_ptr() + one.nbytes == other.data_ptr() for one, other in pairwise(chunks))

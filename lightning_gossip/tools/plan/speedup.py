@@ -34,13 +34,16 @@ LEAST_ROUNDS = 4
 
 # What a second node adds to the first one's steps, for the same loss. From fine-tuning a GPT of 0.1 M parameters for
 # 600 steps, with two seeds, each side at its best learning rate.
-_PERIODS, _BY_PERIOD = (15, 50), (0.67, 0.5)  # of an equal node
-_SPEEDS, _BY_SPEED = (0.1, 1 / 3, 1.0), (0.0, 0.27, 1.0)  # factor for a slower one
+_PERIODS = (15, 50)
+_BY_PERIOD = (0.67, 0.5)  # of an equal node
+_SPEEDS = (0.1, 1 / 3, 1.0)
+_BY_SPEED = (0.0, 0.27, 1.0)  # factor for a slower one
 _BY_OVERLAP = 0.67  # share of it that steps during a transfer lose
 _ROUNDS = 12  # fewest rounds of those runs
 # The same with signs, by the steps in which a node would send 4 bits to all others. The first two values fit
 # the `far-auto` runs of benchmarks/results/second_machine_loss.csv, and the last one extends their line to zero.
-_TRANSFERS, _BY_TRANSFER = (50, 200, 550), (0.67, 0.47, 0.0)
+_TRANSFERS = (50, 200, 550)
+_BY_TRANSFER = (0.67, 0.47, 0.0)
 
 
 @dataclass(frozen=True)
@@ -103,7 +106,8 @@ def speedups(workload: Workload, training: Training) -> list[Speedup]:
 
 
 def _gain(workload: Workload, training: Training, steps: Sequence[float], alone: float) -> Speedup:
-    fastest, slowest = steps[0], steps[-1]
+    fastest = steps[0]
+    slowest = steps[-1]
     transfer, own = workload.round_transfer, workload.round_work
     between = seconds_between_rounds(steps, transfer, own)
     ranks = len(steps)
@@ -118,7 +122,8 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     # Validation data is split evenly, so the slowest node decides.
     pauses += training.validations * training.validation_seconds * slowest / fastest / len(steps)
     trained = stepping / sum(fastest / step for step in steps)
-    period, rounds = between / fastest, trained / between
+    period = between / fastest
+    rounds = trained / between
     speedup = Speedup(len(steps), 1e3 * slowest, between, trained + pauses, alone / (trained + pauses), None)
     if transfer / fastest > MAX_TRANSFER_STEPS or rounds < LEAST_ROUNDS:
         return speedup

@@ -325,7 +325,8 @@ class Launcher:
             asyncio.get_running_loop().call_later(_DUPLICATE, self._terminate_ranks, number)
         if number != signal.SIGHUP:
             self._kills_from = min(self._kills_from, now + _DUPLICATE)
-        self.signal, self.cause = self.signal or number, self.cause or f"ended by {number.name}"
+        self.signal = self.signal or number
+        self.cause = self.cause or f"ended by {number.name}"
 
     def _terminate_ranks(self, number: signal.Signals) -> None:
         if number == signal.SIGHUP:

@@ -74,7 +74,8 @@ class Relay:
         self._network = f"127.{2 + secrets.randbelow(250)}.{secrets.randbelow(256)}"
         self._store = listen(f"{self._network}.0", 0, timedelta(seconds=job.timeout))
         self._nodes: dict[int, _Node] = {}
-        self._sizes, self._ports = [0] * job.nnodes, {0: [self._store.port]}
+        self._sizes = [0] * job.nnodes
+        self._ports = {0: [self._store.port]}
         self._listeners: dict[int, list[Any]] = {}
         self._departures: Counter[int] = Counter()
         self._tickets: dict[str, asyncio.Future[Stream]] = {}

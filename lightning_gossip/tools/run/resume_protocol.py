@@ -98,10 +98,12 @@ class StreamState:
         data = []
         while rest:
             count = min(len(rest), self._missing or HEADER.size - len(self._header))
-            part, rest = rest[:count], rest[count:]
+            part = rest[:count]
+            rest = rest[count:]
             if self._missing:
                 data.append(part)
-                self.received, self._missing = self.received + count, self._missing - count
+                self.received += count
+                self._missing -= count
             else:
                 self._header += part
                 if len(self._header) == HEADER.size:

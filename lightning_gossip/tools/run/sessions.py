@@ -190,7 +190,8 @@ class Session:
     async def _watch(self) -> None:
         for check in count(1):
             await asyncio.sleep(TICK)
-            self._silence, self._line_silence = self._silence + 1, self._line_silence + 1
+            self._silence += 1
+            self._line_silence += 1
             self._since_reset += self.was_reset
             if check % HEARTBEAT == 0:
                 is_taken = self._local.is_closed() or not self._local.writer.transport.get_write_buffer_size()

@@ -75,8 +75,9 @@ def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:
             method(*args, **kwargs)
         except BaseException:
             new_files = _files_of(saver) - earlier_files
-            # once the new file exists, rank 0 may have removed the one that it replaces
-            if not (new_files and all(get_filesystem(file).exists(file) for file in new_files)):
+            is_written = bool(new_files) and all(get_filesystem(file).exists(file) for file in new_files)
+            # after the write the new state stays, because rank 0 may have removed the file that the earlier one names
+            if not is_written:
                 vars(saver).update(earlier)
             raise
 
@@ -115,8 +116,10 @@ def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
     """
     checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
     loop = checkpoint["loops"]["fit_loop"]
-    epochs, batches = loop["epoch_progress"], loop["epoch_loop.batch_progress"]
-    validation, logged = loop["epoch_loop.val_loop.batch_progress"], loop["epoch_loop.state_dict"]
+    epochs = loop["epoch_progress"]
+    batches = loop["epoch_loop.batch_progress"]
+    validation = loop["epoch_loop.val_loop.batch_progress"]
+    logged = loop["epoch_loop.state_dict"]
     trained = batches["current"]["processed"]
     in_step = loaders.is_in_step(trainer)
     in_epoch = epochs["current"]["started"] > epochs["current"]["processed"]

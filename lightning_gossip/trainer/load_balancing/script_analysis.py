@@ -209,7 +209,8 @@ def _reached(trainer: pl.Trainer, pending: list[Any]) -> Iterator[CodeType]:
     """Yield the script's code that these functions may run: each name in it is looked up in all objects found."""
     is_own = _own_modules(trainer)
     pending = list(pending)
-    names, seen = {"__call__", "forward"}, {}
+    names = {"__call__", "forward"}
+    seen = {}
     spaces: list[Mapping[str, Any]] = []
     while pending := [each for each in pending if id(each) not in seen]:
         for thing in pending:  # it grows

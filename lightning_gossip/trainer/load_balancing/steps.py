@@ -34,7 +34,7 @@ class _Position:
     Attributes:
         epoch: its number.
         steps, logged, batches: Lightning's counters at its start.
-        done: the position.
+        done: the number of DDP's batches that count as trained.
         acted: the position up to which all ranks have saved and validated.
     """
 
@@ -88,22 +88,44 @@ class TrainingSteps:
         self._balancer.evens_out = False  # the learning-rate finder's collectives have ended
 
     def _locate(self) -> _Position:
-        """Return the position; begin it anew first if the epoch has changed, or a checkpoint was loaded."""
+        """Return the position, after bringing it up to date if the epoch has changed or a checkpoint was loaded."""
         epoch = loaders.epoch_of(self._trainer)
+        is_new_epoch = self._position.epoch != epoch
+        if is_new_epoch:
+            self._position = self._first_position(epoch)
+        if is_new_epoch or self._is_loaded:
+            self._catch_up()
+        return self._position
+
+    def _first_position(self, epoch: int) -> _Position:
+        """Return the position at which this rank enters an epoch.
+
+        That is the epoch's start, unless it resumes from a checkpoint of a release that did not store the position.
+        """
+        own = counts.counts_of(self._trainer)
+        claimed_before = self._balancer.queue.begun(None) if self._balancer.is_open else 0
+        done = self._in_steps(claimed_before)
+        finished_batches = own.batches - int(loaders.is_in_batch(self._trainer))
+        return _Position(
+            epoch=epoch,
+            steps=own.steps - self._steps_at(done),
+            logged=own.logged - self._windows(done),
+            batches=finished_batches - done,
+            done=done,
+        )
+
+    def _catch_up(self) -> None:
+        """Move on to the position of ``global_step``, and count the checkpoints and validations up to it as done."""
         position = self._position
-        if position.epoch != epoch or self._is_loaded:
-            own = counts.counts_of(self._trainer)
-            if position.epoch != epoch:  # within it only after a checkpoint of an earlier version
-                done = self._in_steps(self._balancer.queue.begun(None)) if self._balancer.is_open else 0
-                begun = own.batches - loaders.is_in_batch(self._trainer)
-                before = own.steps - self._steps_at(done), own.logged - self._windows(done), begun - done
-                position = self._position = _Position(epoch, *before, done)
-            # a checkpoint has the step of the rank that asked for it
-            position.done = position.acted = self._reached = max(position.done, self._at(own.steps - position.steps))
-            self._logged = position.logged + self._windows(position.done)
-            self._steps = own.steps
-            self._is_loaded = self.reaches_max_steps = False
-        return position
+        global_step = counts.counts_of(self._trainer).steps
+        # a checkpoint has the step of the rank that asked for it, which may be ahead of the stored position
+        position.done = max(position.done, self._at(global_step - position.steps))
+        position.acted = position.done
+        self._reached = position.done
+        self._logged = position.logged + self._windows(position.done)
+        self._steps = global_step
+        self._is_loaded = False
+        self.reaches_max_steps = False
 
     # -- units --------------------------------------------------------------------------------------------------------
 
@@ -116,6 +138,7 @@ class TrainingSteps:
         return self._in_steps(self._balancer.queue.total) if self._balancer.is_open else uneven.UNKNOWN
 
     def _windows(self, position: int) -> int:
+        """Return the accumulation windows that are complete at a position. The epoch's last one may be short."""
         every = self._trainer.accumulate_grad_batches
         return position // every + bool(position % every and position >= self.shard_length)
 
@@ -171,7 +194,8 @@ class TrainingSteps:
 
     def end_batch(self) -> None:
         """Count the current batch, after its optimization."""
-        self._updates, self._batches = self._updates + self._trainer.global_step - self._steps, self._batches + 1
+        self._updates += self._trainer.global_step - self._steps
+        self._batches += 1
         self.reaches_max_steps = (self._of_batch(1) or 0) > self._last
         ends = self.reaches_max_steps or counts.is_last_batch(self._trainer)
         self._reached = min(self._of_batch() or 0, self._last - (not ends))

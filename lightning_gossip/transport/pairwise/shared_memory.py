@@ -126,7 +126,8 @@ class _Mapped:
 
     def payload(self, slot: int, nbytes: int) -> Tensor:
         """Return the first bytes of a slot. For a GPU they are pinned now, because the rest may never be used."""
-        payload, (locked, unlock) = self.slots[slot][:nbytes], self._locked[slot]
+        payload = self.slots[slot][:nbytes]
+        locked, unlock = self._locked[slot]
         if self._gpu is not None and nbytes > locked:
             unlock()  # one copy cannot span two locked ranges
             self._locked[slot] = nbytes, lock(payload, self._gpu, self)
@@ -183,7 +184,8 @@ class LocalBuffer:
 
     def readers(self, slot: int) -> dict[int, int]:
         """Return the ranks that still read ``slot``, with the :func:`version` of the snapshot."""
-        read, acquired = self._mapped.words[_READERS:], self._acquired[slot]
+        read = self._mapped.words[_READERS:]
+        acquired = self._acquired[slot]
         self._acquired[slot] = {reader: when for reader, when in acquired.items() if read[reader] < when}
         if len(self._acquired[slot]) < len(acquired):
             self._mapped.synchronize()
