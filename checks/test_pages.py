@@ -109,22 +109,22 @@ def test_numbers_without_a_source_are_reported(number: str) -> None:
     table = f"| scheme | rate |\n| --- | --- |\n| gossip | {number} |\n"
     assert without_source(table) == [number]
     assert without_source(f"{SETTINGS}\n{table}") == []
-    assert without_source(table.replace(number, f'{number}<!-- to_ddp("period 8") -->')) == []
+    assert without_source(table.replace(number, f'{number}<!-- stalls("ddp") -->')) == []
 
 
 def test_numbers_that_differ_from_the_measurement_are_corrected(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(
-        'so 8.7<!-- to_ddp("period 8") --> times, 1.0<!-- to_ddp("ddp") -->, 2,800<!-- updates_to_97("ddp") -->\n'
+        'so 1.85<!-- stalls("ddp") -->, 3.0<!-- straggler("ddp") -->, 7,600<!-- at_98("EG-4-0.031", "updates") -->\n'
     )
     first, *others = measured.claims(page)
-    assert (first.number, first.computed()) == ("8.7", "8.6")
-    assert [claim.computed() for claim in others] == ["1.0", "2,800"]
+    assert (first.number, first.computed()) == ("1.85", "1.75")
+    assert [claim.computed() for claim in others] == ["3.0", "7,600"]
     measured.write(page)
-    assert page.read_text().startswith('so 8.6<!-- to_ddp("period 8") --> times, 1.0<!--')
+    assert page.read_text().startswith('so 1.75<!-- stalls("ddp") -->, 3.0<!--')
 
 
-@pytest.mark.parametrize("source", ["to_ddp()", "nothing", "value('text', 'loss')", "to_ddp('never')", "import os"])
+@pytest.mark.parametrize("source", ["stalls()", "nothing", "value('text', 'loss')", "stalls('never')", "import os"])
 def test_invalid_sources_are_errors(source: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - each source has its own message
         measured.evaluate(source)

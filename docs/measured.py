@@ -6,7 +6,7 @@
 In the source of a page, a comment after each measured number has the expression that computes it. It can use the
 functions in ``FUNCTIONS``:
 
-    | every 8 steps | 8.6<!-- to_ddp("period 8") --> |
+    | DDP | 1.75<!-- stalls("ddp") --> |
 
 The computed value is rounded like the number in the page. `make lint` fails if a number differs, or if a
 number in a table has no such comment. A table of settings, which are not measured, has ``<!-- settings -->`` before it.
@@ -26,7 +26,6 @@ from typing import Any
 
 from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
-from benchmarks.second_machine import ratios
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
 
@@ -107,11 +106,6 @@ def scaling(column: str, nodes: int = 64, suite: str = "times", pick: Any = medi
     return middle("scaling", column, pick, **where)
 
 
-def path_seconds(path: str, pick: Any = median) -> float:
-    """Return the seconds of a run on eight nodes with open ports, with ``--direct`` or through the relay."""
-    return scaling("total_seconds", 8, "paths", pick, strategy="blocking", path=path)
-
-
 def one_machine(column: str, start_method: str, replicas: int, pick: Any = median) -> float:
     """Return the start-up time or the memory of a run on one machine, by default the median over the rounds."""
     return middle("one_machine", column, pick, start_method=start_method, replicas=replicas)
@@ -128,49 +122,6 @@ def non_iid(setup: str, split: str, column: str = "consensus", pick: Any = media
     return pick([float(row[column]) for row in _rows("non_iid", {"setup": setup, "split": split, "real": False})])
 
 
-def to_ddp(setup: str, rate: int = 200) -> float:
-    """Return the steps per second over slow links, relative to DDP."""
-    return _ratio("network", "ddp", setup, rate_mbit=rate)
-
-
-def to_none(setup: str, rate: int = 200) -> float:
-    """Return the step time over slow links, relative to no communication."""
-    return _ratio("network", setup, "none", rate_mbit=rate)
-
-
-def outer_to_none(setup: str, rate: int = 200) -> float:
-    """Return the same as :func:`to_none` for outer steps and other packages; torchft beside a plain loop."""
-    alone = "plain none" if setup.startswith("torchft") else "none"
-    return _ratio("network_outer", setup, alone, rate_mbit=rate)
-
-
-def one_host(setup: str) -> float:
-    """Return the step time of 4 ranks on one host, relative to no communication."""
-    return _ratio("exchange", setup, "none", model="mlp", ranks=4)
-
-
-def decent_dp() -> float:
-    """Return the same for decent-dp, relative to a plain loop without communication."""
-    return _ratio("exchange", "decent-dp", "plain none", model="mlp", ranks=4)
-
-
-def dtype(name: str, rate: int = 0) -> float:
-    """Return the step time of exchanges in every step with a data type, relative to no communication.
-
-    ``rate`` is that of the links; 0 stands for ranks on one host.
-    """
-    if rate:
-        return _ratio("network_dtypes", name, "none", rate_mbit=rate)
-    return _ratio("exchange_dtypes", f"matching, {name}", "none", model="mlp", ranks=4)
-
-
-def machines(setup: str, column: str = "") -> float:
-    """Return the step time of two machines with two ranks each, relative to no communication, or another column."""
-    if column:
-        return middle("network_machines", column, setup=setup, rate_mbit=200)
-    return _ratio("network_machines", setup, "none", rate_mbit=200)
-
-
 def stalls(setup: str) -> float:
     """Return the step time if every rank stalls now and then, relative to a rank's own mean step."""
     return _ratio("network_stalls", setup, "none")
@@ -185,13 +136,6 @@ def straggler(setup: str) -> float:
 def slow_epoch(setup: str, condition: str, pick: Any = median) -> float:
     """Return the time of an epoch with slow steps over one without them and without exchanges."""
     return pick(float(row["ratio"]) for row in _rows("stragglers", {"setup": setup, "condition": condition}))
-
-
-def updates_to_97(setup: str) -> float:
-    """Return the updates until the consensus model first has 97 % validation accuracy on MNIST."""
-    return min(
-        int(row["updates"]) for row in _rows("network_accuracy", {"setup": setup}) if float(row["accuracy"]) >= 0.97
-    )
 
 
 def thesis(row: str, column: str) -> float:
@@ -246,93 +190,6 @@ def at_98(row: str, column: str) -> float:
 
 def _thesis_curve(row: str) -> list[rows.Row]:
     return _rows("thesis_mnist_curves", {"id": row, "seed": 1234, "epochs": 100})
-
-
-def text(scheme: str, column: str = "loss", after: int = 600, model: str = "nano", steps: int = 600) -> float:
-    """Return a column of the trainings on text that start after ``after`` updates under DDP: the mean over seeds.
-
-    With ``after=0``, weights are random at first, and there is one seed. If a scheme was trained with several
-    hyperparameters, those with the most seeds count, then those with the lowest loss.
-    """
-    where = {"id": scheme, "model": model, "steps": steps, "batch": 64, "context": 64, "after": after, "first_seed": 0}
-    where |= {} if after else {"seed": 0}
-    chosen = _best(_rows("text", where), ("lr", "outer_lr", "outer_momentum", "peers", "momentum"))
-    return fmean(float(row[column]) for row in chosen)
-
-
-def settings(period: int, momentum: float, steps: int = 600, **where: Any) -> float:
-    """Return the loss of DiLoCo on text, or of DDP for a period of 1: the mean over seeds, with the best learning rate.
-
-    Args:
-        period: updates from one round to the next.
-        momentum: AdamW's β₁.
-        steps: updates.
-        where: further columns of ``settings.csv``.
-    """
-    outer_step = {} if period == 1 else {"outer_lr": 0.7, "outer_momentum": 0.9}
-    usual = {
-        "model": "nano",
-        "optimizer": "adamw",
-        "peers": "all",
-        "wire": "float32",
-        "rounds": "even",
-        "ranks": 4,
-        "delay": 0,
-        "outer_warmup": 0,
-        "after": 600,
-        "final_lr": 0.1,
-    }
-    given = {"period": period, "momentum": momentum, "steps": steps} | outer_step | where
-    return fmean(float(row["loss"]) for row in _best(_rows("settings", usual | given), ("lr",)))
-
-
-def tuned(scheme: str, lora: int, column: str = "loss", steps: int = 100) -> float:
-    """Return a column of the fine-tunings of distilgpt2 on two replicas: the mean over seeds, at the best rate."""
-    where = {"scheme": "diloco:15:0.7:0.9", "warmup": 300} if scheme == "default" else {"scheme": scheme}
-    where |= {"model": "distilbert/distilgpt2", "lora": lora, "steps": steps, "ranks": 2, "delay": 0}
-    return fmean(float(row[column]) for row in _best(_rows("finetune", where), ("lr",)))
-
-
-def faster(setup: str, link: str = "100", which: Any = median, rows: str = "samples") -> float:
-    """Return how many times as fast as one machine several train the same samples; the case is "setup:link"."""
-    return float(which(ratios.faster(_file(f"second_machine_{rows}"), f"{setup}:{link}")))
-
-
-def shipping_cost(which: Any = median) -> float:
-    """Return the percentage of the run time that sending all scalars to rank 0 adds."""
-    local, shipped = (_rows("second_machine_metrics", {"case": f"far:{name}_metrics"}) for name in ("local", "shipped"))
-    pairs = zip(local, shipped, strict=True)
-    return float(which(100 * (float(row["seconds"]) / float(baseline["seconds"]) - 1) for baseline, row in pairs))
-
-
-def scratch(
-    task: str, nodes: int, method: str = "local-sgd", gain: float = 0, period: int = 16, which: Any = fmean
-) -> float:
-    """Return the final loss from scratch at the best learning rate, by default as the mean over seeds."""
-    usual = {"signs": 0, "warmup": 100, "matrices": "all", "work": 1}
-    usual |= {"period": period} if method == "local-sgd" else {}
-    runs = _rows("from_scratch", {"task": task, "nodes": nodes, "method": method, "gain": gain} | usual)
-    return float(which([float(run["loss"]) for run in scratch_ratios.tuned(runs)]))
-
-
-def scratch_speedup(step: float, against_rule: bool = False) -> float:
-    """Return the wall-clock speedup of four nodes from scratch, over one node without or with ``orthogonalize``."""
-    plain, with_rule = scratch_ratios.single_nodes(_rows("from_scratch", {"task": "gpt-small"}))
-    runs = _rows("from_scratch_wall_clock", {"step": step})
-    return median(scratch_ratios.wall_clock_speedup(run, with_rule if against_rule else plain) for run in runs)
-
-
-def drop_in(task: str, method: str, nodes: int) -> float:
-    """Return the final loss of a recommended line divided by DDP's, as the mean of three seeds.
-
-    The plan repeats only the recommended lines of gossip and Downpour with further seeds.
-    """
-    runs = _rows("from_scratch", {"task": task, "method": method, "nodes": nodes})
-    settings = scratch_ratios.grouped(runs, "period", "lr", "gain", "interval")
-    gaps = [scratch_ratios.gaps_to_ddp(seeds, _file("from_scratch")) for seeds in settings if len(seeds) > 1]
-    if list(map(len, gaps)) != [3]:
-        raise ValueError(f"from_scratch.csv must have three seeds of one setting of {task}, {method} on {nodes} nodes")
-    return 1 + fmean(gaps[0])
 
 
 def timed(method: str, percent: int, pick: Any = median, column: str = "seconds") -> float:
@@ -392,11 +249,6 @@ def by_class(recipe: str) -> float:
     return outer(recipe, "resnet", column="accuracy", split="classes")
 
 
-def sooner(setup: str, which: Any = median) -> float:
-    """Return how many times sooner than one machine two reach the same loss."""
-    return float(which(ratios.sooner(_file("second_machine_loss"), setup)))
-
-
 def storm(scheme: str, column: str = "") -> float:
     """Return a column of a run with frequent faults; without a column, the share of the possible steps."""
     runs = [row for row in _rows("faults_storm", {"scheme": scheme}) if row["faults"] != "0"]
@@ -417,11 +269,9 @@ def rounded_consensus() -> float:
 FUNCTIONS = {
     function.__name__: function
     for function in (
-        value, middle, to_ddp, to_none, outer_to_none, one_host, decent_dp, dtype, machines, stalls, straggler,
-        updates_to_97, thesis, thesis_gb, text, settings, storm, tuned, rounded_consensus, faster,
-        shipping_cost, scratch, scratch_speedup, drop_in, timed, timed_speedup, step_cost, real_loss, sooner, min, max,
-        scaling, path_seconds, non_iid, published, curve_mean, at_98, one_machine, popen_on_64, len, slow_epoch,
-        narrow, behind, published_behind, alexnet, timed_node, outer, outer_to_ddp, by_class,
+        value, middle, min, max, len, scaling, one_machine, popen_on_64, non_iid, stalls, straggler, slow_epoch, storm,
+        thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet, rounded_consensus,
+        timed, timed_speedup, timed_node, step_cost, real_loss, outer, outer_to_ddp, by_class,
     )
 }  # fmt: skip
 
@@ -439,14 +289,6 @@ def _file(name: str) -> list[rows.Row]:
 
 def _rows(file: str, where: dict[str, Any]) -> list[rows.Row]:
     return rows.find(_file(file), where)
-
-
-def _best(found: list[rows.Row], hyperparameters: tuple[str, ...]) -> list[rows.Row]:
-    """Return the rows with the hyperparameters that have the most rows, and of those the lowest mean loss."""
-    by_choice: dict[tuple[str, ...], list[rows.Row]] = {}
-    for row in found:
-        by_choice.setdefault(tuple(row[name] for name in hyperparameters), []).append(row)
-    return max(by_choice.values(), key=lambda own: (len(own), -fmean(float(row["loss"]) for row in own)))
 
 
 def _ratio(file: str, over: str, under: str, **where: Any) -> float:
