@@ -293,12 +293,12 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
 
 
 @pytest.mark.forks
-@pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4", "3c81d7d-mean", "0.10.0-mean")
+@pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4", "3c81d7d-mean", "0.11.0-mean")
 @pytest.mark.parametrize(
     ("version", "case"),
     [
         *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
-        *((version, case) for version in ("0.9.0", "3c81d7d", "0.10.0") for case in write_update_rules.CASES),
+        *((version, case) for version in ("0.9.0", "3c81d7d", "0.10.0", "0.11.0") for case in write_update_rules.CASES),
     ],
 )
 def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_path):
