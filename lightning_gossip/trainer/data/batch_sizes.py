@@ -115,7 +115,8 @@ class BatchSizes:
             return loader
         rank = self._membership.place.rank
         sampler = distributed_sampler_of(loader, self._membership)
-        own = self._describe(loader, sampler)
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
+        own = self._describe(sampler, size if isinstance(size, int) else 0)
         gathered = self._membership.gather(vars(own), f"the batch sizes of loader {len(self._loaders)}")
         found = [_RankLoader(**fields) for fields in gathered]
         self._sizes = {each.rank: each.size for each in found}
@@ -126,7 +127,7 @@ class BatchSizes:
             return loader
         leader = found[0]
         self.differ = len(set(self._sizes.values())) > 1 or any(each.differ for each in found)
-        shard = DataShard.among(rank, self._sizes | {rank: loader.batch_sampler.batch_size})
+        shard = DataShard.among(rank, self._sizes | {rank: size})
         sharded = ShardSampler(sampler, leader.seed, shard, loader.batch_sampler.drop_last)
         self._loaders.append(sharded)
         if not self.differ:
@@ -135,9 +136,7 @@ class BatchSizes:
             sharded.rest = RemainingSamples(leader.epoch, leader.first, leader.left, leader.total)
         return with_batches(loader, sampler=sharded)
 
-    def _describe(self, loader: Any, sampler: Any) -> _RankLoader:
-        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
-        size = size if isinstance(size, int) else 0
+    def _describe(self, sampler: Any, size: int) -> _RankLoader:
         rank = self._membership.place.rank
         saved = self._saved_position()
         differ = self.differ or saved.get("differ", False)

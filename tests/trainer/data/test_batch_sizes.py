@@ -115,6 +115,33 @@ def test_all_ranks_take_every_step_and_train_every_row_once(tmp_path, scheme, lo
     assert ranks[0]["metrics"]["val"] == pytest.approx(float(regression(16).tensors[1].mean()))
 
 
+class Budgeted(BatchSampler):
+    """Has no ``batch_size``, as a sampler that fills a budget of tokens."""
+
+    def __init__(self, sampler):
+        self.sampler = sampler
+        self.drop_last = False
+
+    def __iter__(self):
+        return iter(BatchSampler(self.sampler, 5, drop_last=False))
+
+    def __len__(self):
+        return len(BatchSampler(self.sampler, 5, drop_last=False))
+
+
+class OnABudget(Counting):
+    def train_dataloader(self):
+        data = Numbered(self.rows)
+        return DataLoader(data, batch_sampler=Budgeted(DistributedSampler(data)))
+
+
+@pytest.mark.cases("auto")
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_a_batch_sampler_needs_no_batch_size(tmp_path, scheme):
+    ranks = train(tmp_path, OnABudget(4, 4, rows=48), SCHEMES[scheme]())
+    assert rows_in(ranks, 0) == rows_in(ranks, 1) == list(range(48))
+
+
 @pytest.mark.long
 def test_a_step_has_the_rows_that_it_has_under_ddp(tmp_path):
     ddp = train(tmp_path, Counting(4, 4, rows=48), "ddp_fork")
