@@ -199,7 +199,7 @@ def timed(method: str, percent: int, pick: Any = median, column: str = "seconds"
 
 
 def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "plain") -> float:
-    """Return how many times longer the faster ``"plain"`` or ``"orthogonalized"`` node needs, by default the median."""
+    """Return how many times longer the fastest of the nodes in ``_NODES[over]`` needs, by default the median."""
     nodes = _NODES[over]
     return pick(curves.speedups(_file("time_to_accuracy"), method, _link_of(method), *nodes, target=percent / 100))
 
@@ -211,7 +211,7 @@ def timed_node(percent: int, pick: Any = median, kind: str = "plain") -> float:
     return pick(fastest)
 
 
-_NODES = {"plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
+_NODES = {"momentum": ("alone",), "plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
 
 
 def _link_of(method: str) -> str:
