@@ -115,13 +115,24 @@ class OwnEntries(Linear):
         return torch.optim.SGD(self.parameters(), lr=1.0)
 
 
+class StartsTogether(OwnEntries):
+    """Rank 0 trains alone only once the others have made their steps: a stalled worker would count as a slow one."""
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        if batch_idx == 4:
+            self.trainer.strategy.running.exchange.discard()  # the server has the push before rank 0 goes on
+            self.together.wait(LIMIT)
+
+
 @pytest.mark.forks
 @pytest.mark.cases("5")
 @pytest.mark.parametrize("n_push", [5, 7], ids=["5", "7, so that the validation pushes"])
 def test_workers_that_have_waited_for_the_end_of_an_epoch_do_not_push_with_a_lone_workers_weight(tmp_path, n_push):
     strategy = DownpourStrategy(reduction="mean", n_push=n_push, n_pull=1000, start_method="fork", timeout=TIMEOUT)
     flags = {"max_epochs": 3, "use_distributed_sampler": False, "num_sanity_val_steps": 0}
-    [first, *_] = fit(tmp_path, OwnEntries(), strategy, devices=4, val=DataLoader(regression(1)), **flags)
+    module = StartsTogether()
+    module.together = multiprocessing.Barrier(4)
+    [first, *_] = fit(tmp_path, module, strategy, devices=4, val=DataLoader(regression(1)), **flags)
     in_each_epoch = torch.stack(first["validated"]).diff(dim=0)
     assert (in_each_epoch[:, 1:] / 5).max() < 1.5 / 4
     assert (in_each_epoch[:, 0] / 200).min() > 1 / 4  # rank 0's weight rises while it is alone
