@@ -103,6 +103,8 @@ def check_training(script, outcome, also_expected=()):
         expected += ["its weights were changed after its last step", "it waits at a barrier"]
     if script.kind == "DownpourStrategy" and not (script["reduction"] or script["server_optimizer"]):
         expected.append("reduction")
+    if "Gossip" in script.kind and script["outer_momentum"]:
+        expected.append("Both momenta are high")
     if script.outlasts_timeout:
         expected.append("rank 2")
     unexpected = [text for text in outcome.warnings if not any(part in text for part in expected)]
