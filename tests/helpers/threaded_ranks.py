@@ -74,6 +74,7 @@ def run_ranks(
     body: Callable[[Rank], T],
     timeout: timedelta = TIMEOUT,
     expect_errors: bool = False,
+    limit: float = LIMIT,
 ) -> list[Any]:
     """Call ``body`` for each rank in its own thread; return the results, or the errors if errors are expected."""
     store = HashStore()
@@ -96,7 +97,7 @@ def run_ranks(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(timeout=LIMIT)
+        thread.join(timeout=limit)
         assert not thread.is_alive(), "a rank hangs"
     if not expect_errors:
         for result in results:
