@@ -27,9 +27,12 @@ from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 pytestmark = [pytest.mark.forks, pytest.mark.skipif(not os.path.exists("/proc/self/cwd"), reason="needs Linux")]
 
 SAVED = "/proc/self/cwd/saved"
+"""One absolute path, which leads each process to its own folder."""
+
 DILOCO = partial(strategy_of, "diloco", period=4, outer_warmup=0)
 LOCAL_SGD = partial(strategy_of, "local sgd", period=4)
-"""One absolute path, which leads each process to its own folder."""
+WITHOUT_PULLS = partial(strategy_of, "downpour", n_pull=1000)
+"""After a last pull, a replica can equal the server's weights, depending on timing."""
 
 
 class Wide(Linear):
@@ -204,14 +207,20 @@ def test_a_full_disk_is_named_and_the_last_checkpoint_stays(tmp_path, train):
 
 
 @pytest.mark.parametrize(
-    ("scheme", "models"), [(DILOCO, 6), pytest.param(LOCAL_SGD, 5, marks=pytest.mark.long)], ids=["diloco", "local sgd"]
+    ("scheme", "models"),
+    [
+        pytest.param(DILOCO, [6, 3], id="diloco"),
+        pytest.param(LOCAL_SGD, [5, 3], id="local sgd", marks=pytest.mark.long),
+        pytest.param(partial(strategy_of, "elastic"), [4, 3], id="gossip", marks=pytest.mark.long),
+        pytest.param(WITHOUT_PULLS, [6, 4], id="downpour", marks=pytest.mark.long),
+    ],
 )
 def test_each_machine_stores_everything_once(tmp_path, train, scheme, models):
     """DDP writes three models' worth: the weights and AdamW's two averages."""
     train("ab", 1, scheme=scheme, saving={"save_last": False}, module=(module := Wide(400)))
     size = sum(parameter.nbytes for parameter in module.parameters())
     written = [sum(file.stat().st_size for file in (tmp_path / disk).rglob("*.*pt")) / size for disk in "ab"]
-    assert written == pytest.approx([models, 3], abs=0.05)
+    assert written == pytest.approx(models, abs=0.05)
 
 
 class Kills(AtomicCheckpointIO):
