@@ -44,11 +44,13 @@ class Layers(forked_fit.Linear):
 
     def on_train_start(self):
         forked_fit.recorded(self)["resumed"] = training_state(self.trainer)
+        self.trainer.strategy.barrier()  # no worker may push while rank 0 reads the server's state
 
     def on_train_epoch_end(self):
         if self.current_epoch == 0:
             self.trainer.save_checkpoint(Path(self.trainer.default_root_dir, "saved.ckpt"))
             forked_fit.recorded(self)["saved"] = training_state(self.trainer)
+            self.trainer.strategy.barrier()
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.002, momentum=0.5)
