@@ -8,6 +8,7 @@ rank, and the queues drop their oldest scalars.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import os
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple, Protocol
 from fsspec.core import url_to_fs
 from tensorboard.compat.proto.event_pb2 import Event, LogMessage
 from torch.distributed import DistError, PrefixStore, Store
-from torch.utils.tensorboard import SummaryWriter
+from torch.utils.tensorboard import FileWriter, SummaryWriter
 from typing_extensions import override
 
 from lightning_gossip.coordination.store.server import value_of
@@ -61,8 +62,26 @@ class QueueingWriter(SummaryWriter):
     def __init__(self, log_dir: str, filename_suffix: str = "", **kwargs: Any) -> None:
         # rank 0 looks for this suffix to find out whether it can see the original files
         super().__init__(log_dir, filename_suffix=f".{uuid.uuid4().hex[:12]}{filename_suffix}", **kwargs)
+        self._is_used = False
         self.queue: deque[Scalar] = deque(maxlen=QUEUE_LENGTH)
         self.unsent_purge_step: int | None = kwargs.get("purge_step")
+
+    @override
+    def _get_file_writer(self) -> FileWriter:
+        self._is_used = True  # every `add_` method calls this one
+        return super()._get_file_writer()
+
+    def remove_if_unused(self) -> None:
+        """If nothing was added, close the writer and remove its event file, and its folder if that is then empty."""
+        if self._is_used:
+            return
+        self.close()
+        fs, folder = url_to_fs(self.log_dir)
+        for path in fs.ls(folder, detail=False):
+            if path.endswith(self.filename_suffix):
+                fs.rm_file(path)
+        with contextlib.suppress(OSError):
+            fs.rmdir(folder)
 
     @override
     def add_scalar(

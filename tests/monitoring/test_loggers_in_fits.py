@@ -109,11 +109,21 @@ def test_a_logger_that_rank_zero_constructs_first_is_not_taken_for_the_next(tmp_
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["gossip", "ddp"])
 def test_the_trainer_of_rank_zero_may_have_further_loggers(tmp_path, kind):
+    """Rank 1 is ahead in the second fold. Until its Trainer runs, it has the folder of rank 0's logger of that line."""
+    has_looked = multiprocessing.get_context("fork").Event()
+
     def script(rank):
         pl.utilities.rank_zero_only.rank = rank
         for fold, names in enumerate(([], ["shared"])):
-            own = ["samples"] * (rank == 0)
-            fit_fold(kind, "aa", [RankTensorBoardLogger("logs", name) for name in own + names] or False, fold)
+            own = ["samples"] if rank == 0 else []
+            if (rank, fold) == (0, 1):
+                assert has_looked.wait(LIMIT)
+            loggers = [RankTensorBoardLogger("logs", name) for name in own + names]
+            if (rank, fold) == (1, 1):
+                folder = loggers[0].log_dir
+                has_looked.set()
+                assert folder == "logs/samples/version_0"
+            fit_fold(kind, "aa", loggers or False, fold)
         return rank
 
     assert run_nodes(tmp_path, "aa", script) == [0, 1], logs_of(tmp_path, 1)

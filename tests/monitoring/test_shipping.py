@@ -52,6 +52,17 @@ def test_every_kind_of_scalar_arrives_as_it_was_written(tmp_path, writer, receiv
     assert store.num_keys() == 0
 
 
+def test_only_a_file_without_events_is_removed(tmp_path):
+    with QueueingWriter(str(tmp_path / "both")) as used:
+        used.add_text("note", "kept")
+        used.remove_if_unused()
+    kept = list(tmp_path.glob("both/*"))
+    for folder in ("both", "alone"):
+        QueueingWriter(str(tmp_path / folder)).remove_if_unused()
+    assert len(kept) == 1
+    assert sorted(tmp_path.rglob("*")) == [tmp_path / "both", *kept]
+
+
 def test_the_copy_is_purged_once_like_the_original(tmp_path):
     with QueueingWriter(str(tmp_path / "far"), filename_suffix=".mine", purge_step=3) as writer:
         for step in (3, 4):  # as in `fit` and then `test`
