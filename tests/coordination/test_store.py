@@ -13,6 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from helpers.ports import free_port
 from helpers.waiting import LIMIT, SOON, TIMEOUT
 from torch.distributed import HashStore, TCPStore
 
@@ -176,6 +177,19 @@ def test_a_later_process_group_shares_the_store_that_an_earlier_one_has_left() -
     assert run_store.listen("127.0.0.1", first.port, timeout, share=True).add("groups", 1) == 2
     with pytest.raises(OSError, match="is in use"):
         run_store.listen("127.0.0.1", first.port, timeout)
+
+
+def test_the_store_ends_after_a_run_that_fits_between_two_counts_of_its_connections(monkeypatch) -> None:
+    monkeypatch.setattr(run_store, "connections", lambda port: 0)
+    monkeypatch.setattr(run_store, "_LINGER", 0.1)
+    monkeypatch.setenv(VARIABLE, "True")
+    port = free_port()
+    server = threading.Thread(target=serve_store, args=(port, TIMEOUT, "127.0.0.1"), daemon=True)
+    server.start()
+    connect("127.0.0.1", port)
+    run_store.disconnect("127.0.0.1", port)
+    server.join(SOON)
+    assert not server.is_alive()
 
 
 def test_a_store_that_has_ended_leaves_the_handler_of_sigterm_as_it_was() -> None:
