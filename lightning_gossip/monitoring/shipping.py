@@ -8,7 +8,6 @@ rank, and the queues drop their oldest scalars.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import os
@@ -72,7 +71,7 @@ class QueueingWriter(SummaryWriter):
         return super()._get_file_writer()
 
     def remove_if_unused(self) -> None:
-        """If nothing was added, close the writer and remove its event file, and its folder if that is then empty."""
+        """If nothing was added, close the writer and remove its event file. The folder stays: a script may use it."""
         if self._is_used:
             return
         self.close()
@@ -80,8 +79,6 @@ class QueueingWriter(SummaryWriter):
         for path in fs.ls(folder, detail=False):
             if path.endswith(self.filename_suffix):
                 fs.rm_file(path)
-        with contextlib.suppress(OSError):
-            fs.rmdir(folder)
 
     @override
     def add_scalar(

@@ -128,7 +128,7 @@ def test_the_trainer_of_rank_zero_may_have_further_loggers(tmp_path, kind):
 
     assert run_nodes(tmp_path, "aa", script) == [0, 1], logs_of(tmp_path, 1)
     assert scalars(tmp_path / "a/logs/shared/version_0/rank_1", "fold") == [(0, 1), (1, 1)]
-    assert not list(tmp_path.glob("a/logs/samples/*/rank_1"))
+    assert not list(tmp_path.glob("a/logs/samples/*/rank_1/*"))
 
 
 class RecordsMessages(Recorder):

@@ -60,7 +60,7 @@ def test_only_a_file_without_events_is_removed(tmp_path):
     for folder in ("both", "alone"):
         QueueingWriter(str(tmp_path / folder)).remove_if_unused()
     assert len(kept) == 1
-    assert sorted(tmp_path.rglob("*")) == [tmp_path / "both", *kept]
+    assert sorted(tmp_path.rglob("*")) == [tmp_path / "alone", tmp_path / "both", *kept]
 
 
 def test_the_copy_is_purged_once_like_the_original(tmp_path):
