@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,11 @@ def run_cells(folder, cells):
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in (EIGHT_CORES, *cells)])
     environment = WORKSTATION | {"WITH_EXTRAS": "1", "TMPDIR": str(folder), "IPYTHONDIR": str(folder)}
     client = nbclient.NotebookClient(notebook, timeout=round(4 * LIMIT), kernel_name="python3")
-    client.execute(cwd=str(folder), env=environment)
+    # Unix sockets, because another test can take a TCP port between Jupyter's choice and the kernel's start.
+    with tempfile.TemporaryDirectory() as sockets:  # not within `folder`: their paths must be shorter than 108 bytes
+        client.config.KernelManager.transport = "ipc"
+        client.config.KernelManager.ip = str(Path(sockets, "kernel"))
+        client.execute(cwd=str(folder), env=environment)
     return [output for cell in notebook.cells for output in cell.outputs]
 
 
