@@ -76,7 +76,7 @@ class QueueingWriter(SummaryWriter):
             return
         self.close()
         fs, folder = url_to_fs(self.log_dir)
-        for path in fs.ls(folder, detail=False):
+        for path in fs.find(folder):  # unlike `ls`, it allows that the script has removed the folder
             if path.endswith(self.filename_suffix):
                 fs.rm_file(path)
 

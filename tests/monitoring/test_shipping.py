@@ -63,6 +63,13 @@ def test_only_a_file_without_events_is_removed(tmp_path):
     assert sorted(tmp_path.rglob("*")) == [tmp_path / "alone", tmp_path / "both", *kept]
 
 
+def test_a_script_may_have_removed_the_folder_of_an_unused_file(tmp_path):
+    writer = QueueingWriter(str(tmp_path / "gone"))
+    shutil.rmtree(tmp_path / "gone")
+    writer.remove_if_unused()
+    assert not list(tmp_path.iterdir())
+
+
 def test_the_copy_is_purged_once_like_the_original(tmp_path):
     with QueueingWriter(str(tmp_path / "far"), filename_suffix=".mine", purge_step=3) as writer:
         for step in (3, 4):  # as in `fit` and then `test`
