@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+import threading
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 from helpers.waiting import TIMEOUT, until
 from torch.distributed import HashStore
 
+from lightning_gossip.coordination.barrier import publish_step
 from lightning_gossip.coordination.elastic import failure_detection
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
@@ -87,6 +89,23 @@ def test_a_process_that_could_not_read_its_own_start_is_not_gone():
     with no_descriptor_left():
         name = process_id.own_process()
     assert not process_id.is_gone(name)
+
+
+@pytest.mark.parametrize("by_link", [False, True], ids=["the helper thread", "a broken link"])
+def test_a_loss_has_the_step_of_the_rank_that_notices_it_and_one_cause(by_link):
+    def is_gone(process):
+        is_training_thread = threading.current_thread() is threading.main_thread()
+        return is_training_thread == by_link
+
+    store = HashStore()
+    store.set("process/1.0", "host|1|0")
+    publish_step(store, "1.0", 100)
+    fault_tolerance = FaultTolerance(process="host|0|0", is_gone=is_gone)
+    with closing(ElasticCoordinator(lambda: store, 0, 2, TIMEOUT, fault_tolerance, clock=lambda: 98)) as behind:
+        if by_link:
+            assert behind.continues_without(1, 0)
+        until(lambda: behind.changes)
+        assert [str(change) for change in behind.changes] == ["rank 1 lost at step 98 (its process is gone)"]
 
 
 def test_a_replacement_at_the_port_of_a_killed_rank_is_admitted(start, monkeypatch):

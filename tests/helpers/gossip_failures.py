@@ -206,10 +206,10 @@ class Mortal:
             announce(*args)
             self.at("after its message")
 
-        def continuing(partner: int, why: str, incarnation: int) -> bool:
+        def continuing(partner: int, incarnation: int) -> bool:
             if self.dies("after its header") or self.dies("in mid-payload"):
                 raise Killed
-            return skips(partner, why, incarnation)
+            return skips(partner, incarnation)
 
         vars(exchange)["_mix"] = mixing
         vars(self.coordinator).update({"_announce": announcing, "continues_without": continuing})
