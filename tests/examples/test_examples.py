@@ -16,6 +16,7 @@ import torch
 from helpers.fake_images import EXAMPLES, idx_files
 from helpers.forked_ranks import run_program
 from helpers.logged_curves import scalars
+from helpers.printed_changes import without_steps
 from helpers.waiting import LIMIT
 from torch import nn
 from torchvision.transforms.functional import crop, hflip, normalize, pad
@@ -347,7 +348,7 @@ def test_killed_ranks_rejoin(tmp_path: Path) -> None:
     ended = subprocess.run(command, capture_output=True, text=True, timeout=4 * LIMIT, check=False)
     assert ended.returncode == 0, ended.stderr
     _, _, events = ended.stdout.partition("What happened:\n")
-    changes = [re.sub(r" at step [\d,]+", "", line.strip()) for line in events.splitlines()]
+    changes = [line.strip() for line in without_steps(events).splitlines()]
     assert changes == [
         "rank 2 lost (its process is gone); 3 of 4 go on",
         "rank 2 joined from rank 0; 4 of 4 go on",

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from helpers.doc_pages import python_blocks
+from helpers.printed_changes import membership_changes
 from helpers.waiting import LIMIT
 from helpers.workstation import EIGHT_CORES, WORKSTATION
 
@@ -48,8 +49,10 @@ def test_the_notebook_runs_and_its_killed_rank_rejoins(tmp_path):
     outputs = run_cells(tmp_path, ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"])
     assert sum("image/png" in output.get("data", {}) for output in outputs) == 2, "the curves are drawn"
     text = "".join(output.get("text", "") for output in outputs)
-    assert "rank 2 lost at step 100" in text
-    assert "rank 2 joined" in text
+    assert membership_changes(text) == [
+        "rank 2 lost (its process is gone); 3 of 4 go on",
+        "rank 2 joined from rank 0; 4 of 4 go on",
+    ], text
     assert "lost: 1, joined: 1" in text
     accuracies = [float(value) for value in re.findall(r"(\d+\.\d)%", text)]
     assert len(accuracies) == 5

@@ -15,6 +15,7 @@ import torch
 from helpers.environments import LEAN
 from helpers.launched_programs import PROGRAMS, Ended, Process, Program, wait_for
 from helpers.ports import free_port
+from helpers.printed_changes import without_steps
 from helpers.process_list import members
 from helpers.waiting import LIMIT
 
@@ -51,7 +52,7 @@ def test_a_child_is_killed(tmp_path: Path) -> None:
     assert ended.code == 0, ended.printed
     check(ended, (0, 1, 3))
     assert "; 3 of 4 go on" in ended.printed
-    assert ended.printed.count("rank 2 lost at step 1") == 1, "it is logged once"
+    assert without_steps(ended.printed).count("rank 2 lost (its process ") == 1, "it is logged once"
 
 
 @pytest.mark.long
@@ -60,7 +61,7 @@ def test_the_launching_process_is_killed(tmp_path: Path) -> None:
     ended = run(tmp_path, "--fault", "SIGKILL:0:10")
     assert ended.code == -signal.SIGKILL
     check(ended, (1, 2, 3))
-    assert "rank 0 lost at step 1" in ended.printed
+    assert "rank 0 lost (its process is gone)" in without_steps(ended.printed)
     assert "rank 1 takes over the duties of rank 0" in ended.printed
 
 
@@ -77,8 +78,8 @@ def test_the_launching_process_leaves_on_an_exception(tmp_path: Path) -> None:
 def test_too_few_replicas_end_the_run_and_the_last_checkpoint_is_named(tmp_path: Path) -> None:
     ended = run(tmp_path, "--min-replicas", 4, "--fault", "SIGKILL:2:10")
     assert ended.code == 1
-    text = "3 of 4 replicas are left, fewer than `min_replicas=4`: rank 2 lost at step 1"
-    assert all(text in ending["text"] for ending in ended.endings().values())
+    text = "3 of 4 replicas are left, fewer than `min_replicas=4`: rank 2 lost (its process "
+    assert all(text in without_steps(ending["text"]) for ending in ended.endings().values())
     assert len(ended.endings()) == 3
     assert "the last checkpoint is " in ended.printed
     assert "epoch=0-step=8.ckpt" in ended.printed.partition("the last checkpoint is ")[2].splitlines()[0]

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import torch
 from helpers.launched_programs import Ended, Process, Program, wait_for
+from helpers.printed_changes import without_steps
 from helpers.waiting import LIMIT
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
@@ -202,14 +203,17 @@ def test_sigint_to_the_launching_process_under_spawn_ends_all(ended: Ended) -> N
 
 @program("--fault", "SIGKILL:2:10", "--devices", 4)
 def test_ranks_that_wait_for_a_killed_rank_name_it(ended: Ended) -> None:
+    """A partner may notice it first, or rank 0, which watches the processes that it has started."""
     assert ended.code == 1
     found = ended.endings()
     assert sorted(found) == [0, 1, 3]
     for rank, ending in found.items():
-        assert "rank 2" in ending["text"]
+        text = without_steps(ending["text"])
         if ending["type"] == "PartnerLost":
-            assert f"rank {rank} lost its partner rank 2 at step 1" in ending["text"]
-    assert "PartnerLost" in {ending["type"] for ending in found.values()}
+            assert text.startswith(f"rank {rank} lost its partner rank 2: ")
+        else:
+            assert ending["type"] == "RunStopped"
+            assert re.search(r"lost its partner rank 2: |rank 2 is gone: its process \(pid \d+\) was killed", text)
 
 
 @pytest.mark.long
