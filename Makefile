@@ -12,7 +12,7 @@ SPLIT = $(if $(PART),--splitting-algorithm least_duration --group $(subst /, --s
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed 6cfa7d43 3c81d7d9 4ca2f2ce 1221102f
+RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed 6cfa7d43 3c81d7d9 4ca2f2ce e7f7c414
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
