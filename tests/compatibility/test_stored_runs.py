@@ -100,7 +100,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     check_end(run, ranks)
     if run.name != "dealt" and any("dealing" in each[KEY] for each in (saved, *replicas)):
         # the program has a hook in each step, so it now has a queue only if it asks for one
-        check_end(run, fit(tmp_path := tmp_path / "on demand", run.name, before / "middle.ckpt", dealt=True))
+        check_end(run, fit(tmp_path := tmp_path / "on demand", run.name, before / "middle.ckpt", load_balancing=True))
     written, written_replicas = load(tmp_path / "1.ckpt")
     for each in (saved, *replicas):
         each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
@@ -151,7 +151,7 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
     """The program counts steps, and had its load balancing by default when it was saved."""
     shutil.unpack_archive(STORED / "counted_steps_83a04ab.zip", tmp_path)
     before = [row for rows in json.loads((tmp_path / scheme / "trained.json").read_text()) for row in rows]
-    ranks = write_counted_steps.train(tmp_path, scheme, tmp_path / scheme / "step=15.ckpt", dealt=on_demand)
+    ranks = write_counted_steps.train(tmp_path, scheme, tmp_path / scheme / "step=15.ckpt", load_balancing=on_demand)
     rows = list(range(write_counted_steps.ROWS))
     assert sorted([*before, *load_balancing.samples(ranks, 0)]) == rows
     assert load_balancing.samples(ranks, 1) == rows

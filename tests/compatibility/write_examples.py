@@ -91,7 +91,9 @@ EXAMPLES = {
         lambda **launch: package.ElasticGossipStrategy(asynchronous=True, period=2, **launch), by_step=False
     ),
     "dealt": Example(
-        lambda **launch: package.ElasticGossipStrategy(dealt=True, period=2, **launch), by_step=False, saves_after=2
+        lambda **launch: package.ElasticGossipStrategy(load_balancing=True, period=2, **launch),
+        by_step=False,
+        saves_after=2,
     ),
     "downpour": Example(lambda **launch: package.DownpourStrategy(n_push=2, n_pull=3, **launch), by_step=False),
 }

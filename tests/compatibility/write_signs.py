@@ -47,7 +47,7 @@ class Pulled(forked_fit.Linear):
 
 
 def fit(folder, epochs, **options):
-    strategy = LocalSGDStrategy(**COMPRESSED, dealt=True, start_method="fork")
+    strategy = LocalSGDStrategy(**COMPRESSED, load_balancing=True, start_method="fork")
     data = {"train": DataLoader(range(120)), "limit_val_batches": 0}
     return forked_fit.fit(folder, Pulled(), strategy, max_epochs=epochs, **data, **options)
 

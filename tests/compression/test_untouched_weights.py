@@ -59,7 +59,7 @@ def train(folder, kind, arguments):
     """Return the ranks' records after 120 steps."""
     rows = 2 * torch.randint(2048, (240, 64), generator=torch.Generator().manual_seed(0)) + 1
     rows[:, 0] = 0
-    strategy = kind(**arguments, dealt=False, start_method="fork", timeout=TIMEOUT)
+    strategy = kind(**arguments, load_balancing=False, start_method="fork", timeout=TIMEOUT)
     saving = {"callbacks": [ModelCheckpoint(folder, "saved")], "enable_checkpointing": True}
     return fit(folder, OddRows(), strategy, train=DataLoader(rows), val=DataLoader(rows[:2]), max_epochs=1, **saving)
 

@@ -79,7 +79,7 @@ class Members(Recorder):
 
 def train(folder, dataset, scheme="elastic", workers=0, **options):
     torch.save(None, folder / "rank_1.pt")
-    strategy = strategy_of(scheme, timeout=TIMEOUT, dealt=False, **options)
+    strategy = strategy_of(scheme, timeout=TIMEOUT, load_balancing=False, **options)
     data = {"train": DataLoader(dataset, 4, num_workers=workers), "val": DataLoader(regression(), 4)}
     extras = {"logger": CSVLogger(folder), "enable_checkpointing": True, "recorder": Members(folder)}
     return fit(folder, Linear(), strategy, devices=3, max_epochs=2, **data, **extras)

@@ -56,7 +56,7 @@ class Outcome(Recorder):
 
 def train(folder, module, scheme, own=(), devices=2, callbacks=(), **options):
     rarely = {"n_push": 8} if "downpour" in scheme else {} if "auto" in scheme else {"period": 8}
-    strategy = strategy_of(scheme, timeout=TIMEOUT, dealt=False, **rarely | dict(own))
+    strategy = strategy_of(scheme, timeout=TIMEOUT, load_balancing=False, **rarely | dict(own))
     samples = torch.randn(8 * STEPS * devices, 4, generator=torch.Generator().manual_seed(0))
     options |= {"train": DataLoader(samples, 8), "val": DataLoader(samples[:24], 12), "recorder": Outcome(folder)}
     options |= {"callbacks": [*callbacks, ModelCheckpoint(folder, save_last=True)], "enable_checkpointing": True}

@@ -132,7 +132,7 @@ class Halves(Linear):
 @pytest.mark.parametrize("optimizer", [InState, InGroups])
 @pytest.mark.parametrize("scheme", ["downpour, every step", "asynchronous"])
 def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, optimizer):
-    strategy = strategy_of(scheme, dealt=False, evaluate="replica")
+    strategy = strategy_of(scheme, load_balancing=False, evaluate="replica")
     data = DataLoader(regression(300), 1)
     expected, actual = (
         fit(tmp_path, Halves(optimizer), each, train=data, max_epochs=1) for each in ("ddp_fork", strategy)
@@ -144,7 +144,7 @@ def test_ranks_with_their_own_pace_reach_the_result_of_ddp(tmp_path, scheme, opt
 @pytest.mark.cases("asynchronous")
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
-    strategy = strategy_of(scheme, dealt=False)
+    strategy = strategy_of(scheme, load_balancing=False)
     with pytest.raises(Exception, match="The optimizer Hidden overwrites exchanges"):
         fit(tmp_path, Halves(Hidden), strategy, train=DataLoader(regression(300), 1), max_epochs=1)
 

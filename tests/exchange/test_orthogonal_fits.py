@@ -150,7 +150,7 @@ def check_corrections(rank):
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", ["local sgd, auto", "diloco, auto"])
 def test_an_adaptive_sync_interval_keeps_its_moves_out_of_the_update(tmp_path, scheme):
-    strategy = strategy_of(scheme, wire_dtype="auto", dealt=False, orthogonalize=3)
+    strategy = strategy_of(scheme, wire_dtype="auto", load_balancing=False, orthogonalize=3)
     for rank in train(tmp_path, Slope(), strategy, steps=70, callbacks=[Pace(0.01)])[1]:
         check_corrections(rank)
 

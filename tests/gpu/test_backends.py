@@ -76,7 +76,7 @@ def test_four_ranks_gossip_over_nccl_as_on_the_cpu(tmp_path):
 def test_under_downpour_a_faster_rank_trains_more_batches(tmp_path):
     slow = LambdaCallback(on_train_batch_start=lambda trainer, *_: time.sleep(0.5 * trainer.global_rank))
     options = {"callbacks": [slow], "max_epochs": 1, "val": None}
-    fast, slower = on_device(lambda: train(tmp_path, strategy_of("downpour", dealt=True), rows=160, **options))
+    fast, slower = on_device(lambda: train(tmp_path, strategy_of("downpour", load_balancing=True), rows=160, **options))
     assert fast["batches"] > slower["batches"]
 
 

@@ -114,7 +114,9 @@ def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path):
         recorded(module)["own"] = max(recorded(module).get("own", 0), trainer.strategy.exchange._timer.own)
 
     options = {"callbacks": [LambdaCallback(on_train_batch_end=end_of_batch)], "val": None, "max_epochs": 1}
-    ranks = on_device(lambda: train(tmp_path, strategy_of("local sgd, auto", dealt=False), Linear(), 160, **options))
+    ranks = on_device(
+        lambda: train(tmp_path, strategy_of("local sgd, auto", load_balancing=False), Linear(), 160, **options)
+    )
     assert 0 < max(rank["own"] for rank in ranks) < 4
 
 

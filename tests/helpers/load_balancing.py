@@ -112,7 +112,13 @@ def late_batches(results: list[dict[str, Any]], epoch: int) -> int:
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
     """`Walk` counts steps, so its batches are load-balanced only on request."""
-    options: dict[str, Any] = {"n_push": 2, "n_pull": 2, "dealt": True, "start_method": "fork", "timeout": TIMEOUT}
+    options: dict[str, Any] = {
+        "n_push": 2,
+        "n_pull": 2,
+        "load_balancing": True,
+        "start_method": "fork",
+        "timeout": TIMEOUT,
+    }
     return DownpourStrategy(**options | kwargs)
 
 

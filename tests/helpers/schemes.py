@@ -55,7 +55,7 @@ SCHEMES = {
     "diloco, auto": Scheme("DiLoCo", {"period": "auto", **OUTER_STEP}),
     "downpour": Scheme("Downpour", {"n_push": 2, "n_pull": 3}),
     "downpour, every step": Scheme("Downpour", {"n_push": 1, "n_pull": 1}),
-    "downpour, warm-up": Scheme("Downpour", {"n_push": 2, "n_pull": 1, "warmup_steps": 3, "dealt": False}),
+    "downpour, warm-up": Scheme("Downpour", {"n_push": 2, "n_pull": 1, "warmup_steps": 3, "load_balancing": False}),
     "downpour, two shards": Scheme("Downpour", {"n_push": 3, "n_pull": 1, "shards": 2, "max_staleness": 2}),
     "downpour, adagrad": Scheme("Downpour", {"n_push": 1, "server_optimizer": {"class_path": "torch.optim.Adagrad"}}),
 }

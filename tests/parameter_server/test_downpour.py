@@ -41,7 +41,7 @@ State = dict[str, Tensor]
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
     """Return the strategy with fixed shards of the data; `test_balancer.py` tests load balancing."""
-    return DownpourStrategy(start_method="fork", timeout=TIMEOUT, dealt=False, **kwargs)
+    return DownpourStrategy(start_method="fork", timeout=TIMEOUT, load_balancing=False, **kwargs)
 
 
 class Constant(Linear):

@@ -31,7 +31,7 @@ KINDS = [
     "elastic, delay",
     "push, links",
 ]
-fixed_shares = partial(strategy_of, dealt=False)
+fixed_shares = partial(strategy_of, load_balancing=False)
 
 
 class Momentum(Linear):
@@ -107,7 +107,7 @@ def test_parameters_that_the_program_sets_itself_move_as_under_ddp(tmp_path: Pat
     """The policy rests in the last epoch, in which each worker pulls. A shard's boundary lies within it."""
     module = Searched()
     optimizer = server_lr and partial(torch.optim.SGD, lr=server_lr)
-    options = {"shards": 4, "server_optimizer": optimizer, "evaluate": "replica", "dealt": False}
+    options = {"shards": 4, "server_optimizer": optimizer, "evaluate": "replica", "load_balancing": False}
     expected = fit(tmp_path, copy.deepcopy(module), "ddp_fork", max_epochs=3)[0]["state"]
     for path in (None, tmp_path / "0.ckpt"):
         strategy = DownpourStrategy(2, 2, start_method="fork", **options)

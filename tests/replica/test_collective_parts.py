@@ -38,7 +38,7 @@ REASONS = {
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_parts_that_span_replicas_are_refused(tmp_path, scheme, module):
     with pytest.raises(Exception, match=REASONS[module]):
-        fit(tmp_path, module(), strategy_of(scheme, dealt=False), max_epochs=1)
+        fit(tmp_path, module(), strategy_of(scheme, load_balancing=False), max_epochs=1)
 
 
 @pytest.mark.cases("DiLoCo-Sharded")

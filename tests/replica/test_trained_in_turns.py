@@ -23,7 +23,7 @@ from lightning_gossip import (
 pytestmark = pytest.mark.forks
 
 KINDS = ["elastic", "elastic, delay", "pull", "local sgd", "diloco", "downpour, every step"]
-replicas = partial(strategy_of, evaluate="replica", dealt=False)
+replicas = partial(strategy_of, evaluate="replica", load_balancing=False)
 
 
 class Adversaries(Linear):

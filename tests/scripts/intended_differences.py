@@ -93,7 +93,7 @@ INTENDED = [
         lambda s: has_uneven_rounds(s) and not swaps_while_others_train(s),
         rf"{RESULTS}|-warning: the all-reduce",
     ),
-    Change("takes part in the remaining rounds of LocalSGD", lambda s: s["dealt"], "-warning: the all-reduce"),
+    Change("takes part in the remaining rounds of LocalSGD", lambda s: s["load_balancing"], "-warning: the all-reduce"),
     Change("where it overshoots", lambda s: s["orthogonalize"], ".weights"),
     Change(
         "Emergency checkpoints keep the outer momentum",

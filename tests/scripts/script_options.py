@@ -45,7 +45,7 @@ _DOWNPOUR = {
 }
 _STRATEGY = _SHARED | {
     "evaluate": ["replica"],
-    "dealt": [True, False],
+    "load_balancing": [True, False],
     "epoch_ends": ["first"],
     "restarts": [1],
     "start_method": ["fork"],
@@ -61,8 +61,6 @@ _LATER = {"replicas_per_node": [OBJECT]}
 _STRATEGY |= _LATER
 _WITH_DDP = _STRATEGY | {"ddp": [{"find_unused_parameters": True}, {"gradient_as_bucket_view": True}]}
 _LOOP = _SHARED | {name: [OBJECT] for name in ("on_heal", "process_group", "state", "store", "rank", "world_size")}
-ALIASES = {"dealt": "load_balancing"}
-"""The newer names of arguments. Scripts use the one that all releases accept."""
 ARGUMENTS = {
     "ElasticGossipStrategy": _WITH_DDP | _ELASTIC,
     "GossipStrategy": _WITH_DDP | _GOSSIP | {"variant": ["push"]},
@@ -152,7 +150,7 @@ class Script:
 
     @property
     def is_deterministic(self):
-        return self.is_synchronous and not (self["dealt"] or self["epoch_ends"] or self.outlasts_timeout)
+        return self.is_synchronous and not (self["load_balancing"] or self["epoch_ends"] or self.outlasts_timeout)
 
     @property
     def outlasts_timeout(self):
@@ -180,8 +178,8 @@ class Script:
         names = [name for option in self.among(excluded) for name in excluded[option]]
         names += ["delay", "fragments", "overlap"] * (self["period"] == "auto")
         names += ["orthogonalize"] * (self.kind == "DownpourStrategy" and self["reduction"] != "mean")
-        names += ["dealt"] * bool(
-            self["dealt"] and (self["uneven_shards"] or self["replica_size"] or self["epoch_ends"])
+        names += ["load_balancing"] * bool(
+            self["load_balancing"] and (self["uneven_shards"] or self["replica_size"] or self["epoch_ends"])
         )
         return sorted(self.among(names))
 
@@ -197,7 +195,9 @@ class Script:
         # As in DDP, Lightning calls no `on_train_epoch_start` for an epoch that it resumes.
         if self["hooks_need"] == "start time" and self.may_resume_within_epoch:
             return False
-        if self["hooks_need"] == "losses" and self["dealt"]:  # a slow rank may get no batch before a validation
+        if (
+            self["hooks_need"] == "losses" and self["load_balancing"]
+        ):  # a slow rank may get no batch before a validation
             return False
         if self["counts_validations"] and self.ends_epochs_early:  # timing decides how many there are
             return False

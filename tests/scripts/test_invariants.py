@@ -8,7 +8,7 @@ import pytest
 import torch
 from helpers.on_device import Accelerator, needs_mock_gpu, on_device
 from script_bodies import CLASSES, EPOCHS, INTERRUPTED_AT, SPIKE, validations_in
-from script_options import ALIASES, ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
+from script_options import ARGUMENTS, FOUND, SEEDS, completed, draw, options_of
 from script_runner import resume, run
 
 from lightning_gossip.loops.replicas import LoopOptions
@@ -19,7 +19,7 @@ def test_every_public_argument_is_drawn(kind):
     public = set(inspect.signature(CLASSES[kind].__init__).parameters) - {"self", "module"}
     if "options" in public:
         public = public - {"options"} | set(LoopOptions.__annotations__)
-    public -= set(ALIASES.values())
+    public -= {"dealt"}
     assert public == set(ARGUMENTS[kind])
     scripts = [script for script in map(draw, range(SEEDS)) if script.kind == kind]
     assert public - {name for script in scripts for name in script.options} == set()
@@ -71,9 +71,7 @@ def check(folder, script, run):
     whole = run(folder / "whole", script.without("interruption"))
     if script.conflicts and whole.errors:
         assert not whole.of("started")
-        assert any(ALIASES.get(name, name) in error for name in script.conflicts for error in whole.errors), (
-            whole.errors
-        )
+        assert any(name in error for name in script.conflicts for error in whole.errors), whole.errors
         return
     check_training(script, whole)
     check_validations(script, whole.of("validated", 0))
@@ -97,7 +95,7 @@ def check_training(script, outcome, also_expected=()):
         expected.append("contains NaN, and no replica can replace it")
     if script["orthogonalize"] and script["ema"] and script["precision"] == "64-true":
         expected.append("was changed between two steps")  # Lightning swaps the weights through a float32 copy
-    if script["dealt"]:
+    if script["load_balancing"]:
         expected += ["A step contains a collective", "`Classifier` has `on_train_batch_end`"]
     if script.is_loop and script["ema"] and script["uneven_shards"] and not script["waits_for_all"]:
         expected += ["its weights were changed after its last step", "it waits at a barrier"]

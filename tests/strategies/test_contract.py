@@ -32,7 +32,7 @@ pytestmark = pytest.mark.forks
 RANKS, STEPS = 2, 7
 ALL = [*BY_STEPS, *BY_THE_CLOCK]
 BACKEND = "process_group_backend"
-fixed_shares = partial(strategy_of, dealt=False)
+fixed_shares = partial(strategy_of, load_balancing=False)
 
 
 class Copies(Callback):

@@ -72,12 +72,12 @@ def test_the_rank_that_takes_over_shows_its_bar(tmp_path, capfd, bar, loss):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dealt", [True, False], ids=["on demand", "unequal shards"])
+@pytest.mark.parametrize("load_balancing", [True, False], ids=["on demand", "unequal shards"])
 @pytest.mark.parametrize("scheme", ["asynchronous", "local sgd, auto", "downpour"])
 @pytest.mark.parametrize("bar", ["rich", "tqdm"])
-def test_a_bar_follows_ranks_with_their_own_pace(tmp_path, capfd, bar, scheme, dealt):
+def test_a_bar_follows_ranks_with_their_own_pace(tmp_path, capfd, bar, scheme, load_balancing):
     options = {"enable_progress_bar": True, "max_epochs": 3, "val_check_interval": 0.5}
-    train = DataLoader(regression(96), 4, sampler=None if dealt else FewerOnRankZero())
-    strategy, val = SCHEMES[scheme].strategy(dealt=dealt), DataLoader(regression(), 4)
+    train = DataLoader(regression(96), 4, sampler=None if load_balancing else FewerOnRankZero())
+    strategy, val = SCHEMES[scheme].strategy(load_balancing=load_balancing), DataLoader(regression(), 4)
     fit(tmp_path, Linear(), strategy, train=train, val=val, callbacks=[BARS[bar]()], **options)
     assert "Epoch 2" in capfd.readouterr().out

@@ -207,7 +207,7 @@ def test_twenty_resets_and_two_outages_change_no_bit(run, strategy, outages):
 @pytest.mark.long
 @each_length
 def test_downpour_finishes_under_the_same_faults(run, outages):
-    first, second = train(run, "cut", "DownpourStrategy(n_push=1, n_pull=1, dealt=False)", outages)
+    first, second = train(run, "cut", "DownpourStrategy(n_push=1, n_pull=1, load_balancing=False)", outages)
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert first[1] < 0.5  # from 1.3
 

@@ -120,9 +120,9 @@ class RecordsPatches(Recorder):
 STRATEGIES = {
     "equal steps": lambda: DiLoCoStrategy(period="auto", min_replicas=1, start_method="fork"),
     "uneven shards": lambda: ElasticGossipStrategy(
-        asynchronous=True, dealt=False, epoch_ends="first", min_replicas=1, start_method="fork"
+        asynchronous=True, load_balancing=False, epoch_ends="first", min_replicas=1, start_method="fork"
     ),
-    "load balancing": lambda: ElasticGossipStrategy(asynchronous=True, dealt=True, start_method="fork"),
+    "load balancing": lambda: ElasticGossipStrategy(asynchronous=True, load_balancing=True, start_method="fork"),
 }
 
 

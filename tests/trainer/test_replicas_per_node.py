@@ -326,7 +326,9 @@ class WithSGD(Linear):
 @pytest.mark.forks
 def test_downpour_reaches_the_loss_of_four_devices(tmp_path):
     for name, devices, option in (("shared", 1, {"replicas_per_node": 4}), ("own", 4, {})):
-        strategy = strategy_of("downpour, every step", reduction="mean", max_staleness=4, dealt=False, **option)
+        strategy = strategy_of(
+            "downpour, every step", reduction="mean", max_staleness=4, load_balancing=False, **option
+        )
         data = DataLoader(regression(4 * 4 * 72), 4)
         ranks = train(tmp_path / name, strategy, devices, module=WithSGD(), data=data, max_epochs=1)
         assert ranks[0]["metrics"]["val_loss"] < 0.01, name  # it begins above 10

@@ -103,19 +103,21 @@ BOUNDS = {"start": 40, "steps": 0, "validation": 15, "checkpoint": 15}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dealt", [None, True])
+@pytest.mark.parametrize("load_balancing", [None, True])
 @pytest.mark.parametrize("ranks", [2, 8])
 @MEMBERSHIPS
-def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas, ranks, dealt):
-    found = counted(tmp_path, trips, strategy_of("local sgd, auto", min_replicas=min_replicas, dealt=dealt), ranks)
+def test_a_fit_by_the_clock_takes_few_round_trips(tmp_path, trips, min_replicas, ranks, load_balancing):
+    found = counted(
+        tmp_path, trips, strategy_of("local sgd, auto", min_replicas=min_replicas, load_balancing=load_balancing), ranks
+    )
     for phase, most in BOUNDS.items():
         assert len(found[phase]) <= most * (2 if min_replicas else 1), (phase, found[phase])
     if (
         not min_replicas
     ):  # the planner counts the most: the start without `load_balancing=True`, and an epoch's end on demand
         start, rest = len(found.pop("start")), sum(map(len, found.values()))
-        assert 0 <= START_TRIPS - start <= (2 if dealt else 1), "the planner counts others"
-        assert rest == VALIDATION_TRIPS if dealt else rest <= VALIDATION_TRIPS, "the planner counts others"
+        assert 0 <= START_TRIPS - start <= (2 if load_balancing else 1), "the planner counts others"
+        assert rest == VALIDATION_TRIPS if load_balancing else rest <= VALIDATION_TRIPS, "the planner counts others"
 
 
 @pytest.mark.cases("elastic, delay", "asynchronous")

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.forks
 
 def asynchronous(make: Any = ElasticGossipStrategy, **options: Any) -> Any:
     options = {"start_method": "fork", "timeout": TIMEOUT, "evaluate": "replica", **options}
-    return make(asynchronous=True, **{"dealt": False, **options})
+    return make(asynchronous=True, **{"load_balancing": False, **options})
 
 
 class Uneven(Linear):

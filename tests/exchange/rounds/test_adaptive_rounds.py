@@ -229,7 +229,7 @@ def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model
     [
         (LocalSGDStrategy, {}, 2),
         (LocalSGDStrategy, {"val_check_interval": 0.5}, 4),
-        (partial(LocalSGDStrategy, dealt=False), {"val_check_interval": 20}, 6),
+        (partial(LocalSGDStrategy, load_balancing=False), {"val_check_interval": 20}, 6),
         (LocalSGDStrategy, {"limit_val_batches": 0}, 0),
         (partial(LocalSGDStrategy, evaluate="replica"), {}, 0),
         (partial(DiLoCoStrategy, **OUTER), {}, 0),
@@ -282,9 +282,11 @@ def test_diloco_on_three_ranks_equals_its_replay(tmp_path: Path, elastic: dict[s
     ],
     ids=["of Lightning", "of torch"],
 )
-@pytest.mark.parametrize("dealt", [None, False])
-def test_rounds_take_place_with_a_collective_in_every_step(tmp_path: Path, each_step: Any, dealt: Any) -> None:
-    ranks = train(tmp_path, Paced(0.0, 0.015, each_step=each_step), LocalSGDStrategy(**OPTIONS, dealt=dealt))
+@pytest.mark.parametrize("load_balancing", [None, False])
+def test_rounds_take_place_with_a_collective_in_every_step(tmp_path: Path, each_step: Any, load_balancing: Any) -> None:
+    ranks = train(
+        tmp_path, Paced(0.0, 0.015, each_step=each_step), LocalSGDStrategy(**OPTIONS, load_balancing=load_balancing)
+    )
     check(ranks)
     assert len(ranks[0]["batches"]) == len(ranks[1]["batches"])
 
@@ -512,7 +514,7 @@ def test_rounds_of_equal_steps_know_how_near_the_end_is(tmp_path, limit, batches
             recorded(self).setdefault("left", []).append(self.trainer.strategy.exchange._timer.to_blocking_sync)
             return super().training_step(batch, batch_idx)
 
-    strategy = LocalSGDStrategy(**OPTIONS, dealt=False)
+    strategy = LocalSGDStrategy(**OPTIONS, load_balancing=False)
     for rank in fit(tmp_path, Counts(), strategy, train=DataLoader(regression(40), 1), **limit):
         assert rank["left"] == [float("inf")] * 20 + list(reversed(range(batches)))
 
@@ -531,7 +533,7 @@ def test_rounds_know_how_near_the_end_of_the_training_is(tmp_path, limit, epoch,
             return super().training_step(batch, batch_idx)
 
     val = DataLoader(regression(), 4) if "val_check_interval" in limit else None
-    strategy = LocalSGDStrategy(**OPTIONS, dealt=True)
+    strategy = LocalSGDStrategy(**OPTIONS, load_balancing=True)
     ranks = fit(tmp_path, Counts(), strategy, train=DataLoader(regression(40), 1), val=val, **limit)
     left = sorted(each for rank in ranks for each in rank[epoch])
     assert len(left) == batches

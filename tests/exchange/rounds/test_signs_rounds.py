@@ -124,7 +124,7 @@ def check_equal(ranks):
 
 @rounds_within(4)
 def train(folder, module, batches=60, own=None, **options):
-    strategy = LocalSGDStrategy(**OPTIONS, **{"dealt": True} | (own or {}))
+    strategy = LocalSGDStrategy(**OPTIONS, **{"load_balancing": True} | (own or {}))
     data = {"train": DataLoader(range(batches)), "val": DataLoader(range(len(module.pauses))), "max_epochs": 2}
     return fit(folder, module, strategy, devices=len(module.pauses), **data | options)
 
@@ -276,7 +276,7 @@ def test_replicas_of_two_ranks_end_with_one_model(tmp_path):
             recorded(self).update(final=values(self.state_dict()), common=None)
             recorded(self)["record"] = getattr(self.trainer.strategy.exchange, "record", None)
 
-    check_equal(ranks := train(tmp_path, OfFirst(*[0.005] * 4), own={"replica_size": 2, "dealt": None}))
+    check_equal(ranks := train(tmp_path, OfFirst(*[0.005] * 4), own={"replica_size": 2, "load_balancing": None}))
     assert ranks[0]["record"][-1]["code"] in (7, 15)
 
 

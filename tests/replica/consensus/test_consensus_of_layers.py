@@ -58,7 +58,7 @@ def train(folder, layer, scheme, validates=True, **options):
     """Return the records of both ranks; a scheme of None is DDP."""
     strategy = "ddp_fork_find_unused_parameters_true"
     if scheme is not None:
-        strategy = strategy_of(scheme, dealt=False)
+        strategy = strategy_of(scheme, load_balancing=False)
     module = Trains(layer, 0.0625 if scheme == "downpour" else 0.125)  # the server adds up
     val = DataLoader(regression(2), 1) if validates else None
     return fit(folder, module, strategy, val=val, **{"max_epochs": 2, "num_sanity_val_steps": 0, **options})

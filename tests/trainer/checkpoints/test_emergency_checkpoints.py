@@ -92,7 +92,7 @@ def emergency_in(folder):
         pytest.param("elastic", {}, at(8, send(signal.SIGKILL)), id="killed"),
         pytest.param("diloco", {"min_replicas": 2}, at(8, fail), id="too few replicas"),
         pytest.param("local sgd, delay", {}, at(8, send(signal.SIGINT)), id="interrupted"),
-        pytest.param("local sgd, auto", {"dealt": True}, at(8, fail), id="load balancing"),
+        pytest.param("local sgd, auto", {"load_balancing": True}, at(8, fail), id="load balancing"),
         pytest.param("asynchronous", {}, at(8, fail), id="asynchronous"),
         pytest.param("downpour", {}, at(8, fail), id="downpour"),
     ],

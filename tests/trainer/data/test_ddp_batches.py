@@ -18,9 +18,9 @@ SCRIPTS = {
 
 
 @pytest.mark.cases("drop_last-None")
-@pytest.mark.parametrize(("name", "dealt"), [*((name, None) for name in SCRIPTS), ("one sample left", True)])
-def test_an_epoch_has_the_batches_and_steps_of_ddp(tmp_path, name, dealt):
-    own = train(tmp_path / "own", SCRIPTS[name](), auto(dealt=dealt))
+@pytest.mark.parametrize(("name", "load_balancing"), [*((name, None) for name in SCRIPTS), ("one sample left", True)])
+def test_an_epoch_has_the_batches_and_steps_of_ddp(tmp_path, name, load_balancing):
+    own = train(tmp_path / "own", SCRIPTS[name](), auto(load_balancing=load_balancing))
     ddp = train(tmp_path / "ddp", SCRIPTS[name](), "ddp_fork")
     for rank in own:
         assert (rank["balanced"], rank["steps"], rank["scheduled"]) == (True, ddp[0]["steps"], ddp[0]["scheduled"])

@@ -53,7 +53,7 @@ def test_a_rank_without_batches_takes_part_in_saves(tmp_path: Path) -> None:
     ("strategy", "options"),
     [
         ({}, {}),
-        ({"dealt": False}, {}),
+        ({"load_balancing": False}, {}),
         ({}, {"val_check_interval": 7}),
         ({"evaluate": "replica"}, {}),
     ],
@@ -73,7 +73,7 @@ def test_ranks_of_unequal_speed_take_part_in_saves(
     assert saved(tmp_path) == [step for step in steps if step % 10 == 0]
     resumed = train(tmp_path, Walk(160), downpour(**strategy), devices=2, ckpt_path=tmp_path / "10.ckpt", max_epochs=2)
     alike(resumed)
-    assert strategy.get("dealt") is False or samples(resumed, 1) == list(range(160))
+    assert strategy.get("load_balancing") is False or samples(resumed, 1) == list(range(160))
 
 
 @pytest.mark.cases("elastic, period-on_train_end-consensus")

@@ -81,14 +81,14 @@ def check_ends(results: list[dict[str, Any]], steps: int) -> None:
     ("make", "options"),
     [
         (downpour, {}),
-        pytest.param(gossip, {"asynchronous": True, "dealt": True}, marks=pytest.mark.long),
-        pytest.param(downpour, {"dealt": False}, marks=pytest.mark.long),
+        pytest.param(gossip, {"asynchronous": True, "load_balancing": True}, marks=pytest.mark.long),
+        pytest.param(downpour, {"load_balancing": False}, marks=pytest.mark.long),
     ],
     ids=["downpour", "asynchronous", "fixed"],
 )
 def test_schedules_follow_the_batches_of_all_ranks(tmp_path: Path, make: Any, options: dict[str, Any]) -> None:
     # with fixed shards, the fast rank pauses for the time that it measures
-    pauses, ticks = ((), (3, 1)) if options.get("dealt", True) else (UNEVEN, ())
+    pauses, ticks = ((), (3, 1)) if options.get("load_balancing", True) else (UNEVEN, ())
     module = Scheduled(one_cycle, pauses=pauses)
     results = train(tmp_path, module, make(**options), ticks=ticks, devices=2, max_epochs=2)
     check_ends(results, 80)
@@ -157,8 +157,8 @@ def test_shares_that_become_unequal_and_equal_again(tmp_path: Path) -> None:
     ("make", "options"),
     [
         (downpour, {}),
-        (downpour, {"dealt": False}),
-        (downpour, {"dealt": False, "epoch_ends": "first"}),
+        (downpour, {"load_balancing": False}),
+        (downpour, {"load_balancing": False, "epoch_ends": "first"}),
     ],
     ids=["downpour", "fixed", "first"],
 )
@@ -253,10 +253,10 @@ def test_schedules_continue_from_a_checkpoint(tmp_path: Path, devices: int) -> N
 
 @pytest.mark.long
 @pytest.mark.faults
-@pytest.mark.parametrize("dealt", [True, None])
-def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path, dealt: Any) -> None:
+@pytest.mark.parametrize("load_balancing", [True, None])
+def test_schedules_of_a_rank_that_is_lost_and_joins(tmp_path: Path, load_balancing: Any) -> None:
     """The other ranks train its shard of the next epoch, without additional steps of the schedule."""
-    strategy = downpour(dealt=dealt, min_replicas=1, restarts=1, lost_after=LOST_AFTER)
+    strategy = downpour(load_balancing=load_balancing, min_replicas=1, restarts=1, lost_after=LOST_AFTER)
     fault = OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=5)
     module = Scheduled(one_cycle, 240, (0.02, 0.02, 0.04))
     results = train(tmp_path, module, strategy, devices=3, callbacks=[fault], max_epochs=6)

@@ -99,7 +99,7 @@ def let_the_wait_last(monkeypatch: pytest.MonkeyPatch, seconds: int) -> None:
 
 
 def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
-    return ElasticGossipStrategy(asynchronous=True, dealt=True, start_method="fork", **kwargs)
+    return ElasticGossipStrategy(asynchronous=True, load_balancing=True, start_method="fork", **kwargs)
 
 
 @pytest.mark.long
@@ -107,7 +107,7 @@ def asynchronous(**kwargs: Any) -> ElasticGossipStrategy:
     ("make", "options"),
     [
         (downpour, {}),
-        (downpour, {"dealt": False}),
+        (downpour, {"load_balancing": False}),
         (asynchronous, {}),
     ],
     ids=["downpour", "fixed", "asynchronous"],

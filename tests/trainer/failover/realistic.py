@@ -82,7 +82,7 @@ class Script:
     """Trains, tests the best checkpoint, and predicts."""
 
     scheme: str = "local sgd, auto"
-    dealt: bool | None = None
+    load_balancing: bool | None = None
     size: int = 150
     drop_last: bool = False
     epochs: int = 3
@@ -91,7 +91,12 @@ class Script:
     def trainer(self, node, *callbacks, **options):
         pl.seed_everything(0, verbose=False)
         patience = timedelta(seconds=PATIENCE)
-        arguments = {"min_replicas": 1, "timeout": patience, "lost_after": patience, "dealt": self.dealt}
+        arguments = {
+            "min_replicas": 1,
+            "timeout": patience,
+            "lost_after": patience,
+            "load_balancing": self.load_balancing,
+        }
         if self.scheme == "local sgd, auto":
             arguments["wire_dtype"] = "auto"
         defaults = {

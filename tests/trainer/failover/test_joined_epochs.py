@@ -187,10 +187,10 @@ class JoinsLate(Callback):
 @pytest.mark.parametrize(
     "strategy",
     [
-        lambda: surviving(restarts=1, asynchronous=True, dealt=True),
-        (lambda: surviving(restarts=1, dealt=True)),
+        lambda: surviving(restarts=1, asynchronous=True, load_balancing=True),
+        (lambda: surviving(restarts=1, load_balancing=True)),
         pytest.param(
-            lambda: LocalSGDStrategy(period=64, dealt=True, min_replicas=1, restarts=1, start_method="fork"),
+            lambda: LocalSGDStrategy(period=64, load_balancing=True, min_replicas=1, restarts=1, start_method="fork"),
             marks=pytest.mark.long,
         ),
     ],

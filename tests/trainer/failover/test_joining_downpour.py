@@ -152,7 +152,7 @@ def test_a_joining_rank_that_cannot_connect_to_the_shards_leaves(
 def test_a_rank_that_rejoins_gets_batches_on_demand(tmp_path: Path) -> None:
     """Each sample is used once per epoch, except those that the dead process had claimed; the epochs end together."""
     fault = OnceOnly(2, hook="on_train_batch_end", batch=2)
-    seen = train(tmp_path, fault, strategy=downpour(restarts=1, dealt=True))
+    seen = train(tmp_path, fault, strategy=downpour(restarts=1, load_balancing=True))
     assert all(set(other["members"][-1]) == {0, 1, 2, 3} for other in seen)
     check_server(tmp_path, flat(seen[0]["state"]), {"2.0"})
     made = {file.name[5:]: len(np.fromfile(file)) // 4 for file in tmp_path.glob("made_*")}

@@ -43,12 +43,12 @@ def draw(seed):
     scheme, drop_last = rng.choice(OWN_PACE + IN_STEP), rng.random() < 0.5
     # BatchNorm fails on a single sample, also under DDP
     size = rng.choice([size for size in range(121, 168) if size % 24 and smallest_batch_of_ddp(size, drop_last) > 1])
-    dealt = rng.choice([None, None, True, False]) if scheme in OWN_PACE else None
+    load_balancing = rng.choice([None, None, True, False]) if scheme in OWN_PACE else None
     hook = rng.choice(AT_THE_START + 2 * IN_AN_EPOCH + AT_THE_END)
     epoch = rng.randrange(2) if hook in IN_AN_EPOCH else None
     returns = None if hook in AT_THE_END else rng.choice([None, *range((epoch or 0) + 1, 3), 2])
     preemption = Preemption(rng.choice([0, 0, 1, 2]), hook, epoch, returns, late=rng.random() < 0.5)
-    return Script(scheme, dealt, size, drop_last, workers=1), preemption
+    return Script(scheme, load_balancing, size, drop_last, workers=1), preemption
 
 
 def check_batches(outcome, script, preemption):

@@ -18,7 +18,7 @@ RETURNS = Preemption(2, "on_train_batch_end", 0, returns=1)
 
 @pytest.mark.parametrize("scheme", ["local sgd, auto", "downpour"])
 def test_a_rank_that_rejoins_too_late_for_a_batch_takes_part_in_reductions(tmp_path, scheme):
-    script = Script(scheme, dealt=True, size=144)
+    script = Script(scheme, load_balancing=True, size=144)
     outcome = run_preempted(tmp_path, script, Preemption(2, "on_train_batch_end", 0, returns=1, late=True))
     assert outcome.finished == [0, 1, 2], outcome.errors
     assert {batch["epoch"] for batch in outcome.events("batch", restarted=True)} == {2}
@@ -98,7 +98,7 @@ class Annealed(Classifier):
 
 def test_the_epoch_start_hook_takes_effect_once_on_a_rank_that_rejoins(tmp_path):
     def script(node):
-        Script(dealt=False).trainer(node).fit(Annealed(), Script().loader(), held_out())
+        Script(load_balancing=False).trainer(node).fit(Annealed(), Script().loader(), held_out())
 
     outcome = run_preempted(tmp_path, script, RETURNS)
     states = {tuple(event["state"]) for event in outcome.events("state", restarted=True)}

@@ -74,7 +74,7 @@ def test_an_error_of_the_cleanup_is_only_logged(tmp_path, caplog, module, logger
 @pytest.mark.long
 def test_every_rank_ends_with_the_cause_when_datasets_differ(tmp_path):
     def body(rank):
-        trainer = make_trainer(tmp_path, rank, 2, period="auto", dealt=True)
+        trainer = make_trainer(tmp_path, rank, 2, period="auto", load_balancing=True)
         with pytest.raises(RuntimeError, match="different batches"):
             trainer.fit(Linear(), DataLoader(regression(48 + 8 * rank), 4))
 

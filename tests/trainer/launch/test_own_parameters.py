@@ -78,7 +78,7 @@ def test_ranks_train_parameters_of_their_own(
         teacher.models["teacher"].share_memory()
     strategy: Any = ElasticGossipStrategy(probability=1e-9, start_method=start_method)
     if name == "downpour":
-        strategy = DownpourStrategy(n_push=1000, n_pull=1000, dealt=False, start_method=start_method)
+        strategy = DownpourStrategy(n_push=1000, n_pull=1000, load_balancing=False, start_method=start_method)
     results = fit(tmp_path, module, strategy, callbacks=[teacher], recorder=Own(tmp_path), max_epochs=1)
     one, other = (result["replica"] for result in results)
     assert not torch.equal(one["layer.weight"], other["layer.weight"])

@@ -56,7 +56,7 @@ def test_validations_by_batches_across_epochs(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("ends", ["all", "first"])
 def test_max_steps_does_not_wait_for_the_steps_of_a_slow_rank(tmp_path: Path, ends: str) -> None:
-    strategy = downpour(dealt=ends == "all", epoch_ends=ends)
+    strategy = downpour(load_balancing=ends == "all", epoch_ends=ends)
     results = train(tmp_path, Walk(800), strategy, ticks=(25, 1, 1), devices=3, max_steps=40, val_check_interval=20)
     alike(results)
     assert (results[0]["global_step"], results[0]["validated"]) == (40, [(0, 20), (0, 40)])
@@ -78,13 +78,15 @@ def test_accumulation_windows(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dealt", [True, None])
-def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path, dealt: Any) -> None:
+@pytest.mark.parametrize("load_balancing", [True, None])
+def test_should_stop_on_one_rank_stops_all_ranks(tmp_path: Path, load_balancing: Any) -> None:
     class Stop(Callback):
         def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
             trainer.should_stop |= trainer.global_rank == 1 and trainer.global_step >= 10  # it may pass step 10
 
-    results = train(tmp_path, Walk(2000, (0.002,) * 4), downpour(dealt=dealt), callbacks=[Stop()], max_epochs=5)
+    results = train(
+        tmp_path, Walk(2000, (0.002,) * 4), downpour(load_balancing=load_balancing), callbacks=[Stop()], max_epochs=5
+    )
     alike(results)
     assert results[0]["epoch"] == 1
 
@@ -113,7 +115,7 @@ def test_a_collective_in_every_step_gives_all_ranks_equally_many_batches(tmp_pat
 
 @pytest.mark.long
 def test_an_epoch_can_end_with_the_first_finished_rank(tmp_path: Path) -> None:
-    results = train(tmp_path, Walk(320), downpour(dealt=False, epoch_ends="first"), ticks=SLOW, max_epochs=2)
+    results = train(tmp_path, Walk(320), downpour(load_balancing=False, epoch_ends="first"), ticks=SLOW, max_epochs=2)
     alike(results)
     for epoch in range(2):
         counts = batches(results, epoch)
@@ -148,7 +150,7 @@ def test_an_epoch_of_iterable_data_can_end_with_the_first_finished_rank(tmp_path
         def train_dataloader(self) -> Any:
             return DataLoader(Rows(100), 2)
 
-    results = train(tmp_path, Long(), downpour(dealt=None, epoch_ends="first"), ticks=SLOW, max_epochs=2)
+    results = train(tmp_path, Long(), downpour(load_balancing=None, epoch_ends="first"), ticks=SLOW, max_epochs=2)
     for epoch in range(2):
         counts = batches(results, epoch)
         assert max(counts) == 50
@@ -174,7 +176,13 @@ def test_the_log_names_the_waiting_ranks_and_the_slow_rank(tmp_path: Path) -> No
     handler = Lines(tmp_path)
     logging.getLogger("lightning_gossip").addHandler(handler)
     try:
-        train(tmp_path, Longer(160, (0.1, 0, 0, 0)), downpour(dealt=False), max_epochs=2, use_distributed_sampler=False)
+        train(
+            tmp_path,
+            Longer(160, (0.1, 0, 0, 0)),
+            downpour(load_balancing=False),
+            max_epochs=2,
+            use_distributed_sampler=False,
+        )
     finally:
         logging.getLogger("lightning_gossip").removeHandler(handler)
     lines = [line for line in (tmp_path / "lines").read_text().splitlines() if "waited" in line]

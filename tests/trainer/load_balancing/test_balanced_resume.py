@@ -105,9 +105,11 @@ def test_a_resume_can_switch_between_batches_on_demand_and_fixed_shards(tmp_path
     callbacks = [saver(tmp_path, 10), AtSaves()]
     train(tmp_path, Walk(120), ticks=SLOW, callbacks=callbacks, max_epochs=1)
     path = tmp_path / "saved/step=10.ckpt"
-    results = train(tmp_path, Walk(120), downpour(dealt=False), ckpt_path=path, max_epochs=2)
+    results = train(tmp_path, Walk(120), downpour(load_balancing=False), ckpt_path=path, max_epochs=2)
     assert samples(results, 1) == list(range(120))
-    train(tmp_path / "b", Walk(120), downpour(dealt=False), callbacks=[saver(tmp_path / "b", 10)], max_epochs=1)
+    train(
+        tmp_path / "b", Walk(120), downpour(load_balancing=False), callbacks=[saver(tmp_path / "b", 10)], max_epochs=1
+    )
     results = train(tmp_path, Walk(120), ckpt_path=tmp_path / "b/saved/step=10.ckpt", max_epochs=2)
     assert samples(results, 1) == list(range(120))
 
@@ -172,7 +174,7 @@ class Kill(Callback):
 
 
 def fault_tolerant(name: str, **kwargs: Any) -> Any:
-    options = {"min_replicas": 1, "lost_after": LOST_AFTER, "timeout": TIMEOUT, "dealt": True}
+    options = {"min_replicas": 1, "lost_after": LOST_AFTER, "timeout": TIMEOUT, "load_balancing": True}
     return strategy_of(name, **options | kwargs)
 
 

@@ -135,10 +135,12 @@ class Fetchers(pl.Callback):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("dealt", [True, False])
-def test_reloading_the_loader_frees_the_old_data_fetchers(tmp_path: Path, dealt: bool) -> None:
+@pytest.mark.parametrize("load_balancing", [True, False])
+def test_reloading_the_loader_frees_the_old_data_fetchers(tmp_path: Path, load_balancing: bool) -> None:
     options: dict[str, Any] = {"max_epochs": 4, "reload_dataloaders_every_n_epochs": 1, "callbacks": [Fetchers()]}
-    results = train(tmp_path, Walk(48), ElasticGossipStrategy(start_method="fork", dealt=dealt), **options)
+    results = train(
+        tmp_path, Walk(48), ElasticGossipStrategy(start_method="fork", load_balancing=load_balancing), **options
+    )
     assert [result["fetchers"] for result in results] == [1] * len(results)
 
 
@@ -255,7 +257,7 @@ class Unsupported(Walk):
 @pytest.mark.cases("sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None:
-    results = train(tmp_path, Unsupported(name), downpour(dealt=None), devices=2, max_epochs=2)
+    results = train(tmp_path, Unsupported(name), downpour(load_balancing=None), devices=2, max_epochs=2)
     counts = batches(results, 1)
     assert counts == {"iterable": [12, 12], "few": [1, 1], "plain": [8, 8]}.get(name, [6, 6])
 
@@ -264,17 +266,17 @@ def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None
 @pytest.mark.parametrize("name", UNSUPPORTED)
 def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(Exception, match=f"`load_balancing=True` needs .* but .*{UNSUPPORTED[name][1]}"):
-        train(tmp_path, Unsupported(name), downpour(dealt=True), devices=2, max_epochs=1)
+        train(tmp_path, Unsupported(name), downpour(load_balancing=True), devices=2, max_epochs=1)
 
 
 @pytest.mark.long
 def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
     options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
-    assert batches(train(tmp_path, Walk(24), downpour(dealt=None), **options), 0) == [12, 12]
+    assert batches(train(tmp_path, Walk(24), downpour(load_balancing=None), **options), 0) == [12, 12]
     with pytest.raises(
         Exception, match=r"`load_balancing=True` needs .*use_distributed_sampler=False.*Use one DataLoader"
     ):
-        train(tmp_path, Walk(24), downpour(dealt=True), **options)
+        train(tmp_path, Walk(24), downpour(load_balancing=True), **options)
 
 
 @pytest.mark.parametrize("strategy", [DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy])
@@ -284,12 +286,12 @@ def test_bad_arguments(strategy: Any) -> None:
     with pytest.raises(ValueError, match=r"`epoch_ends` must be .*'all'.*'first'.*'last'"):
         strategy(epoch_ends="last")
     with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`load_balancing=True`"):
-        strategy(dealt=True, epoch_ends="first")
-    values = strategy(dealt=False, epoch_ends="first").hyperparameters
+        strategy(load_balancing=True, epoch_ends="first")
+    values = strategy(load_balancing=False, epoch_ends="first").hyperparameters
     assert (values["dealt"], values["epoch_ends"]) == (False, "first")
     assert (strategy().hyperparameters["dealt"], strategy().hyperparameters["epoch_ends"]) == (None, "all")
 
 
 def test_dealt_true_on_a_single_rank(tmp_path: Path) -> None:
-    results = train(tmp_path, Walk(24), downpour(dealt=True), devices=1, max_epochs=2)
+    results = train(tmp_path, Walk(24), downpour(load_balancing=True), devices=1, max_epochs=2)
     assert batches(results, 1) == [12]

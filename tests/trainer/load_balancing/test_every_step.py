@@ -275,7 +275,7 @@ def test_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp,
 @pytest.mark.parametrize("name", ["own batch sampler", "sampler with generator", "endless sampler"])
 def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
     with steps_lasting(3, 1):
-        own = outcome(tmp_path / "own", PROGRAMS[name](), strategy_of(scheme, dealt=True))
+        own = outcome(tmp_path / "own", PROGRAMS[name](), strategy_of(scheme, load_balancing=True))
     ddp = under_ddp(PROGRAMS[name])
 
     def batches(seen):

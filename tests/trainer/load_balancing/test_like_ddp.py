@@ -43,7 +43,7 @@ class StepsToSpare(CosineByHand):
 
 
 class OwnStreams(Program):
-    trainer_options, strategy_options = {"max_epochs": 2, "val_check_interval": 10}, {"dealt": None}
+    trainer_options, strategy_options = {"max_epochs": 2, "val_check_interval": 10}, {"load_balancing": None}
 
     def train_dataloader(self):
         return DataLoader(Stream(self.global_rank, 40), 2)
@@ -71,7 +71,7 @@ class EndsWithinAnEpoch(Program):
 
 
 class EndsWithinFixedShares(EndsWithinAnEpoch):
-    strategy_options = {"dealt": False}
+    strategy_options = {"load_balancing": False}
 
 
 class ByQuarters(Program):
@@ -217,15 +217,15 @@ SHORT = {
 
 
 @pytest.mark.cases(*(f"{program}-{rest}" for program, rest in SHORT.items()))
-@pytest.mark.parametrize("dealt", [None, True])
+@pytest.mark.parametrize("load_balancing", [None, True])
 @pytest.mark.parametrize("paces", PACES)
 @pytest.mark.parametrize("scheme", OWN_PACE)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, scheme, paces, dealt):
+def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, scheme, paces, load_balancing):
     program = PROGRAMS[name]
     if name not in under_ddp:
         under_ddp[name] = outcome(tmp_path / "ddp", program, (0, 0), "ddp_fork")
-    strategy = strategy_of(scheme, **{"dealt": dealt} | program.strategy_options)
+    strategy = strategy_of(scheme, **{"load_balancing": load_balancing} | program.strategy_options)
     assert outcome(tmp_path / "own", program, PACES[paces], strategy) == under_ddp[name]
 
 
@@ -235,7 +235,7 @@ def test_a_program_gives_what_it_gives_under_ddp(tmp_path, under_ddp, name, sche
 def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, under_ddp, name, scheme):
     if name not in under_ddp:
         under_ddp[name] = outcome(tmp_path / "ddp", PROGRAMS[name], (0, 0), "ddp_fork")
-    strategy = strategy_of(scheme, period=8, dealt=True)
+    strategy = strategy_of(scheme, period=8, load_balancing=True)
     assert outcome(tmp_path / "own", PROGRAMS[name], PACES["second slow"], strategy) == under_ddp[name]
 
 
@@ -245,9 +245,9 @@ def test_so_does_it_with_batches_on_demand_under_a_synchronous_scheme(tmp_path, 
     ("name", "step"), [("across epochs", 28), ("across epochs", 40), ("endless stream", 20), ("by quarters", 25)]
 )
 def test_a_resumed_program_continues_the_steps(tmp_path, name, step, scheme):
-    whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme, dealt=True))
+    whole = run(tmp_path / "whole", PROGRAMS[name](PACES["first slow"]), strategy_of(scheme, load_balancing=True))
     path = tmp_path / "whole" / f"step={step}.ckpt"
-    rest = run(tmp_path / "rest", PROGRAMS[name](PACES["second slow"]), strategy_of(scheme, dealt=True), path)
+    rest = run(tmp_path / "rest", PROGRAMS[name](PACES["second slow"]), strategy_of(scheme, load_balancing=True), path)
     assert [rank["steps"] for rank in rest] == [whole[0]["steps"]] * 2
     assert rest[0]["validated"] == [later for later in whole[0]["validated"] if later > step]
     assert sorted(rest[0]["logged"]) == sorted((name, later) for name, later in whole[0]["logged"] if later >= step)
@@ -282,7 +282,7 @@ class FindsItsRate(Program):
 @pytest.mark.cases("local sgd, auto")
 @pytest.mark.parametrize("scheme", OWN_PACE)
 def test_the_rate_finder_works_with_an_odd_number_of_batches(tmp_path, scheme):
-    first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme, dealt=True))
+    first, second = run(tmp_path / "own", FindsItsRate(PACES["second slow"]), strategy_of(scheme, load_balancing=True))
     assert first["found"] == second["found"] != 0.02
     assert (first["steps"], sorted(first["rows"] + second["rows"])) == (21, list(range(82)))
 

@@ -59,7 +59,7 @@ class Logs(Ahead):
 
 
 def test_a_logged_value_is_of_the_latest_steps_and_that_of_an_epoch_is_exact(tmp_path):
-    ranks = train(tmp_path, Logs(61), strategy_of("local sgd, auto", dealt=True), devices=2, max_epochs=1)
+    ranks = train(tmp_path, Logs(61), strategy_of("local sgd, auto", load_balancing=True), devices=2, max_epochs=1)
     assert (set(rows := rows_of(ranks)), len(rows)) == (set(range(61)), 62), "one is repeated, as under DDP"
     assert ranks[0]["steps"][5:10] == [[2.0, 4.0, 1.0, 3.0]] * 5
     assert [rank["metrics"]["row_epoch"] for rank in ranks] == [pytest.approx(sum(rows) / 62)] * 2
@@ -74,7 +74,9 @@ class Constant(Walk):
 @pytest.mark.cases("downpour")
 @pytest.mark.parametrize("scheme", OWN_PACE)
 def test_the_mean_of_a_constant_over_an_odd_number_of_rows_is_the_constant(tmp_path, scheme):
-    ranks = train(tmp_path, Constant(41, (0.01, 0.01)), strategy_of(scheme, dealt=True), devices=2, max_epochs=1)
+    ranks = train(
+        tmp_path, Constant(41, (0.01, 0.01)), strategy_of(scheme, load_balancing=True), devices=2, max_epochs=1
+    )
     assert [rank["metrics"]["one"] for rank in ranks] == [1.0, 1.0]
 
 
@@ -99,7 +101,9 @@ def test_max_time_ends_all_ranks_with_one_validation_and_a_checkpoint_of_the_fin
     module = Ahead(4000)
     module.pauses = (0.01, 0.01)
     callbacks = [Expires(rank), ModelCheckpoint(tmp_path, "stopped")]
-    ranks = train(tmp_path, module, strategy_of(scheme, dealt=True), devices=2, callbacks=callbacks, max_epochs=2)
+    ranks = train(
+        tmp_path, module, strategy_of(scheme, load_balancing=True), devices=2, callbacks=callbacks, max_epochs=2
+    )
     assert len(ranks[rank]["epochs"][0]) >= 12
     assert len(rows_of(ranks)) < 4000
     saved = torch.load(tmp_path / "stopped.ckpt", weights_only=True)["state_dict"]
@@ -118,7 +122,7 @@ class Reduces(Walk):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "devices", "options"),
-    [(Reduces, 2, {"dealt": True}), (Reduces, 2, {"dealt": False}), (Walk, 4, {"replica_size": 2})],
+    [(Reduces, 2, {"load_balancing": True}), (Reduces, 2, {"load_balancing": False}), (Walk, 4, {"replica_size": 2})],
     ids=["collective", "fixed data shards", "replica_size"],
 )
 def test_max_time_ends_ranks_that_need_each_other_after_the_same_batch(tmp_path, module, devices, options):
@@ -145,10 +149,10 @@ class Uneven(Walk):
 
 
 @pytest.mark.cases("local sgd, auto-validated-True", "unequal shards-saved-False", "downpour-saved-False")
-@pytest.mark.parametrize("dealt", [True, False])
+@pytest.mark.parametrize("load_balancing", [True, False])
 @pytest.mark.parametrize("seen", ["saved", "validated"])
 @pytest.mark.parametrize("scheme", [*OWN_PACE, "elastic, period", "unequal shards"])
-def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, dealt):
+def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, load_balancing):
     interval, callbacks, options = timedelta(seconds=0.2), [StopsAfterTwo(seen)], {"max_epochs": 1}
     if seen == "saved":
         callbacks.append(ModelCheckpoint(tmp_path, "{step}", train_time_interval=interval, save_top_k=-1))
@@ -158,7 +162,7 @@ def test_all_ranks_save_and_validate_by_the_clock(tmp_path, scheme, seen, dealt)
     if scheme == "unequal shards":
         module, scheme, options["use_distributed_sampler"] = Uneven(8000), "elastic, period", False
     module.pauses = (0.005, 0.005)
-    strategy = strategy_of(scheme, dealt=True if dealt and scheme in OWN_PACE else None)
+    strategy = strategy_of(scheme, load_balancing=True if load_balancing and scheme in OWN_PACE else None)
     first, second = train(tmp_path, module, strategy, devices=2, callbacks=callbacks, **options)
     assert first[seen][:2] == second[seen][:2]
     assert first[seen][0] < first[seen][1]
@@ -198,7 +202,7 @@ class Sampled(Ahead):
 def test_random_samplers_go_on_demand_and_draw_anew_in_each_epoch(tmp_path, sampler):
     module = Sampled()
     module.make_sampler = SAMPLERS[sampler]
-    ranks = train(tmp_path, module, strategy_of("local sgd, auto", dealt=True), devices=2, max_epochs=2)
+    ranks = train(tmp_path, module, strategy_of("local sgd, auto", load_balancing=True), devices=2, max_epochs=2)
     assert rows_of(ranks, 0) == rows_of(ranks, 1) == list(range(1, 120, 2))
     first, second = ({tuple(batch) for rank in ranks for batch in rank["epochs"][epoch]} for epoch in (0, 1))
     assert first != second
@@ -305,7 +309,9 @@ class OwnWeights(Walk):
 
 
 def test_samplers_that_differ_between_ranks_keep_fixed_shares(tmp_path):
-    for number, rank in enumerate(train(tmp_path, OwnWeights(), downpour(dealt=None), devices=2, max_epochs=1)):
+    for number, rank in enumerate(
+        train(tmp_path, OwnWeights(), downpour(load_balancing=None), devices=2, max_epochs=1)
+    ):
         assert [row % 2 for row in rows_of([rank])] == [number] * 12
 
 
@@ -316,7 +322,7 @@ class ReadsItsLoader(Walk):
 
 
 def test_the_batch_sampler_keeps_its_attributes(tmp_path):
-    ranks = train(tmp_path, ReadsItsLoader(24), strategy_of("downpour", dealt=True), devices=2, max_epochs=1)
+    ranks = train(tmp_path, ReadsItsLoader(24), strategy_of("downpour", load_balancing=True), devices=2, max_epochs=1)
     assert [rank["read"] for rank in ranks] == [(2, False, False)] * 2
 
 

@@ -568,7 +568,7 @@ def test_a_warm_up_counts_as_under_ddp_beside_a_slow_rank(tmp_path):
 @pytest.mark.forks
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("script", "dealt", "expected"),
+    ("script", "load_balancing", "expected"),
     [
         (lambda: Script(16, (2, 2)), None, r"is on: .* heuristic .* Set `load_balancing=False`.*"),
         (
@@ -580,11 +580,17 @@ def test_a_warm_up_counts_as_under_ddp_beside_a_slow_rank(tmp_path):
     ],
     ids=["on", "off", "explicit"],
 )
-def test_the_automatic_choice_is_logged_once(tmp_path, script, dealt, expected):
+def test_the_automatic_choice_is_logged_once(tmp_path, script, load_balancing, expected):
     logger, handler = logging.getLogger("lightning.pytorch"), logging.FileHandler(tmp_path / "log")
     logger.addHandler(handler)
     try:
-        train(tmp_path, script(), auto(dealt=dealt), reload_dataloaders_every_n_epochs=1, limit_train_batches=2)
+        train(
+            tmp_path,
+            script(),
+            auto(load_balancing=load_balancing),
+            reload_dataloaders_every_n_epochs=1,
+            limit_train_batches=2,
+        )
     finally:
         logger.removeHandler(handler)
         handler.close()

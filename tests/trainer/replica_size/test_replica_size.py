@@ -237,7 +237,7 @@ def test_ranks_are_divided() -> None:
         ({"replica_size": 0}, "`replica_size` must be an integer of at least 1, got 0"),
         ({"replica_size": "machine"}, "must be 'node' or a number of ranks, got 'machine'"),
         ({"replica_size": 2, "asynchronous": True}, "`replica_size` must be 1 with `asynchronous=True`"),
-        ({"replica_size": "node", "dealt": True}, "`load_balancing=True` needs `replica_size=1`"),
+        ({"replica_size": "node", "load_balancing": True}, "`load_balancing=True` needs `replica_size=1`"),
     ],
 )
 def test_arguments_that_exclude_each_other_are_refused(arguments: dict[str, Any], message: str) -> None:
