@@ -117,9 +117,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--overlap",
         action=argparse.BooleanOptionalAction,
-        default=True,
-        help="synchronous gossip, local-sgd, diloco: send the weights from before a round's step, during that step."
-        " --no-overlap steps first and then averages, as the LocalSGD and DiLoCo papers do",
+        help="synchronous gossip, local-sgd, diloco: send the weights from before a round's step, during that step,"
+        " as the thesis does. The default is to step first and then mix, except with --delay or --period auto",
     )
     add(
         "--wire-dtype",
@@ -387,7 +386,7 @@ def check(args: argparse.Namespace) -> None:
             "--orthogonalize needs synchronous gossip, local-sgd, diloco, or downpour with --reduction mean;"
             f" got {args.strategy}"
         )
-    if not args.overlap and args.strategy in ("local", "all-reduce", "none", "downpour"):
+    if args.overlap is False and args.strategy in ("local", "all-reduce", "none", "downpour"):
         raise ValueError(f"--no-overlap needs synchronous gossip, local-sgd or diloco, got {args.strategy}")
 
 

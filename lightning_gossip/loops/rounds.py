@@ -50,7 +50,7 @@ class LocalSGD(Replicas):
         delay: int = 0,
         fragments: int = 1,
         wire_dtype: torch.dtype | str | Codec | None = None,
-        overlap: bool = True,
+        overlap: bool | None = None,
         **options: Unpack[LoopOptions],
     ) -> None:
         scheme = PeriodicAveraging(period, delay, fragments, wire_dtype, None, overlap=overlap)
@@ -83,7 +83,7 @@ class DiLoCo(Replicas):
         fragments: int = 1,
         wire_dtype: torch.dtype | str | Codec | None = "auto",
         outer_warmup: int | None = None,
-        overlap: bool = True,
+        overlap: bool | None = None,
         **options: Unpack[LoopOptions],
     ) -> None:
         scheme = diloco(period, outer_lr, outer_momentum, delay, fragments, wire_dtype, outer_warmup, overlap=overlap)

@@ -33,7 +33,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         ElasticGossipStrategy(period=8, delay=3, wire_dtype="int8", outer_momentum=0.8)
 
     The update is θ_i ← θ_i + u_i − α Σ_{k ∈ K_i} (s_i − s_k). Here u is the optimizer's update, s is a snapshot of the
-    weights from the start of the step, and K_i contains the peer that rank i chose and the peers that chose it.
+    weights after that update, and K_i contains the peer that rank i chose and the peers that chose it.
 
     Args:
         alpha: mixing weight α, in (0, 1]. With 0.5, two partners average their weights, which is stable on all built-in
@@ -61,9 +61,9 @@ class ElasticGossipStrategy(ReplicaStrategy):
             optimizer whose own momentum or β₁ to the power of ``period`` exceeds 0.1 causes a warning.
         outer_warmup: number of initial steps in which the outer momentum rises from 0. It helps ``outer_momentum=0.9``
             with a long period to train from scratch.
-        overlap: if True, the snapshot is sent during the step, as in the paper. If False, replicas step first and then
-            mix, so the snapshot includes the optimizer's update. False tolerates higher learning rates with a short
-            period. Must be True with ``asynchronous=True``.
+        overlap: if False, replicas step first and then mix. If True, the snapshot is taken before the step and sent
+            during it, as in the paper. That hides up to one step of communication, but needs a lower learning rate with
+            a short period. None means True with ``delay`` or ``asynchronous=True``, which requires it, and else False.
 
     :class:`~lightning_gossip.trainer.options.CommonOptions` describes the other arguments, which all strategies share.
     """
@@ -103,7 +103,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         orthogonalize: bool | float = False,
         progress_timeout: timedelta | None = None,
         load_balancing: bool | None = None,
-        overlap: bool = True,
+        overlap: bool | None = None,
         replicas_per_node: int | None = None,
         **ddp: Any,
     ) -> None:

@@ -45,6 +45,14 @@ KINDS = {
 }
 
 
+@pytest.mark.parametrize(("delay", "overlaps"), [(0, False), (2, True)])
+@pytest.mark.parametrize("name", KINDS)
+def test_by_default_replicas_step_first_unless_there_is_a_delay(name, delay, overlaps):
+    kind, options = KINDS[name]
+    found = run_loops(2, lambda loop: loop.train(11), kind, period=PERIOD, delay=delay, **options)
+    np.testing.assert_allclose(found, replay(11, overlaps, delay, **options), rtol=0, atol=1e-12)
+
+
 @pytest.mark.parametrize(("overlap", "delay"), [(False, 0), (False, 2), (True, 0)])
 @pytest.mark.parametrize("name", KINDS)
 def test_replicas_follow_the_formula(name, overlap, delay):
@@ -86,19 +94,18 @@ def test_a_resume_with_a_round_in_flight_is_exact(kind):
 
 
 @pytest.mark.parametrize("kind", [ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy, DiLoCoStrategy])
-def test_strategies_overlap_by_default_and_in_earlier_pickles(kind):
-    assert kind().overlap is True
-    strategy = kind(overlap=False)
-    assert pickle.loads(pickle.dumps(strategy)).hyperparameters["overlap"] is False
-    del strategy.scheme.overlap
-    assert pickle.loads(pickle.dumps(strategy)).hyperparameters["overlap"] is True
+def test_strategies_overlap_only_if_an_argument_asks_for_it(kind):
+    own_pace = {"asynchronous": True} if kind in (ElasticGossipStrategy, GossipStrategy) else {"period": "auto"}
+    assert kind().hyperparameters["overlap"] is False
+    for options in ({"overlap": True}, {"period": 2, "delay": 1}, own_pace):
+        assert pickle.loads(pickle.dumps(kind(**options))).hyperparameters["overlap"] is True
 
 
 @pytest.mark.parametrize(
     ("kind", "options", "message"),
     [
-        (GossipStrategy, {"overlap": 0}, "`overlap` must be one of True, False; got 0"),
-        (LocalSGDStrategy, {"overlap": "no"}, "`overlap` must be one of True, False; got 'no'"),
+        (GossipStrategy, {"overlap": 0}, "`overlap` must be one of None, True, False; got 0"),
+        (LocalSGDStrategy, {"overlap": "no"}, "`overlap` must be one of None, True, False; got 'no'"),
         (ElasticGossipStrategy, {"overlap": False, "asynchronous": True}, "`overlap` must be True with `asynchronous"),
         (DiLoCoStrategy, {"overlap": False, "period": "auto"}, "`overlap` must be True with `period='auto'`"),
     ],

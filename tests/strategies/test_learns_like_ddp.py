@@ -185,9 +185,9 @@ def test_a_choice_or_a_single_worker_gets_no_warning(options, workers):
 @pytest.mark.parametrize(
     ("scheme", "options", "remedy"),
     [
-        pytest.param("elastic", {}, "Pass `overlap=False`, which is stable", id="gossip"),
+        pytest.param("elastic", {"overlap": True}, "Pass `overlap=False`, which is stable", id="gossip"),
         pytest.param("local sgd, delay", {}, "Pass `overlap=False` and `delay=0`", id="delay"),
-        pytest.param("elastic", {"overlap": False}, "Lower the learning rate, or clip", id="no overlap"),
+        pytest.param("elastic", {}, "Lower the learning rate, or clip", id="no overlap"),
         pytest.param("asynchronous", {}, "Lower the learning rate, or clip", id="asynchronous"),
         pytest.param("local sgd, auto", {}, "Lower the learning rate, or clip", id="auto"),
         pytest.param("diloco", {}, "`outer_momentum` amplifies", id="diloco"),
@@ -228,5 +228,10 @@ def test_the_remedy_for_gossip_works(tmp_path):
         return weight_error(tmp_path, strategy_of("elastic", **options), partial(SGD, lr=0.7), 30, 128, [], devices=2)
 
     with pytest.raises(Exception, match="Pass `overlap=False`"):
-        error()
+        error(overlap=True)
     assert error(overlap=False) < 1e-5
+
+
+@pytest.mark.forks
+def test_default_gossip_is_stable_at_a_learning_rate_that_ddp_tolerates(tmp_path):
+    assert weight_error(tmp_path, strategy_of("elastic"), partial(SGD, lr=0.6), 5, 128, [], devices=2) < 1e-5

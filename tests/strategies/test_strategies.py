@@ -58,7 +58,7 @@ class InOrder(pl.LightningDataModule):
         return DataLoader(TensorDataset(x[rank::ranks], y[rank::ranks]), 4)
 
 
-def replayed(accumulate: int, clip: float | None, epochs: int) -> list[dict[str, Tensor]]:
+def replayed(accumulate: int, clip: float | None, epochs: int, overlap: bool | None) -> list[dict[str, Tensor]]:
     """Compute two replicas by hand, on strided shares of the data, with AdamW and elastic gossip with α = 0.3."""
     pl.seed_everything(3, verbose=False)
     modules = [Linear(), Linear()]
@@ -76,27 +76,33 @@ def replayed(accumulate: int, clip: float | None, epochs: int) -> list[dict[str,
                 if clip is not None:
                     nn.utils.clip_grad_norm_(module.parameters(), clip)
                 optimizer.step()
+            if not overlap:
+                snapshots = [[p.detach().clone() for p in module.parameters()] for module in modules]
             for own, other, module in ((0, 1, modules[0]), (1, 0, modules[1])):
                 for p, s_i, s_k in zip(module.parameters(), snapshots[own], snapshots[other], strict=True):
                     p.data -= 0.3 * (s_i - s_k)
     return [module.state_dict() for module in modules]
 
 
-@pytest.mark.cases("1-None")
-@pytest.mark.parametrize(("accumulate", "clip"), [(1, None), (1, 0.5), (3, None)])
-def test_a_fit_equals_its_replay(tmp_path: Path, accumulate: int, clip: float | None) -> None:
+@pytest.mark.cases("1-None", "1-0.5")
+@pytest.mark.parametrize(
+    ("accumulate", "clip", "overlap"),
+    [(1, None, None), (1, 0.5, True), (3, None, None), (3, 0.5, True)],
+    ids=["1-None", "1-0.5", "3-None", "3-0.5"],
+)
+def test_a_fit_equals_its_replay(tmp_path: Path, accumulate: int, clip: float | None, overlap: bool | None) -> None:
     pl.seed_everything(3, verbose=False)
     ranks = fit(
         tmp_path,
         Linear(),
-        elastic(alpha=0.3, evaluate="replica"),
+        elastic(alpha=0.3, evaluate="replica", overlap=overlap),
         max_epochs=3,
         accumulate_grad_batches=accumulate,
         gradient_clip_val=clip,
         train=InOrder(),
         use_distributed_sampler=False,
     )
-    for rank, expected in enumerate(replayed(accumulate, clip, 3)):
+    for rank, expected in enumerate(replayed(accumulate, clip, 3, overlap)):
         assert ranks[rank]["step"] == 3 * 6 // accumulate
         for name, value in expected.items():
             torch.testing.assert_close(ranks[rank]["state"][name], value, rtol=0, atol=1e-12)
@@ -107,9 +113,7 @@ def test_manual_optimization_counts_one_step_per_batch_and_exchanges_both_networ
     assert [rank["step"] for rank in ranks] == [12, 12]
     for name in ("generator.weight", "discriminator.weight"):
         first, second = (rank["state"][name] for rank in ranks)
-        assert not torch.equal(first, second), "each rank has its own replica"
-        # replicas were averaged one step before; only the last step's updates differ
-        assert (first - second).abs().max() < 0.2
+        torch.testing.assert_close(first, second)  # the last step has ended with their average
 
 
 @pytest.mark.cases("gossip_fork")
@@ -184,8 +188,8 @@ class Watched(Linear):
 
 
 def test_no_collective_in_a_step_and_nothing_in_flight_at_any_hook(tmp_path: Path) -> None:
-    val = DataLoader(regression(), 24)
-    ranks = fit(tmp_path, Watched(), elastic(), max_epochs=2, val=val, recorder=Observer(tmp_path), devices=3)
+    val, strategy = DataLoader(regression(), 24), elastic(overlap=True)
+    ranks = fit(tmp_path, Watched(), strategy, max_epochs=2, val=val, recorder=Observer(tmp_path), devices=3)
     in_flight = idle = 0
     for rank in ranks:
         events = rank["events"]
@@ -420,7 +424,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "period": 2,
         "peers": "WeightedPeers(penalty=2.0)",
         "delay": 0,
-        "overlap": True,
+        "overlap": False,
         "wire_dtype": "bfloat16",
         "seed": 0,
         "evaluate": "consensus",

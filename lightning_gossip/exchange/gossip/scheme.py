@@ -14,7 +14,7 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import check_wire_dtype, codec_for, name_of
 from lightning_gossip.exchange.gossip.mismatch import explain_loss
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.exchange.interface import Exchange, Replica, Scheme, too_rare
+from lightning_gossip.exchange.interface import Exchange, Replica, Scheme, check_overlap, too_rare
 from lightning_gossip.exchange.settings import NOTE
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.membership.rank_layout import RankLayout
@@ -51,7 +51,8 @@ class PairwiseGossip(Scheme):
         shared_memory: whether ranks on the same host read each other's snapshots from shared memory.
         outer: outer step that a rank makes before it exchanges.
         mixing: user-defined rule that replaces ``alpha``.
-        overlap: whether a round sends the weights from before its step, and not those from after it.
+        overlap: whether a round sends the weights from before its step, and not those from after it. None
+            means True with ``delay`` or ``asynchronous``.
 
     Raises:
         ValueError: if an argument is invalid.
@@ -77,7 +78,7 @@ class PairwiseGossip(Scheme):
         shared_memory: bool,
         outer: OuterStep = OuterStep(),  # noqa: B008 - it cannot change
         mixing: MixingRule | None = None,
-        overlap: bool = True,
+        overlap: bool | None = None,
     ) -> None:
         self.variant = variant
         self.mixing = mixing
@@ -90,8 +91,8 @@ class PairwiseGossip(Scheme):
                 f"`delay` must be 0 with `asynchronous=True`, got {delay}. Asynchronous exchanges are applied at the"
                 " end of the step in which they complete, however many steps that takes."
             )
-        self.overlap = check_choice("overlap", overlap, (True, False))
-        if asynchronous and not overlap:
+        self.overlap = check_overlap(overlap, in_background=self.delay > 0 or asynchronous)
+        if asynchronous and not self.overlap:
             raise ValueError("`overlap` must be True with `asynchronous=True`, where no step waits; got False")
         self.wire_dtype = check_wire_dtype("wire_dtype", wire_dtype)
         codec = codec_for(self.wire_dtype)

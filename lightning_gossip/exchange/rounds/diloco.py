@@ -33,7 +33,7 @@ def diloco(
     wire_dtype: torch.dtype | str | Codec | None,
     outer_warmup: int | None,
     own_pace: bool = False,
-    overlap: bool = True,
+    overlap: bool | None = None,
 ) -> PeriodicAveraging:
     """Return the scheme of DiLoCo; a period or warm-up of None and a wire dtype of "auto" stand for the default."""
     outer = OuterStep(outer_lr, outer_momentum)

@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 import torch
 
-from lightning_gossip.arguments import check_choice, check_integer
+from lightning_gossip.arguments import check_integer
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import check_wire_dtype, name_of
 from lightning_gossip.coordination.round_start import Rendezvous
-from lightning_gossip.exchange.interface import Replica, Scheme, too_rare
+from lightning_gossip.exchange.interface import Replica, Scheme, check_overlap, too_rare
 from lightning_gossip.exchange.rounds.adaptive import AdaptiveRounds
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.rounds.follower import RoundFollower
@@ -36,7 +36,8 @@ class PeriodicAveraging(Scheme):
         wire_dtype: dtype or codec of the pseudo-gradients; or ``"auto"`` for 4 bits or, on a slower link, signs.
         outer: outer step with the mean pseudo-gradient; None starts the next round from the mean of the replicas.
         own_pace: whether ranks may make different numbers of steps, if rounds follow the clock.
-        overlap: whether a round sends the weights from before its step, and not those from after it.
+        overlap: whether a round sends the weights from before its step, and not those from after it. None
+            means True with ``delay`` or ``period="auto"``.
 
     Raises:
         ValueError: if an argument is invalid.
@@ -56,15 +57,16 @@ class PeriodicAveraging(Scheme):
         wire_dtype: torch.dtype | str | Codec | None,
         outer: OuterStep | None,
         own_pace: bool = False,
-        overlap: bool = True,
+        overlap: bool | None = None,
     ) -> None:
         self.period = period
         self.synchronous = not (self.is_adaptive and own_pace)
-        self.overlap = check_choice("overlap", overlap, (True, False))
+        self.overlap = check_overlap(overlap, in_background=self.is_adaptive or delay != 0)
         if self.is_adaptive:
             self.delay = 0
             self.fragments = 1
-            for name, given, only in (("delay", delay, 0), ("fragments", fragments, 1), ("overlap", overlap, True)):
+            fixed = ("delay", delay, 0), ("fragments", fragments, 1), ("overlap", self.overlap, True)
+            for name, given, only in fixed:
                 if given != only:
                     raise ValueError(f"`{name}` must be {only} with `period='auto'`, which times rounds; got {given!r}")
         else:
