@@ -11,7 +11,7 @@ import torch
 from helpers.waiting import until
 
 from lightning_gossip.checkpointing import disk
-from lightning_gossip.monitoring.run_folder import METADATA_FILE, write_metadata
+from lightning_gossip.monitoring.metadata import METADATA_FILE, write_metadata
 
 
 @pytest.fixture(params=[True, False], ids=["large", "small"])

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.monitoring.loggers import RankTensorBoardLogger
+from lightning_gossip.monitoring.metadata import read_metadata
 
 
 class Net(LightningModule):
@@ -188,7 +189,7 @@ def test_metadata_reads_the_strategys_hyperparameters(as_process: AsProcess, tmp
 
     logger = RankTensorBoardLogger(tmp_path)
     logger.log_graph(Attached())
-    record = run_folder.read_metadata(logger.log_dir)
+    record = read_metadata(logger.log_dir)
     assert record["strategy"] == {"class": "types.SimpleNamespace", "arguments": {"period": 32}}
     assert record["world_size"] == 4
 
@@ -207,7 +208,7 @@ def test_only_rank_zero_and_the_first_rank_of_another_disk_write_metadata(
         logger = RankTensorBoardLogger("$DISK")
         connect(store, rank, 5)
         logger.log_metadata({"by": rank})
-        written[host] = run_folder.read_metadata(logger.log_dir)["by"]
+        written[host] = read_metadata(logger.log_dir)["by"]
     assert written == ({"a": 0, "b": 0, "c": 0} if shared_disk else {"a": 0, "b": 2, "c": 4})
 
 
@@ -216,7 +217,7 @@ def test_a_resumed_run_keeps_the_record_of_its_first_start(as_process: AsProcess
         logger = RankTensorBoardLogger(tmp_path, version=0)
         logger.log_metadata({"alpha": alpha})
         logger.log_metadata({"stage": "test"})
-    record = run_folder.read_metadata(logger.log_dir)
+    record = read_metadata(logger.log_dir)
     assert (record["alpha"], record["stage"]) == (0.3, "test")
     assert [earlier["alpha"] for earlier in record["earlier"]] == [0.1, 0.2]
     starts = [*(earlier["start_time"] for earlier in record["earlier"]), record["start_time"]]

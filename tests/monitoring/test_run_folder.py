@@ -11,7 +11,7 @@ from helpers.waiting import TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.store.server import listen
-from lightning_gossip.monitoring import pairing, run_folder
+from lightning_gossip.monitoring import metadata, pairing, run_folder
 from lightning_gossip.monitoring.run_folder import GroupStore
 
 
@@ -42,13 +42,13 @@ def test_a_folder_created_by_another_run_meanwhile_is_skipped(tmp_path: Path, mo
 
 
 def test_a_failed_write_leaves_the_old_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run_folder.write_metadata(str(tmp_path), {"alpha": 0.1})
+    metadata.write_metadata(str(tmp_path), {"alpha": 0.1})
 
     def fail(source: str, target: str) -> None:
         raise OSError("disk full")
 
     monkeypatch.setattr(os, "replace", fail)
     with pytest.raises(OSError, match="disk full"):
-        run_folder.write_metadata(str(tmp_path), {"alpha": 0.2})
-    assert run_folder.read_metadata(str(tmp_path)) == {"alpha": 0.1}
+        metadata.write_metadata(str(tmp_path), {"alpha": 0.2})
+    assert metadata.read_metadata(str(tmp_path)) == {"alpha": 0.1}
     assert [file.name for file in tmp_path.iterdir()] == ["metadata.json"]
