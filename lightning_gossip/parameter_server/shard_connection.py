@@ -14,8 +14,9 @@ from typing import Any
 
 from torch.distributed import DistNetworkError, Store
 
-from lightning_gossip.coordination.coordinator import POLL, Coordinator
+from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.link_monitor import LinkMonitor
+from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.coordination.store.reconnecting import ReconnectingStore, interruptible_clone
 from lightning_gossip.coordination.store.watch import tcp_store_of
 from lightning_gossip.host.addresses import own_address

@@ -15,8 +15,7 @@ from torch.distributed import Store
 
 from helpers.gossip_failures import Killed, all_at_once
 from helpers.waiting import SOON, TIMEOUT
-from lightning_gossip.coordination import coordinator as run
-from lightning_gossip.coordination import heartbeat, poller, stop
+from lightning_gossip.coordination import connection, heartbeat, poller, stop
 from lightning_gossip.coordination.changes import JOINED, JOINING
 from lightning_gossip.coordination.elastic import claims as joining
 from lightning_gossip.coordination.elastic import failure_detection as watching
@@ -31,7 +30,7 @@ OF_A_JOINER = ("claimed", "asked", "admitted", "loaded", "joined")
 
 def let_all_come_soon(monkeypatch: pytest.MonkeyPatch, *modules: ModuleType) -> None:
     """Make all time-based events of a run happen ten times as early, in the membership modules and in ``modules``."""
-    for module in (run, heartbeat, poller, stop, watching, member_control, joining, *modules):
+    for module in (connection, heartbeat, poller, stop, watching, member_control, joining, *modules):
         monkeypatch.setattr(module, "POLL", 0.02, raising=False)
         if hasattr(module, "HEARTBEAT"):
             monkeypatch.setattr(module, "HEARTBEAT", 0.1)

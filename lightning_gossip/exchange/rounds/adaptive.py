@@ -37,8 +37,8 @@ from typing_extensions import override
 
 from lightning_gossip.compression.select import codec_at, codec_for, saved_level
 from lightning_gossip.coordination.barrier import Barrier
-from lightning_gossip.coordination.coordinator import POLL
 from lightning_gossip.coordination.round_start import Arrival, Rendezvous, Reports, Silent
+from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.exchange.interface import remedy_for_mixing
 from lightning_gossip.exchange.rounds.aggregation import aggregation_for
 from lightning_gossip.exchange.rounds.buffers import Round
