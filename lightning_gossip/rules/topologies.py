@@ -6,6 +6,7 @@ and a resumed run continues the schedule.
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from copy import deepcopy
@@ -96,7 +97,7 @@ class WeightedPeers(Peers):
     penalty: float = 1.0
 
     def __post_init__(self) -> None:
-        check_number("penalty", self.penalty, low=0)
+        check_number("penalty", self.penalty, low=0, limit=sys.float_info.max)
 
     def draw(self, rng: np.random.Generator, round_: Round) -> Choices:
         """See :meth:`Peers.draw`."""

@@ -17,7 +17,7 @@ from ssl import SSLContext
 
 import torch
 
-from lightning_gossip.arguments import check_alias, check_integer, check_number
+from lightning_gossip.arguments import MOST_PROCESSES, check_alias, check_integer, check_seconds
 from lightning_gossip.host.addresses import family_of
 from lightning_gossip.host.open_files import raise_limit
 from lightning_gossip.tools.run.direct import parse_advertised
@@ -70,10 +70,10 @@ def _complete(job: Namespace) -> None:
     elif not (job.module or os.path.isfile(job.words[0])):
         job.program = [_console_script(job.words[0]), *job.words[1:]]
     ranks = max(1, torch.cuda.device_count()) if job.nproc_per_node is None else job.nproc_per_node
-    job.nproc_per_node = check_integer("--nproc-per-node", ranks, low=1)
-    check_number("--wait", job.wait, low=0, open_low=True)
-    check_number("--timeout", job.timeout, low=5)
-    check_number("--shutdown-timeout", job.shutdown_timeout, low=0)
+    job.nproc_per_node = check_integer("--nproc-per-node", ranks, low=1, limit=MOST_PROCESSES)
+    check_seconds("--wait", job.wait)
+    check_seconds("--timeout", job.timeout, low=5, open_low=False)
+    check_seconds("--shutdown-timeout", job.shutdown_timeout, open_low=False)
     if job.advertise is not None:
         if not job.direct or job.nnodes is not None:
             raise ValueError("`--advertise` needs `--direct`, and is not for node 0, whose address the others know")
