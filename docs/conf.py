@@ -66,7 +66,7 @@ html_theme = "furo"
 html_title = "lightning-gossip"
 html_static_path = ["static"]
 html_css_files = ["site.css"]
-html_extra_path = ["root"]  # redirects: from the root to the first page, and from the addresses of removed pages
+html_extra_path = ["root"]  # leads from the root to the first page
 html_copy_source = False
 html_show_sphinx = False
 

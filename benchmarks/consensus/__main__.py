@@ -17,18 +17,15 @@ from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
-from common.data_shards import make_sampler
 from common.language_model import cosine
-from common.tensor_data import TensorLoader
 
 from benchmarks import RESULTS
+from benchmarks.consensus.task import FineTuning
 from benchmarks.shared.options import at_least, listed, make_parser
 from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show
-from benchmarks.text.pretrained import FineTuning
-from benchmarks.text.simulated import endless
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
@@ -53,8 +50,7 @@ def train(task: FineTuning, case: dict[str, Any], out: Path) -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / 10, cosine(step / steps, 0.1))
     )
-    sampler = make_sampler("fixed", task._train.labels, rank, case["ranks"], case["seed"])
-    batches, rows = endless(TensorLoader(task._train, BATCH, sampler), sampler), []
+    batches, rows = task.batches(BATCH, rank, case["ranks"], case["seed"]), []
     period = "auto" if case["scheme"] == "auto" else PERIOD
     with SCHEMES[case["scheme"]](network, period=period, wire_dtype="int4") as replicas:
         for step, batch in zip(range(1, steps + 1), batches, strict=False):
@@ -75,7 +71,7 @@ def validate(task: FineTuning, network: torch.nn.Module, replicas: Any) -> dict[
     """Return both losses on rank 0, and the size of the rounded consensus model in models of float32."""
 
     def loss() -> float | None:
-        return task.measure(network)["loss"] if dist.get_rank() == 0 else None
+        return task.measure(network) if dist.get_rank() == 0 else None
 
     replicas.wait_for_all()
     run, exact = replicas._run, Consensus(network)
@@ -113,7 +109,7 @@ def main() -> None:
         parser.error(f"unknown start or scheme: {', '.join(sorted(unknown))}")
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
     torch.set_num_threads(1)  # a process with threads cannot fork
-    task = FineTuning(args.model, lora=0)
+    task = FineTuning(args.model)
     for values in itertools.product(args.starts, args.schemes, args.ranks, args.seeds):
         case = {"model": args.model, "steps": args.steps}
         case |= dict(zip(("start", "scheme", "ranks", "seed"), values, strict=True))

@@ -17,6 +17,7 @@ ranks; for DDP torchrun does. Existing rows in ``results/faults_storm.csv`` are 
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import os
 import random
 import shutil
@@ -36,7 +37,6 @@ from benchmarks.faults.process_numbers import OWN_PROC, ProcessNumbers, own_numb
 from benchmarks.faults.storm_leaks import Holding, Watch
 from benchmarks.faults.storm_report import Fault, Step
 from benchmarks.faults.storm_schemes import DEFAULT, LOST_AFTER, SCHEMES, WATCHED, Launch, launch_of
-from benchmarks.network import torchft_loop
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import listed, make_parser, one_of
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
@@ -224,8 +224,8 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
 def main() -> None:
     args = parse_arguments()
     faults = round(FAULTS_AN_HOUR / 60 * args.minutes)
-    if "torchft" in args.schemes and not torchft_loop.is_installed():
-        sys.exit(torchft_loop.MISSING)
+    if "torchft" in args.schemes and not importlib.util.find_spec("torchft"):
+        sys.exit("torchft is not installed (pip install -e '.[torchft]')")
     if not (args.table or args.plot):
         for scheme in args.schemes:
             for count in (0, faults):

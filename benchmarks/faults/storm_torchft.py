@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -19,11 +20,17 @@ from torch.utils.data import DataLoader
 
 from benchmarks.faults.storm_rank import BATCH, Diary, data_of, make_layers, make_optimizer, make_rank_parser
 from benchmarks.faults.storm_schemes import LOST_AFTER
-from benchmarks.network.torchft_loop import own_address
 
 PERIOD = 8
 TIMEOUT = timedelta(seconds=LOST_AFTER)
 """Deadline of a round: a lost rank delays the others for this time."""
+
+
+def own_address() -> str:
+    """Return this rank's address on the interface that reaches rank 0."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((os.environ["MASTER_ADDR"], 9))
+        return str(probe.getsockname()[0])
 
 
 def serve(port: int) -> None:

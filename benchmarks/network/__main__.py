@@ -2,13 +2,9 @@
 
     # steps/s and link use at these rates in Mbit/s
     python -m benchmarks.network [--rates 200 1000 50] --results-dir logs/results
-    # outer steps, and other methods for slow links
-    python -m benchmarks.network --outer --rates 200 --results-dir logs/results
     python -m benchmarks.network --stalls --results-dir logs/results  # every rank stalls now and then
     python -m benchmarks.network --straggler 3 --results-dir logs/results  # one rank always takes 3 times as long
-    python -m benchmarks.network --machines --rates 200 --results-dir logs/results  # two nodes with two ranks each
-    python -m benchmarks.network --dtypes --rates 200 --results-dir logs/results  # data types of the transfers
-    python -m benchmarks.network --table  # print existing results; --plot draws them
+    python -m benchmarks.network --table  # print existing results
 
 The script needs root and iproute2, and exits with status 2 without them.
 
@@ -18,13 +14,10 @@ downlink. The ranks share this host's processors. Downpour's server runs in rank
 loopback, the others over rank 0's link.
 
 With --stalls and --straggler links are not limited, and a step sleeps instead of computing, as if each rank had its own
-processor. (On shared processors the others would use the time of a stalled rank, which hides the loss.) With --outer
-the ranks train with outer steps, with DDP and torch's communication hooks, and with torchft in a plain loop. With
---machines, two ranks share a namespace and its link, and average their gradients in every step.
+processor. (On shared processors the others would use the time of a stalled rank, which hides the loss.)
 
 Rows go to ``results/network*.csv``. Existing rounds are not measured again, so you can stop the script and continue
-later. The time to 97 % on MNIST is the number of updates to reach it, from ``python -m benchmarks.network.accuracy``,
-times the step time.
+later.
 """
 
 from __future__ import annotations
@@ -36,8 +29,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import RESULTS, ROOT
-from benchmarks.network import report, torchft_loop
-from benchmarks.network.schemes import FILES, TORCHFT
+from benchmarks.network import report
+from benchmarks.network.schemes import FILES
 from benchmarks.shared.namespaces import Network, exiting
 from benchmarks.shared.options import make_parser
 from benchmarks.shared.ranks import run_ranks
@@ -60,8 +53,7 @@ def measure(kind: str, rate: float, factor: float, rounds: Sequence[int], out: P
     out = out.resolve()  # the ranks start in the folder that has the package `benchmarks`
     options = ["--kind", kind, "--rate", f"{rate:g}", "--factor", f"{factor:g}", "--seconds", f"{seconds:g}"]
     options += ["--rounds", *map(str, rounds)]
-    per_node = 2 if kind == "machines" else 1
-    with Network(RANKS // per_node) as network:
+    with Network(RANKS) as network:
         network.set_rate(rate)
         command = [sys.executable, "-m", "benchmarks.network.rank", str(out), *options]
         run_ranks(RANKS, command, 2 * seconds + 600, network=network, cwd=ROOT)
@@ -78,47 +70,34 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     parser.add_argument("--rates", type=positive, nargs="+", default=list(RATES), help="rates of the links in Mbit/s")
     kinds = parser.add_mutually_exclusive_group()
-    kinds.add_argument(
-        "--outer", action="store_true", help="instead: outer steps, DDP with communication hooks, and torchft"
-    )
     kinds.add_argument("--stalls", action="store_true", help="instead: steps that stall")
     kinds.add_argument(
         "--straggler", type=float, metavar="FACTOR", help="instead: the steps of one rank take FACTOR times as long"
     )
-    kinds.add_argument("--machines", action="store_true", help="instead: two nodes with two ranks each")
-    kinds.add_argument("--dtypes", action="store_true", help="instead: data types of the transfers")
     parser.add_argument("--rounds", type=int, default=8, help="rounds of blocks for each rate")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="time after which no new round starts")
     parser.add_argument("--out", type=Path, default=RESULTS, help="folder of the results")
     add_results_dir(parser)
     parser.add_argument("--table", action="store_true", help="print existing results without measuring")
-    parser.add_argument("--plot", action="store_true", help="draw existing results without measuring")
     args = parser.parse_args()
     if args.straggler is not None and not 1 < args.straggler <= 100:
         parser.error(f"--straggler must be above 1 and at most 100, got {args.straggler:g}")
     if args.rounds < 1:
         parser.error(f"--rounds must be at least 1, got {args.rounds}")
-    flags = {"outer": args.outer, "stalls": args.stalls, "straggler": args.straggler}
-    flags |= {"machines": args.machines, "dtypes": args.dtypes}
-    kind = next((kind for kind, given in flags.items() if given), "rates")
-    if not (args.table or args.plot):
-        run(kind, args)
-    if args.plot:
-        report.draw(args.out)
-    else:
-        report.print_tables(args.out, [kind] if not args.table else list(FILES))
-    if not (args.table or args.plot):
-        report_if_all_skipped(args.out)
+    if args.table:
+        report.print_tables(args.out, list(FILES))
+        return
+    kind = "stalls" if args.stalls else "straggler" if args.straggler else "rates"
+    run(kind, args)
+    report.print_tables(args.out, [kind])
+    report_if_all_skipped(args.out)
 
 
 def run(kind: str, args: argparse.Namespace) -> None:
     file = args.out / FILES[kind]
     end = time.monotonic() + args.seconds
-    rates = args.rates if kind in ("rates", "outer", "machines", "dtypes") else [0.0]
+    rates = args.rates if kind == "rates" else [0.0]
     setups = report.setups_of(kind)
-    if kind == "outer" and not torchft_loop.is_installed():
-        setups = [name for name in setups if name not in TORCHFT]
-        print(f"{torchft_loop.MISSING}: skipped", file=sys.stderr)
     factor = {"stalls": STALL_FACTOR, "straggler": args.straggler}.get(kind, 1.0)
     for rate in rates:
         here = {"rate_mbit": f"{rate:.4g}", "factor": f"{factor:.4g}", "ranks": RANKS}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,24 +10,21 @@ from typing import Any
 
 import torch.distributed as dist
 
-from benchmarks.network.schemes import FILES, OUTER_SETUPS, TIMEOUT
+from benchmarks.network.schemes import FILES, TIMEOUT
 from benchmarks.network.setups import (
     LinkMeter,
     TrafficMeter,
-    dtype_setups,
-    node_setups,
-    outer_setups,
     rate_setups,
     sleeping_setups,
     sleeping_task,
 )
-from benchmarks.shared.meters import InterfaceMeter, PeakMeter
+from benchmarks.shared.meters import InterfaceMeter
 from benchmarks.shared.options import make_parser
 from benchmarks.shared.rows import append
 from benchmarks.shared.side_by_side import Meter, Plan, Setup, Values, run_rank
 from benchmarks.shared.workloads import TASKS
 
-COLUMNS = ("step_ms", "step_max_ms", "cpu_ms", "payload_mb", "network_mb")
+COLUMNS = ("step_ms", "step_max_ms", "cpu_ms", "payload_mb", "network_mb", "link_use")
 """Measured values per step, as means over the ranks; ``step_max_ms`` is the slowest rank's."""
 TASK = TASKS["mlp"]
 
@@ -42,36 +38,24 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, nargs="+", required=True)
     parser.add_argument("--seconds", type=float, required=True)
     args = parser.parse_args()
-    per_node = int(os.environ["LOCAL_WORLD_SIZE"])
-    meters: Sequence[Meter] = (InterfaceMeter(per_node, loopback=args.kind != "machines"), TrafficMeter())
+    meters: Sequence[Meter] = (InterfaceMeter(), TrafficMeter())
     setups: Sequence[Setup]
     if args.kind == "rates":
         setups, meters = rate_setups(args.rate, TASK.bytes), (*meters, LinkMeter(args.rate))
         model, batch = TASK.model(), TASK.batch()
-    elif args.kind == "outer":
-        setups, meters = outer_setups(OUTER_SETUPS), (*meters, PeakMeter())
-        model, batch = TASK.model(), TASK.batch()
-    elif args.kind in ("machines", "dtypes"):
-        setups = node_setups() if args.kind == "machines" else dtype_setups()
-        model, batch = TASK.model(), TASK.batch()
     else:
         setups = sleeping_setups()
         model, batch = sleeping_task(args.factor, straggler=0 if args.kind == "straggler" else None)
-    columns = (*COLUMNS, "peak_mb_s" if args.kind == "outer" else "link_use")
     began = time.monotonic()
 
     def report(setup: str, round_: int, values: Values) -> None:
         ranks = dist.get_world_size()
         row: dict[str, Any] = {"rate_mbit": args.rate, "ranks": ranks, "cores": os.cpu_count(), "factor": args.factor}
         row |= {"setup": setup, "round": round_}
-        append(args.out, [row | {name: values.get(name, "") for name in columns}])
+        append(args.out, [row | {name: values.get(name, "") for name in COLUMNS}])
         print(f"{time.monotonic() - began:4.0f} s, round {round_}: {setup} {values['step_ms']:.1f} ms", flush=True)
 
     run_rank(setups, model, batch, args.rounds, report, Plan(timeout=TIMEOUT), meters, args.seconds)
-    if "torchft" in sys.modules:
-        # its threads continue, and one that returns to Python during the interpreter's shutdown can abort the process
-        sys.stdout.flush()
-        os._exit(0)
 
 
 if __name__ == "__main__":

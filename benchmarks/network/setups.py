@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import torch
@@ -13,22 +12,14 @@ import torch.distributed as dist
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
 
-from benchmarks.network import torchft_loop
 from benchmarks.network.schemes import (
     DOWNPOUR,
-    DTYPE_SETUPS,
     GOSSIP,
-    NODE_SETUPS,
-    OUTER,
     SETUPS,
     STALLING,
-    TIMEOUT,
-    TORCHFT,
     make_strategy,
 )
-from benchmarks.network.torchft_loop import TorchftSetup
 from benchmarks.shared.namespaces import burst_bytes
-from benchmarks.shared.plain_loop import PlainSetup
 from benchmarks.shared.side_by_side import Block, LightningSetup, Meter, Plan, Setup, Values
 from benchmarks.shared.workloads import Batch, Model, loss, nesterov
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
@@ -46,11 +37,10 @@ class NetworkSetup(LightningSetup):
         name: the name of the set-up.
         steps: measured steps per block: a multiple of the period.
         warm_up: steps before them; a whole period, so that equally many exchanges begin and end in the measured steps.
-        make: returns the strategy for a seed; None for :func:`~benchmarks.network.schemes.make_strategy`.
     """
 
-    def __init__(self, name: str, steps: int, warm_up: int, make: Callable[[int], Any] | None = None) -> None:
-        super().__init__(name, make or (lambda seed: make_strategy(name, seed)))
+    def __init__(self, name: str, steps: int, warm_up: int) -> None:
+        super().__init__(name, lambda seed: make_strategy(name, seed))
         self.steps, self.warm_up = steps, warm_up
 
     def plan(self, plan: Plan) -> Plan:
@@ -81,43 +71,6 @@ def rate_setups(megabits: float, payload: float, seconds: float = 3.0) -> list[S
         steps = max(2, period * round(seconds / (0.04 + transfer) / period), period)
         setups.append(NetworkSetup(name, steps, warm_up=max(2, period)))
     return setups
-
-
-def outer_setups(names: Iterable[str], steps: int = 64) -> list[Setup]:
-    """Return the set-ups with these ``names`` that can run here.
-
-    Args:
-        names: keys of :data:`~benchmarks.network.schemes.OUTER_SETUPS`.
-        steps: measured steps per block, rounded down to complete periods; at least one period. DDP, whose steps are all
-            alike, makes an eighth of them.
-    """
-    setups: list[Setup] = []
-    for name in names:
-        if name in TORCHFT:
-            if torchft_loop.is_installed():
-                setups.append(TorchftSetup(name, "plain none", **TORCHFT[name], steps=steps, timeout=TIMEOUT))
-        elif name == "plain none":
-            setups.append(PlainSetup(name))
-        elif name in ("ddp", "ddp, bfloat16"):
-            setups.append(NetworkSetup(name, max(2, steps // 8), warm_up=2))
-        elif (period := OUTER.get(name, {}).get("period", 1)) > steps:
-            setups.append(NetworkSetup(name, period, warm_up=period))
-        else:
-            setups.append(NetworkSetup(name, steps - steps % period, warm_up=64 if "period" in name else 4))
-    return setups
-
-
-def dtype_setups(steps: int = 8) -> list[Setup]:
-    """Return the set-ups that differ in the data type of transfers."""
-    return [NetworkSetup(name, steps, warm_up=2) for name in DTYPE_SETUPS]
-
-
-def node_setups(steps: int = 64) -> list[Setup]:
-    """Return the set-ups for nodes with several ranks; DDP over the slow link makes an eighth of the ``steps``."""
-    return [
-        NetworkSetup(name, *((steps // 8, 2) if name == "ddp" else (steps, 64)), lambda seed, make=make: make())
-        for name, make in NODE_SETUPS.items()
-    ]
 
 
 def sleeping_setups(steps: int = 384, warm_up: int = 64) -> list[Setup]:

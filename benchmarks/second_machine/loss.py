@@ -1,7 +1,7 @@
 """The same loss: how much sooner do two nodes fine-tune a pretrained model to it than the faster one alone?
 
     sudo python -m benchmarks.second_machine.loss --results-dir logs/results  # three seeds, four learning rates
-    python -m benchmarks.second_machine.loss --table  # print existing results, and draw them
+    python -m benchmarks.second_machine.loss --table  # print existing results
 
 Each training has its own cosine schedule. One node alone trains for several lengths, between which its time to a
 loss is interpolated. Its losses do not depend on the clock, so only the set-up "clock" sleeps, and gives its step time.
@@ -16,11 +16,10 @@ import argparse
 import copy
 from collections.abc import Sequence
 from functools import partial
-from statistics import fmean, median, mode
+from statistics import fmean, mode
 from typing import Any
 
 import lightning.pytorch as pl
-import numpy as np
 import torch
 from common.pretrained import FineTuned, load, logits
 from common.tensor_data import Labelled, TensorLoader
@@ -30,15 +29,14 @@ from transformers import AutoTokenizer
 
 from benchmarks import RESULTS
 from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
-from benchmarks.second_machine.ratios import alone, best, sooner
+from benchmarks.second_machine.ratios import sooner
+from benchmarks.shared.models import keep_tokens
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
-from benchmarks.text.pretrained import keep_tokens
 
 FILE = RESULTS / "second_machine_loss.csv"
 PAIRS = {"far-auto:50": (1, 50), "far-auto:200": (1, 200), "far:50": (1, 50), "far:200": (1, 200)}
@@ -130,31 +128,6 @@ def measure(args: argparse.Namespace) -> None:
                 print(row, flush=True)
 
 
-def figure(rows: list[Row]) -> Figure:
-    """Return the final loss against the time of the whole run: means, and the range over seeds."""
-    made = new_figure(6.8, 5.0)
-    measured = [name for name in PAIRS if find(rows, {"setup": name})]
-    far = [name for name in measured if name.startswith("far")]
-    axes, (seconds, found) = made.subplots(), alone(rows, (far or measured)[0])
-    losses = np.array([[float(row["loss"]) for row in some] for some in found])
-    axes.plot(seconds, losses.mean(1), "o-", color="0.3", label="the faster node alone, three run lengths")
-    axes.fill_between(seconds, losses.min(1), losses.max(1), color="0.3", alpha=0.15, linewidth=0)
-    axes.set_title(f"round trip of {ROUND_TRIP_MS} ms" if far else "no added latency")
-    for name, colour in zip(far or measured, COLOURS, strict=False):
-        slower, transfer = PAIRS[name]
-        if ends := np.array([(float(row["seconds"]), float(row["loss"])) for row in best(rows, setup=name)]).T.tolist():
-            took, reached, gain = fmean(ends[0]), fmean(ends[1]), median(sooner(rows, name))
-            second = "two equal nodes" if slower == 1 else f"second node {slower}× slower"
-            how = f"{'auto' if 'auto' in name else 'int4'}{', min_replicas' * ('elastic' in name)}"
-            label = f"{second}, {how}, transfer of {transfer} step{'s' * (transfer > 1)}: {gain:.2f}× speedup"
-            bar = [[reached - min(ends[1])], [max(ends[1]) - reached]]
-            axes.errorbar(took, reached, bar, fmt="o", color=colour, label=label)
-            axes.plot([took, took * gain], [reached] * 2, ":", color=colour)
-    axes.set(xlabel="total training time (s)", ylabel="final held-out loss (nats per token)")
-    made.legend(loc="outside lower center", frameon=False)
-    return made
-
-
 def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add, setups = parser.add_argument, ["clock", "alone", *PAIRS]
@@ -180,7 +153,6 @@ def main() -> None:
     if {"clock", "alone"} < {row["setup"] for row in rows}:
         cells = [(name, median_and_range(sooner(rows, name))) for name in PAIRS]
         show("the same loss", ("second node : steps of a transfer", "times sooner"), cells)
-        draw({args.out.with_suffix(".png"): lambda: figure(rows)})
     if not args.table:
         report_if_all_skipped(args.out)
 

@@ -1,4 +1,4 @@
-"""The ratios to one node alone, from the rows of both benchmarks."""
+"""The ratios to one node alone, from the rows of :mod:`.loss`."""
 
 from __future__ import annotations
 
@@ -8,16 +8,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.shared.rows import Row, find
-
-
-def faster(rows: list[Row], case: str) -> list[float]:
-    """Return how many times as many batches a second as one node a case has trained, in each repetition."""
-
-    def speeds(name: str) -> list[float]:
-        return [int(row["batches"]) / float(row["seconds"]) for row in find(rows, {"case": name})]
-
-    own = speeds("short:alone" if case.startswith("short:") else "alone")
-    return [speed / median(own) for speed in speeds(case)] if own else []
 
 
 def best(rows: list[Row], **where: Any) -> list[Row]:

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -39,11 +38,6 @@ class HookedDDP(DDPStrategy):
         self._ddp_comm_state = self._make_state()
         self.model.register_comm_hook(self._ddp_comm_state, self._ddp_comm_hook)
 
-    @property
-    def comm_state(self) -> Any:
-        """The hook's state within ``fit``."""
-        return self._ddp_comm_state
-
 
 def power_sgd(rank: int, start: int, timeout: timedelta) -> HookedDDP:
     """Return DDP with PowerSGD (Vogels et al. 2019, arXiv:1905.13727), error feedback and warm start.
@@ -61,25 +55,16 @@ def power_sgd(rank: int, start: int, timeout: timedelta) -> HookedDDP:
     return HookedDDP(state, powerSGD_hook, timeout, bucket_cap_mb=ONE_BUCKET)
 
 
-def bfloat16(timeout: timedelta) -> HookedDDP:
-    """Return DDP that sends gradients in bfloat16."""
-    return HookedDDP(lambda: dist.group.WORLD, bf16_compress_hook, timeout)
-
-
-def post_local_sgd(period: int, start: int, timeout: timedelta, subgroup_size: int | None = None) -> HookedDDP:
+def post_local_sgd(period: int, start: int, timeout: timedelta) -> HookedDDP:
     """Return post-local SGD (Lin et al. 2018, arXiv:1808.07217): DDP at first, then periodic means of parameters.
 
     Args:
         period: steps from one mean to the next.
         start: steps with an all-reduce of gradients; the mean after step ``start + 1`` is the first.
         timeout: the time limit of collectives.
-        subgroup_size: number of neighbouring ranks that average their gradients in every step; None for none.
     """
 
     def state() -> PostLocalSGDState:
-        if subgroup_size is None:
-            return PostLocalSGDState(None, None, start, post_local_gradient_allreduce=False)
-        subgroup, _ = dist.new_subgroups(subgroup_size)
-        return PostLocalSGDState(None, subgroup, start)
+        return PostLocalSGDState(None, None, start, post_local_gradient_allreduce=False)
 
     return HookedDDP(state, post_localSGD_hook, timeout, model_averaging_period=period)

@@ -49,9 +49,3 @@ def cpu() -> str:
 def columns() -> dict[str, str]:
     """Return the columns that say with which code and on which processor a row was measured."""
     return dict(zip(COLUMNS, (__version__, torch.__version__, cpu(), COMMIT), strict=True))
-
-
-def in_words() -> str:
-    """Return a text with the number of processors, the memory and torch's version."""
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    return f"{cores()} cores ({cpu()}), {memory:.0f} GiB of memory; torch {torch.__version__}, 1 thread a rank"

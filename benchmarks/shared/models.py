@@ -131,3 +131,11 @@ def leaky_mlp(inputs: int, outputs: int) -> nn.Sequential:
     return nn.Sequential(
         nn.Linear(inputs, 64), nn.LeakyReLU(0.2), nn.Linear(64, 64), nn.LeakyReLU(0.2), nn.Linear(64, outputs)
     )
+
+
+def keep_tokens(model: nn.Module, used: Tensor) -> None:
+    """Remove all tokens but ``used`` from the first and the last layer of a language model, in place."""
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    tied = head.weight is embedding.weight
+    embedding.weight = nn.Parameter(embedding.weight.detach()[used])
+    head.weight = embedding.weight if tied else nn.Parameter(head.weight.detach()[used])

@@ -21,12 +21,6 @@ def ratios(times: ArrayLike, references: ArrayLike) -> tuple[float, float, float
     return quartiles(np.asarray(times) / np.asarray(references))
 
 
-def in_words(values: ArrayLike, form: str = ".3f") -> str:
-    """Return the median, and the quartiles in brackets, each formatted by ``form``."""
-    low, median, high = (format(value, form) for value in quartiles(values))
-    return f"{median} (quartiles {low} to {high})"
-
-
 def without_slowest(mean: T, slowest: T, ranks: int) -> T:
     """Return the mean of all ranks except the slowest, given the mean of all; numbers or arrays."""
     return (ranks * mean - slowest) / (ranks - 1)

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-import math
-from itertools import pairwise
-
 import pytest
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import ConstantLR
 
-from benchmarks import RESULTS
-from benchmarks.second_machine import final_average
-from benchmarks.shared.rows import find, read
 from benchmarks.shared.simulation import Method, Replica, Simulator
-from benchmarks.text.simulated import rounds_by_lr
 from lightning_gossip.compression.select import INT4
 from lightning_gossip.rules.outer import OuterStep
 
@@ -31,19 +24,6 @@ def weights_after(updates, **settings):
     simulator = Simulator(make_replica, Method(nodes=updates.shape[1], **settings))
     assert simulator.train([(update, None) for update in of_nodes] for of_nodes in updates)
     return torch.stack([torch.cat(list(node.model)).detach() for node in simulator.nodes])
-
-
-def cosine(step: int) -> float:
-    return 0.1 + 0.45 * (1 + math.cos(math.pi * step / 600))
-
-
-def test_as_many_rounds_at_distances_that_grow_as_the_learning_rate_falls() -> None:
-    steps = sorted(rounds_by_lr(600, 25, cosine))
-    distances = [after - before for before, after in pairwise(steps)]
-    assert len(steps) == 24
-    assert steps[-1] == 600
-    assert all(after >= before - 1 for before, after in pairwise(distances)), "apart from rounding"
-    assert distances[0] == 10 < 100 < distances[-1]
 
 
 def test_pairs_move_the_mean_of_the_replicas_as_diloco_does() -> None:
@@ -66,10 +46,3 @@ def test_an_exchange_that_is_delayed_beyond_the_end_is_applied(exchange) -> None
     updates = torch.randn(5, 2, 300).double()
     expected = updates[:3].sum(0).mean(0) + updates[3:].sum(0)
     torch.testing.assert_close(weights_after(updates, exchange=exchange, period=4, delay=3), expected)
-
-
-@pytest.mark.long
-def test_stored_rows_are_reproduced() -> None:
-    stored = find(read(RESULTS / "second_machine_final_average.csv"), {"task": "embeddings", "m": 15})
-    losses = [row["loss"] for row in final_average.measure("embeddings", 15, 400)]
-    assert losses == pytest.approx([float(row["loss"]) for row in stored], abs=0.002)

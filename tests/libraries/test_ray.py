@@ -10,12 +10,11 @@ from importlib.util import find_spec
 from itertools import pairwise
 
 import pytest
+import ray_nodes
 from helpers.doc_pages import ROOT
 from helpers.environments import LEAN
 from helpers.network_nodes import Machines
 from helpers.waiting import LIMIT, until
-
-from benchmarks.faults import ray_nodes
 
 pytestmark = [
     pytest.mark.soak,

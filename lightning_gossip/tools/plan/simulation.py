@@ -27,8 +27,8 @@ BACKWARD_SHARE = 2 / 3
 """Share of a step's computing time in which gradients become available and an all-reduce can run."""
 
 SNAPSHOT_SHARE, MIXING_SHARE = 0.2, 0.4
-"""Shares of a rank's own time for an exchange over TCP (see the table of `benchmarks.exchange`): before the transfer,
-and after it. The rest is for copies into and out of the kernel, which overlap with the transfer."""
+"""Shares of a rank's own time for an exchange over TCP (benchmarks/results/exchange.csv): before the transfer, and
+after it. The rest is for copies into and out of the kernel, which overlap with the transfer."""
 
 
 @dataclass(frozen=True)

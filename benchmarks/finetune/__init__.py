@@ -1,1 +1,0 @@
-"""Loss after fine-tuning pretrained models with rare exchanges."""

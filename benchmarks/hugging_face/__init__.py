@@ -1,1 +1,0 @@
-"""What the collectives in the steps of Hugging Face's trainers cost between two places."""

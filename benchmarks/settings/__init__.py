@@ -1,1 +1,0 @@
-"""Settings of rare exchanges, compared with all replicas in one process."""
