@@ -1,11 +1,11 @@
 """Train AlexNet on CIFAR-10 with gossip or a parameter server.
 
 python examples/cifar10.py --devices 4
-python examples/cifar10.py --devices 4 --strategy downpour --reduction mean
+python examples/cifar10.py --devices 4 --strategy downpour
 
 AlexNet trains for 20 epochs with plain SGD, as in the DistBelief project. The learning rate starts at 0.1, and the
 plateau schedule divides it by 10, down to 0.001, when a replica's validation loss has not fallen for two epochs.
-Without --reduction mean, Downpour's server sums the workers' updates, and the rate is divided by --n-push.
+With --reduction sum, Downpour's server sums the workers' updates, and the rate is divided by --n-push.
 
 --model preact_resnet18 trains as in arXiv:1812.02407: 50 epochs with Nesterov momentum 0.9, and random crops and flips
 (the thesis also augments the validation images). The milestones schedule halves its 0.01 at epochs 15, 30 and 40.
@@ -147,7 +147,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
             return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
         case "gossip":  # a rank averages its weights with those of a peer
             return GossipStrategy(variant=args.variant, period=args.period, **more)
-        case "downpour":  # workers push updates to a parameter server; reduction="mean" keeps DDP's learning rate
+        case "downpour":  # workers push updates to a parameter server, which averages them by default
             return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
@@ -173,7 +173,7 @@ def default_to_model(args: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = command_line.make_parser(__doc__, batch_size=128, lr=None, momentum=None, epochs=None)
-    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
+    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour"
     add = command_line.add_image_options(parser, validation=5200, models=tuple(MODELS)).add_argument
     add("--schedule", choices=SCHEDULES, help="learning rate schedule; None: the model's, as described above")
     add("--augment", action=argparse.BooleanOptionalAction, help="random crops and flips of the training images")

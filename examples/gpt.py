@@ -1,6 +1,6 @@
 """Train a byte-level GPT from scratch, with infrequent communication between the replicas.
 
-python examples/gpt.py --devices 4 --strategy diloco --momentum 0.5
+python examples/gpt.py --devices 4 --strategy diloco --outer-momentum 0.9 --outer-warmup 0 --momentum 0.5
 python examples/gpt.py --devices 4 --strategy elastic-gossip --outer-lr 0.7 --outer-momentum 0.9 --momentum 0.5
 python examples/gpt.py --devices 4 --strategy local-sgd --data-dir ~/books --model micro
 
@@ -10,7 +10,7 @@ python examples/gpt.py --devices 4 --strategy all-reduce --run-id text
 python examples/gpt.py --devices 4 --strategy diloco --run-id text --resume --epochs 3
 
 The dataset is Tiny Shakespeare unless you pass --data-dir. Losses are in nats per byte. The optimizer is AdamW with
-warm-up and cosine decay, and --momentum is its beta1. With outer momentum, 0.5 works better than the default of 0.9.
+warm-up and cosine decay, and --momentum is its beta1. With --outer-momentum 0.9, use 0.5 instead of 0.9.
 """
 
 from __future__ import annotations

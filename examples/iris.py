@@ -1,9 +1,9 @@
 """Train a small network on Iris with replicas that gossip (the smallest experiment of arXiv:1812.02407).
 
 python examples/iris.py --devices 4 --strategy elastic-gossip
-python examples/iris.py --devices 4 --strategy downpour --reduction mean
+python examples/iris.py --devices 4 --strategy downpour
 
-The defaults are Nesterov momentum 0.99 and learning rate 0.01. Without --reduction mean, Downpour's server sums the
+The defaults are Nesterov momentum 0.99 and learning rate 0.01. With --reduction sum, Downpour's server sums the
 workers' updates, and the defaults are 0.9 and 0.03 divided by --n-push, chosen on the validation set.
 """
 
@@ -120,7 +120,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
             return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
         case "gossip":  # a rank averages its weights with those of a peer
             return GossipStrategy(variant=args.variant, period=args.period, **more)
-        case "downpour":  # workers push updates to a parameter server; reduction="mean" keeps DDP's learning rate
+        case "downpour":  # workers push updates to a parameter server, which averages them by default
             return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
@@ -133,7 +133,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=20, batch_size=4, lr=None, momentum=None, log_every=10)
-    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
+    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour"
     args = command_line.parse(parser, default_to_strategy, make_strategy)
 
     pl.seed_everything(args.seed, verbose=False)

@@ -49,7 +49,7 @@ if __name__ == "__main__":
     trainer = L.Trainer(
         # The strategy starts the server. Every 4 steps, a worker pushes its update and pulls the parameters.
         # With "mean", the server averages the workers' updates, so the learning rate is the same as with DDP.
-        strategy=DownpourStrategy(reduction="mean", n_push=4, n_pull=4, replicas_per_node=args.devices),
+        strategy=DownpourStrategy(n_push=4, n_pull=4, replicas_per_node=args.devices),
         accelerator="cuda" if torch.cuda.device_count() else "cpu",  # on a Mac, "auto" would pick MPS
         max_epochs=3,
         logger=RankTensorBoardLogger("logs", name="minimal_downpour"),

@@ -1,9 +1,9 @@
 """Train an MLP on MNIST with replicas that gossip, with the settings of arXiv:1812.02407.
 
 python examples/mnist.py --devices 4 --strategy elastic-gossip --probability 0.125 --peers uniform
-python examples/mnist.py --devices 4 --strategy downpour --reduction mean
+python examples/mnist.py --devices 4 --strategy downpour
 
-The defaults are Nesterov momentum 0.99 and learning rate 0.001. Without --reduction mean, Downpour's server sums the
+The defaults are Nesterov momentum 0.99 and learning rate 0.001. With --reduction sum, Downpour's server sums the
 workers' updates, and the defaults are plain SGD and 0.1 divided by --n-push, as in the DistBelief project.
 """
 
@@ -123,7 +123,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
             return ElasticGossipStrategy(alpha=args.alpha, period=args.period, **more)
         case "gossip":  # a rank averages its weights with those of a peer
             return GossipStrategy(variant=args.variant, period=args.period, **more)
-        case "downpour":  # workers push updates to a parameter server; reduction="mean" keeps DDP's learning rate
+        case "downpour":  # workers push updates to a parameter server, which averages them by default
             return DownpourStrategy(reduction=args.reduction, n_push=args.n_push, n_pull=args.n_pull, **more)
         case "local-sgd":
             return LocalSGDStrategy(period=args.period, **more)
@@ -136,7 +136,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
 
 def main() -> None:
     parser = command_line.make_parser(__doc__, epochs=5, batch_size=128, lr=None, momentum=None)
-    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour", reduction="mean"
+    parser.set_defaults(strategy="elastic-gossip")  # for Downpour: strategy="downpour"
     command_line.add_image_options(parser, validation=8800, models=("mlp",))
     args = command_line.parse(parser, default_to_strategy, make_strategy, share_gpus=True)
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from itertools import chain, product
 
 from benchmarks.from_scratch.simulation import Case
-from lightning_gossip.exchange.rounds import diloco
 from lightning_gossip.rules.orthogonal import PUSH_INTERVAL, default_gain
 
 SMALL, LARGE = ("gpt-small", "resnet"), ("gpt-3m", "alexnet")
@@ -39,8 +38,8 @@ def comparison(case: Case) -> Iterator[Case]:
 
 
 def other_methods(case: Case) -> Iterator[Case]:
-    """Yield DiLoCo's defaults, gossip and sign compression, each with and without the rule, and Muon."""
-    outer = replace(case, method="diloco", period=diloco.PERIOD, interval=diloco.PERIOD)
+    """Yield DiLoCo, gossip and sign compression, each with and without the rule, and Muon."""
+    outer = replace(case, method="diloco", period=15, interval=15)
     for other in (outer, replace(case, method="gossip", period=8), replace(case, signs=7)):
         yield from (other, with_rule(other))
     yield replace(case, method="muon")

@@ -18,7 +18,6 @@ from benchmarks.shared.simulation import Method, Orthogonalization, Replica, Sim
 from lightning_gossip.arguments import check_choice, check_integer, check_number
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.compression.sparse_sign import SparseSign
-from lightning_gossip.exchange.rounds.diloco import WARMUP as OUTER_WARMUP
 from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.outer import OuterStep
 
@@ -73,7 +72,7 @@ class Case:
             check_number(name, getattr(self, name), low=0)
 
     def as_method(self) -> Method:
-        """Return the simulator's settings. Only rounds are compressed, and DiLoCo has its default outer step."""
+        """Return the simulator's settings. Only rounds are compressed, and DiLoCo has a momentum of 0.9."""
         has_rounds = self.method in ("local-sgd", "diloco", "muon")
         codec = SparseSign(self.signs) if self.signs else codec_for("int4")
         matrices = nn.Module.parameters if self.matrices == "all" else hidden_matrices
@@ -83,7 +82,7 @@ class Case:
             period=self.period,
             overlap=not self.method.startswith("downpour"),
             codec=codec if has_rounds else None,
-            outer=OuterStep(0.7, 0.9, OUTER_WARMUP) if self.method == "diloco" else OuterStep(),
+            outer=OuterStep(0.7, 0.9, warmup=300) if self.method == "diloco" else OuterStep(),
             seed=self.seed,
             orthogonalization=Orthogonalization(self.gain, self.warmup, self.interval, matrices) if self.gain else None,
         )

@@ -28,7 +28,7 @@ ASYNCHRONOUS: dict[str, dict[str, Any]] = {
     "asynchronous, period 8": {"period": 8, "asynchronous": True, "load_balancing": False, "epoch_ends": "first"},
 }
 """Arguments of asynchronous elastic gossip, by name; ranks keep their own pace until the first has finished."""
-DOWNPOUR: dict[str, Any] = {"n_push": 8, "n_pull": 8, "load_balancing": False}
+DOWNPOUR: dict[str, Any] = {"n_push": 8, "n_pull": 8, "reduction": "sum", "load_balancing": False}
 SETUPS = ("none", "none again", "ddp", *GOSSIP, "downpour")
 STALLING = (
     *("none", "none again", "ddp"),

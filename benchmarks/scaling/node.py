@@ -44,8 +44,8 @@ STRATEGIES: dict[str, Callable[..., Any]] = {
     "pull": partial(GossipStrategy, shared_memory=False, **_ROUNDS),
     "asynchronous": partial(ElasticGossipStrategy, period=8, wire_dtype="int4", asynchronous=True),
     "local-sgd": partial(LocalSGDStrategy, **_ROUNDS),
-    "diloco": partial(DiLoCoStrategy, fragments=1, **_ROUNDS),
-    "downpour": partial(DownpourStrategy, n_push=8, n_pull=8),
+    "diloco": partial(DiLoCoStrategy, outer_momentum=0.9, fragments=1, **_ROUNDS),
+    "downpour": partial(DownpourStrategy, n_push=8, n_pull=8, reduction="sum"),
     "blocking": partial(ElasticGossipStrategy, shared_memory=False, period=8),
 }
 MODELS = {"2.4MB": (9, 256), "17kB": (1, 64)}

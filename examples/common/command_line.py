@@ -30,6 +30,7 @@ from lightning_gossip.trainer.devices import assign_devices
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")
 NO_REPLICAS = ("local", "all-reduce")
+DEFAULT_PERIODS = {"local-sgd": 8, "diloco": 15}
 
 
 class Nobody:
@@ -62,8 +63,9 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--reduction",
         choices=("mean", "sum"),
+        default="mean",
         help="downpour: how the server combines the workers' updates. mean works with the learning rate of DDP. sum is"
-        " the paper's rule, and needs a lower one. None: sum, with a warning",
+        " the paper's rule, and needs a lower one",
     )
     add(
         "--devices",
@@ -74,8 +76,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--period",
         type=period,
-        default=1,
-        help="sync interval in steps. With auto, local-sgd and diloco adapt it to the bandwidth and the step times",
+        help="sync interval in steps. With auto, local-sgd and diloco adapt it to the bandwidth and the step times."
+        " None: 8 for local-sgd, 15 for diloco, and 1 for gossip",
     )
     add("--epochs", type=int, default=20, help="passes over the training data")
     add(
@@ -136,9 +138,13 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--outer-momentum",
         type=float,
-        help="momentum of the outer step: diloco (default 0.9), elastic-gossip (default 0)",
+        help="momentum of the outer step: diloco (default 0.5), elastic-gossip (default 0)",
     )
-    add("--outer-warmup", type=int, help="steps over which the outer momentum rises from 0; None: no warm-up")
+    add(
+        "--outer-warmup",
+        type=int,
+        help="steps over which the outer momentum rises from 0: diloco (default 300), elastic-gossip (default 0)",
+    )
     add(
         "--fragments",
         type=int,
@@ -285,6 +291,8 @@ def parse(
     # These stay None unless they are given, because their defaults depend on other options and on the hardware.
     unset = dict.fromkeys(("data_shares", "devices", "num_nodes", "batch_size", "wire_dtype"))
     args = parser.parse_args(None, argparse.Namespace(**unset))
+    if args.period is None:
+        args.period = DEFAULT_PERIODS.get(args.strategy, 1)
     if args.wire_dtype is None:
         args.wire_dtype = "float32" if args.strategy == "downpour" else parser.get_default("wire_dtype")
     if args.data_shares is None:
@@ -314,7 +322,7 @@ def parse(
 
 def sums_updates(args: argparse.Namespace) -> bool:
     """Whether a parameter server sums the workers' updates, so that the learning rate of DDP is too high."""
-    return args.strategy == "downpour" and args.reduction != "mean"
+    return args.strategy == "downpour" and args.reduction == "sum"
 
 
 def downpour_lr(lr: float, n_push: int) -> float:
@@ -437,7 +445,7 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     options |= {"delay": args.delay, "overlap": args.overlap}
     if args.strategy in ("elastic-gossip", "diloco"):
         given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
-        options |= {"outer_warmup": 0} | {name: value for name, value in given.items() if value is not None}
+        options |= {name: value for name, value in given.items() if value is not None}
     if args.strategy in ROUNDS:
         return options | {"fragments": args.fragments}
     return options | {name: getattr(args, name) for name in ("probability", "peers", "seed", "asynchronous")}

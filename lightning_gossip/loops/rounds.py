@@ -45,7 +45,7 @@ class LocalSGD(Replicas):
     def __init__(
         self,
         module: nn.Module,
-        period: Period = 32,
+        period: Period = 8,
         *,
         delay: int = 0,
         fragments: int = 1,
@@ -75,14 +75,14 @@ class DiLoCo(Replicas):
     def __init__(
         self,
         module: nn.Module,
-        period: Period | None = None,
+        period: Period = 15,
         *,
         outer_lr: float = 0.7,
-        outer_momentum: float = 0.9,
+        outer_momentum: float = 0.5,
         delay: int = 0,
         fragments: int = 1,
         wire_dtype: torch.dtype | str | Codec | None = "auto",
-        outer_warmup: int | None = None,
+        outer_warmup: int = 300,
         overlap: bool | None = None,
         **options: Unpack[LoopOptions],
     ) -> None:

@@ -118,18 +118,10 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
 @pytest.mark.cases("gossip")
 @pytest.mark.parametrize("example", sorted({run.name for run in REPEATABLE}))
 def test_training_from_scratch_ends_with_the_model_of_every_release(example: str, tmp_path: Path) -> None:
-    earlier_defaults = {"wire_dtype": None, "outer_warmup": 0} if example == "diloco" else {}
-    ranks = fit(tmp_path, example, **earlier_defaults)
+    ranks = fit(tmp_path, example)
     for run in REPEATABLE:
         if run.name == example:
             check_end(run, ranks)
-
-
-@pytest.mark.forks
-def test_diloco_keeps_its_earlier_defaults_in_later_checkpoints(tmp_path: Path) -> None:
-    run = Path("0.3.0/diloco")
-    fit(tmp_path, run.name, unpack(run, tmp_path / "before") / "middle.ckpt")
-    check_end(run, fit(tmp_path, run.name, tmp_path / "1.ckpt"))
 
 
 @pytest.mark.forks

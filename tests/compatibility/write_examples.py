@@ -77,15 +77,20 @@ EXAMPLES = {
     ),
     "local_sgd": Example(lambda **launch: package.LocalSGDStrategy(period=4, **launch)),
     "diloco": Example(
-        lambda **launch: package.DiLoCoStrategy(**ROUNDS, outer_lr=0.5, outer_momentum=0.5, fragments=2, **launch)
+        lambda **launch: package.DiLoCoStrategy(
+            **ROUNDS, outer_lr=0.5, outer_momentum=0.5, fragments=2, wire_dtype=None, outer_warmup=0, **launch
+        )
     ),
-    "diloco_unrounded": Example(
-        lambda **launch: EXAMPLES["diloco"].strategy(wire_dtype=None, outer_warmup=0, **launch)
-    ),
+    "diloco_unrounded": Example(lambda **launch: EXAMPLES["diloco"].strategy(**launch)),
     "diloco_int4": Example(
-        lambda **launch: package.DiLoCoStrategy(period=4, wire_dtype="int4", outer_warmup=8, **launch), rounds=True
+        lambda **launch: package.DiLoCoStrategy(
+            period=4, wire_dtype="int4", outer_momentum=0.9, outer_warmup=8, **launch
+        ),
+        rounds=True,
     ),
-    "diloco_auto": Example(lambda **launch: package.DiLoCoStrategy(period="auto", **launch), by_clock=True),
+    "diloco_auto": Example(
+        lambda **launch: package.DiLoCoStrategy(period="auto", outer_momentum=0.9, **launch), by_clock=True
+    ),
     "min_replicas": Example(lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, **launch)),
     "asynchronous": Example(
         lambda **launch: package.ElasticGossipStrategy(asynchronous=True, period=2, **launch), by_step=False
@@ -95,7 +100,9 @@ EXAMPLES = {
         by_step=False,
         saves_after=2,
     ),
-    "downpour": Example(lambda **launch: package.DownpourStrategy(n_push=2, n_pull=3, **launch), by_step=False),
+    "downpour": Example(
+        lambda **launch: package.DownpourStrategy(n_push=2, n_pull=3, reduction="sum", **launch), by_step=False
+    ),
 }
 
 

@@ -11,7 +11,14 @@ from lightning_gossip.parameter_server.scheme import Downpour
 from lightning_gossip.parameter_server.shard_links import connect_store
 from lightning_gossip.parameter_server.worker.pending_requests import PendingRequests
 
-DEFAULTS = {"n_push": 5, "n_pull": 5, "server_optimizer": None, "max_staleness": None, "warmup_steps": 0}
+DEFAULTS = {
+    "n_push": 5,
+    "n_pull": 5,
+    "server_optimizer": None,
+    "max_staleness": None,
+    "warmup_steps": 0,
+    "reduction": "sum",
+}
 
 
 class Client:

@@ -26,6 +26,8 @@ class Scheme(NamedTuple):
 
 
 OUTER_STEP = {"outer_lr": 0.5, "outer_momentum": 0.5}
+SUM = {"reduction": "sum"}
+"""The sum of Downpour's updates does not depend on the order of the pushes, so a test can expect exact numbers."""
 
 SCHEMES = {
     "elastic": Scheme("ElasticGossip", {}),
@@ -53,11 +55,15 @@ SCHEMES = {
     "diloco, 16 bits": Scheme("DiLoCo", {"period": 4, "delay": 3, "wire_dtype": "bfloat16"}),
     "diloco, unrounded": Scheme("DiLoCo", {"period": 4, "delay": 3, "wire_dtype": None, "outer_warmup": 0}),
     "diloco, auto": Scheme("DiLoCo", {"period": "auto", **OUTER_STEP}),
-    "downpour": Scheme("Downpour", {"n_push": 2, "n_pull": 3}),
-    "downpour, every step": Scheme("Downpour", {"n_push": 1, "n_pull": 1}),
-    "downpour, warm-up": Scheme("Downpour", {"n_push": 2, "n_pull": 1, "warmup_steps": 3, "load_balancing": False}),
-    "downpour, two shards": Scheme("Downpour", {"n_push": 3, "n_pull": 1, "shards": 2, "max_staleness": 2}),
-    "downpour, adagrad": Scheme("Downpour", {"n_push": 1, "server_optimizer": {"class_path": "torch.optim.Adagrad"}}),
+    "downpour": Scheme("Downpour", SUM | {"n_push": 2, "n_pull": 3}),
+    "downpour, every step": Scheme("Downpour", SUM | {"n_push": 1, "n_pull": 1}),
+    "downpour, warm-up": Scheme(
+        "Downpour", SUM | {"n_push": 2, "n_pull": 1, "warmup_steps": 3, "load_balancing": False}
+    ),
+    "downpour, two shards": Scheme("Downpour", SUM | {"n_push": 3, "n_pull": 1, "shards": 2, "max_staleness": 2}),
+    "downpour, adagrad": Scheme(
+        "Downpour", SUM | {"n_push": 1, "server_optimizer": {"class_path": "torch.optim.Adagrad"}}
+    ),
 }
 
 BY_STEPS = {

@@ -1,8 +1,6 @@
 """A script with the optimizer settings of DDP learns under Downpour and gossip, or is told what to change."""
 
-import warnings
 from functools import partial
-from pathlib import Path
 
 import lightning.pytorch as pl
 import pytest
@@ -73,14 +71,14 @@ def weight_error(folder, strategy, optimizer, epochs=2, batch_size=16, callbacks
     ],
 )
 def test_the_regression_learns_with_the_mean(tmp_path, optimizer, epochs, limit):
-    assert weight_error(tmp_path, downpour(reduction="mean"), optimizer, epochs) < limit
+    assert weight_error(tmp_path, downpour(), optimizer, epochs) < limit
 
 
 @pytest.mark.forks
 @pytest.mark.long
 def test_the_mean_resumes_with_other_shards_and_a_server_optimizer(tmp_path):
     def error(epochs, shards, **options):
-        strategy = downpour(reduction="mean", shards=shards, server_optimizer=partial(SGD, lr=1.0))
+        strategy = downpour(shards=shards, server_optimizer=partial(SGD, lr=1.0))
         callbacks = [Lockstep(), ModelCheckpoint(tmp_path, "{epoch}")]
         optimizer = partial(SGD, lr=0.02)
         return weight_error(tmp_path, strategy, optimizer, epochs, 16, callbacks, enable_checkpointing=True, **options)
@@ -94,7 +92,7 @@ def test_the_mean_resumes_with_other_shards_and_a_server_optimizer(tmp_path):
 @pytest.mark.long
 @pytest.mark.faults
 def test_the_mean_learns_while_a_worker_fails_and_rejoins(tmp_path):
-    strategy = downpour(reduction="mean", min_replicas=1, restarts=1, lost_after=LOST_AFTER, max_staleness=3)
+    strategy = downpour(min_replicas=1, restarts=1, lost_after=LOST_AFTER, max_staleness=3)
     callbacks = [OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=7)]
     assert weight_error(tmp_path, strategy, partial(SGD, lr=0.05), 8, callbacks=callbacks, devices=3) < 0.01
 
@@ -124,7 +122,7 @@ def digits_accuracy(folder, strategy, callbacks=(), epochs=6):
     ],
 )
 def test_a_cnn_learns_with_the_mean(tmp_path, options, callbacks):
-    assert digits_accuracy(tmp_path, downpour(reduction="mean", **options), [Lockstep(), *callbacks]) > 0.9
+    assert digits_accuracy(tmp_path, downpour(**options), [Lockstep(), *callbacks]) > 0.9
 
 
 @pytest.mark.forks
@@ -144,40 +142,15 @@ class Untrained(Callback):
 @pytest.mark.long
 def test_swa_without_batch_norm_works(tmp_path):
     callbacks = [Lockstep(), StochasticWeightAveraging(0.05, swa_epoch_start=3)]
-    assert weight_error(tmp_path, downpour(reduction="mean"), partial(SGD, lr=0.1), 4, callbacks=callbacks) < 0.01
+    assert weight_error(tmp_path, downpour(), partial(SGD, lr=0.1), 4, callbacks=callbacks) < 0.01
 
 
 # -- what to change ---------------------------------------------------------------------------------------------------
 
 
-class Warnings(Callback):
-    """Writes the warnings of each rank to a file."""
-
-    def setup(self, trainer, *args, **kwargs):
-        def write(message, *_):
-            with Path(trainer.default_root_dir, f"warnings_{trainer.global_rank}").open("a") as file:
-                print(message, file=file)
-
-        warnings.simplefilter("always")
-        warnings.showwarning = write
-
-
 @pytest.mark.forks
-def test_the_default_sum_diverges_and_warns_once(tmp_path):
-    optimizer = partial(SGD, lr=0.025, momentum=0.9)
-    assert weight_error(tmp_path, downpour(), optimizer, callbacks=[Lockstep(), Warnings()]) > 1
-    text = "".join(path.read_text() for path in tmp_path.glob("warnings_*"))
-    assert text.count('`reduction="mean"`') == text.count('`reduction="sum"`') == 1
-
-
-@pytest.mark.parametrize(
-    ("options", "workers"),
-    [({}, 1), ({"reduction": "sum"}, 4), ({"reduction": "mean"}, 4), ({"server_optimizer": SGD}, 4)],
-)
-def test_a_choice_or_a_single_worker_gets_no_warning(options, workers):
-    strategy = DownpourStrategy(**options)
-    assert not strategy.scheme.warning(0, 100, workers)
-    assert strategy.reduction == strategy.hyperparameters["reduction"] == options.get("reduction", "sum")
+def test_the_sum_diverges_with_momentum(tmp_path):
+    assert weight_error(tmp_path, downpour(reduction="sum"), partial(SGD, lr=0.025, momentum=0.9)) > 1
 
 
 @pytest.mark.forks

@@ -263,7 +263,7 @@ def test_unknown_arguments_are_not_swallowed() -> None:
 def test_hyperparameters_contain_the_arguments() -> None:
     diloco = DiLoCoStrategy(period=50, delay=7, fragments=2, wire_dtype=torch.bfloat16).hyperparameters
     expected = {"period": 50, "delay": 7, "fragments": 2, "wire_dtype": "bfloat16", "evaluate": "consensus"}
-    assert diloco.items() >= (expected | {"outer_lr": 0.7, "outer_momentum": 0.9}).items()
+    assert diloco.items() >= (expected | {"outer_lr": 0.7, "outer_momentum": 0.5}).items()
     assert "outer_lr" not in LocalSGDStrategy().hyperparameters
     gossip = ElasticGossipStrategy(outer_lr=0.7, outer_momentum=0.9).hyperparameters
     assert gossip.items() >= {"outer_lr": 0.7, "outer_momentum": 0.9}.items()
@@ -276,12 +276,11 @@ def test_an_argument_of_diloco_leaves_the_other_defaults() -> None:
         return tuple(DiLoCoStrategy(**arguments).hyperparameters[name] for name in names)
 
     # not a hang guard
-    assert rounds() == rounds(outer_momentum=0.5, timeout=timedelta(hours=1)) == (15, 0, 1, "int4", 300)
+    assert rounds() == rounds(outer_momentum=0.9, timeout=timedelta(hours=1)) == (15, 0, 1, "int4", 300)
     assert rounds(outer_warmup=0) == (15, 0, 1, "int4", 0)
     assert rounds(period=50) == (50, 0, 1, "int4", 300)
     assert rounds(delay=14, fragments=15) == (15, 14, 15, "int4", 300)
     assert rounds(wire_dtype=None) == (15, 0, 1, None, 300)
-    assert rounds(delay=15)[0] == rounds(fragments=16)[0] == 100, "programs for version 0.3 keep running"
 
 
 def test_more_fragments_than_layers_are_refused(tmp_path: Path) -> None:

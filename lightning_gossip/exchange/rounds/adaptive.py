@@ -210,8 +210,8 @@ class AdaptiveRounds(Rounds):
     def state_dict(self) -> dict[str, Any]:
         if self._state.global_parameters:
             self._tracked_parameters()
-        # a fixed period continues from a step that all ranks share, and with DiLoCo's current defaults
-        for_fixed = {"common_step": self._common_step, "earlier_defaults": False}
+        # a fixed period continues from a step that all ranks share
+        for_fixed = {"common_step": self._common_step}
         own = {
             "samples": self._samples,
             "unsent": list(self._unsent),

@@ -47,7 +47,6 @@ class PeriodicAveraging(Scheme):
     prefers_gloo = True
     # also of schemes in the pickles of earlier versions
     chooses_code, overlap = False, True
-    make_rounds: Callable[..., Rounds] = Rounds
 
     def __init__(
         self,
@@ -127,7 +126,7 @@ class PeriodicAveraging(Scheme):
         """Create the rounds of one replica for one run."""
         coordinator, place = membership.coordinator, membership.place
         store = place.connect()
-        make = self.make_rounds
+        make: Callable[..., Rounds] = Rounds
         rank_layout = RankLayout(membership, replica.sharded)
         if self.is_adaptive:
             make = partial(AdaptiveRounds, _rendezvous(membership, rank_layout), chooses_code=self.chooses_code)
