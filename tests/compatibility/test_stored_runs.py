@@ -107,6 +107,7 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"
+        each[KEY]["state"].pop("earlier_defaults", None)  # now the script names DiLoCo's arguments
     assert list(lost([each[KEY] for each in replicas], [each[KEY] for each in written_replicas])) == []
     assert run_folder(before)["files"] <= run_folder(tmp_path)["files"]
     at_times = {(rank, "gossip/partner_step_lag") for rank in range(RANKS)}  # only if the logged step had a peer

@@ -75,7 +75,7 @@ EXAMPLES = {
     "gossip": Example(
         lambda **launch: package.GossipStrategy("push", 0.5, peers="uniform", seed=5, **ROUNDS, **launch)
     ),
-    "local_sgd": Example(lambda **launch: package.LocalSGDStrategy(period=4, **launch)),
+    "local_sgd": Example(lambda **launch: package.LocalSGDStrategy(period=4, overlap=True, **launch)),
     "diloco": Example(
         lambda **launch: package.DiLoCoStrategy(
             **ROUNDS, outer_lr=0.5, outer_momentum=0.5, fragments=2, wire_dtype=None, outer_warmup=0, **launch
@@ -84,19 +84,21 @@ EXAMPLES = {
     "diloco_unrounded": Example(lambda **launch: EXAMPLES["diloco"].strategy(**launch)),
     "diloco_int4": Example(
         lambda **launch: package.DiLoCoStrategy(
-            period=4, wire_dtype="int4", outer_momentum=0.9, outer_warmup=8, **launch
+            period=4, overlap=True, wire_dtype="int4", outer_momentum=0.9, outer_warmup=8, **launch
         ),
         rounds=True,
     ),
     "diloco_auto": Example(
         lambda **launch: package.DiLoCoStrategy(period="auto", outer_momentum=0.9, **launch), by_clock=True
     ),
-    "min_replicas": Example(lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, **launch)),
+    "min_replicas": Example(
+        lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, overlap=True, **launch)
+    ),
     "asynchronous": Example(
         lambda **launch: package.ElasticGossipStrategy(asynchronous=True, period=2, **launch), by_step=False
     ),
     "dealt": Example(
-        lambda **launch: package.ElasticGossipStrategy(load_balancing=True, period=2, **launch),
+        lambda **launch: package.ElasticGossipStrategy(load_balancing=True, period=2, overlap=True, **launch),
         by_step=False,
         saves_after=2,
     ),
