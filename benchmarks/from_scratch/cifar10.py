@@ -21,7 +21,7 @@ from benchmarks.shared.processes import run
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
-from benchmarks.thesis.results import cut_torn_event_files, read_curve
+from benchmarks.thesis.results import read_curve
 
 NAME = "from_scratch_cifar10"
 OPTIONS = {"orthogonalized": ["--orthogonalize"], "plain": []}
@@ -32,7 +32,6 @@ COLUMNS = ("consensus_test_accuracy", "bytes_sent_per_rank")
 def train(name: str, args: argparse.Namespace) -> None:
     """Train or resume a run, and store its results and its validation curve."""
     logs, summary_file = args.work_dir / "cifar10" / name, args.work_dir / f"{name}.json"
-    cut_torn_event_files(logs)
     command = [sys.executable, EXAMPLES / "cifar10.py", "--devices=4", "--period=8", *OPTIONS[name]]
     command += ["--accelerator=cpu", "--timeout=7200", "--resume", "--run-id", name]
     command += ["--log-dir", args.work_dir, "--summary", summary_file]

@@ -100,7 +100,6 @@ def train(experiment: Experiment, row: Row, key: Key, arguments: argparse.Namesp
     work_dir = arguments.work_dir / experiment.name
     logs = work_dir / Path(experiment.script).stem / run_id(key)
     work_dir.mkdir(parents=True, exist_ok=True)
-    thesis_results.cut_torn_event_files(logs)
     line = command(experiment, row, key, work_dir, arguments.data_dir, arguments.timeout)
     if arguments.share_device:
         first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]

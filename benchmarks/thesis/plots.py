@@ -20,6 +20,7 @@ from benchmarks.shared.plots import COLOURS, Axes, Figure
 from benchmarks.thesis.results import Results
 from benchmarks.thesis.rows import DEFAULT_ALPHA, SEED, Experiment, Row, parse
 from benchmarks.thesis.table import in_order, published
+from lightning_gossip.tools.plot_style import draw_band
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55", "OM": COLOURS[2]}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}
@@ -308,7 +309,7 @@ def _style(row: Row) -> dict[str, Any]:
 
 def draw_curve(axes: Axes, curve: pd.DataFrame, x: pd.Series, label: str, **style: Any) -> None:
     axes.plot(x, 100 * curve["mean"], label=label, **style)
-    axes.fill_between(x, 100 * curve["min"], 100 * curve["max"], color=style["color"], alpha=0.18, linewidth=0)
+    draw_band(axes, x, 100 * curve["min"], 100 * curve["max"], style["color"])
 
 
 def _finish(axes: Axes, experiment: Experiment, abscissa: str) -> None:

@@ -6,14 +6,12 @@ row. Id, seed and epochs identify a row. Files are replaced atomically, so a kil
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
-from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 
 from benchmarks import RESULTS
 from benchmarks.shared import machine
@@ -26,7 +24,6 @@ COLUMNS = (
     "max_over_ranks,consensus_test_accuracy,seconds,bytes_sent_per_rank,version"
 ).split(",")
 CURVE_COLUMNS = [*KEY, "updates", "mean", "min", "max", "bytes_sent_per_rank"]
-_FRAME_BYTES = 16  # of an event file: length, its checksum and the data's checksum around each record
 
 Key = tuple[str, int, int]
 Line = Mapping[str, object]
@@ -117,14 +114,6 @@ def read_curve(folder: Path, key: Key, bytes_sent_per_rank: float) -> list[Line]
         dict(zip(CURVE_COLUMNS, [*key, int(step), *(round(v, 6) for v in spread), int(sum_)], strict=True))
         for step, *spread, sum_ in values
     ]
-
-
-def cut_torn_event_files(folder: Path) -> None:
-    """Cut the event files in ``folder`` after their last complete record: a killed process may leave a partial one."""
-    for file in folder.rglob("*tfevents*"):
-        whole = sum(len(record) + _FRAME_BYTES for record in RawEventFileLoader(str(file)).Load())
-        if whole < file.stat().st_size:
-            os.truncate(file, whole)
 
 
 def _files(folder: Path, experiment: str) -> tuple[Path, Path]:

@@ -62,6 +62,7 @@ class ExchangeStats:
     Attributes:
         exchanges: number of snapshots received and mixed.
         bytes_sent: bytes of snapshots sent.
+        bytes_received: bytes of snapshots received.
         wait_seconds: time for which training waited for transfers in the last step.
         mix_seconds: time for snapshots and mixing in the last step.
         partner: smallest rank of the partners in the exchange applied in the last step, -1 for none; None if all ranks
@@ -75,6 +76,7 @@ class ExchangeStats:
 
     exchanges: int = 0
     bytes_sent: int = 0
+    bytes_received: int = 0
     wait_seconds: float = 0.0
     mix_seconds: float = 0.0
     partner: int | None = -1

@@ -154,11 +154,13 @@ class Answer(NamedTuple):
         version: number of updates so far, including a push that is being answered.
         others: number of these updates that other workers made.
         value: the payload of the answer, if it has one.
+        nbytes: the size of the payload that was received.
     """
 
     version: int
     others: int
     value: Any = None
+    nbytes: int = 0
 
 
 @dataclass(frozen=True)

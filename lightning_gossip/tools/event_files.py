@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
+import yaml
 from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
@@ -21,7 +23,7 @@ from lightning_gossip.tools.logged_steps import Record, at_updates, evaluated_mo
 _EVENT_FILES = "*tfevents*"
 _FRAME_BYTES = 16  # length of a record, its checksum, and the checksum of the data
 _RECORD = b'{"lightning_gossip": '  # the start of a record of the logger
-_VALIDATION_WORDS = {"val", "valid", "validation"}
+VALIDATION_WORDS = {"val", "valid", "validation"}
 _COUNTS_UPDATES = r"(?:.*-)?(?:gossip/|downpour/|epoch$)"
 _MONITORED = re.compile(r"(.*-|)(?:gossip|downpour)/(?:bytes_sent|consensus_distance)")
 
@@ -42,6 +44,8 @@ class Run:
         prefix: what :meth:`for_report` has removed from the start of the tags.
         model: the evaluated model, if the logger has recorded the same one for all scalars.
         parts: if it has recorded several, a run for each; see :meth:`by_model`.
+        hparams: content of its ``hparams.yaml``, with every value as text; empty if there is none.
+        unread: a sentence for each file of which a part, or all, could not be read.
     """
 
     path: Path
@@ -50,6 +54,8 @@ class Run:
     prefix: str = ""
     model: str | None = None
     parts: tuple[Run, ...] = ()
+    hparams: dict[str, Any] = field(default_factory=dict)
+    unread: tuple[str, ...] = ()
 
     def for_report(self) -> list[Run]:
         """Return a run for each logger's ``prefix`` in this folder, without it and with steps that count updates."""
@@ -66,7 +72,7 @@ class Run:
 
     def _of_prefix(self, prefix: str, names: Mapping[str, str], start: float) -> Run:
         """Return the run with only the tags in ``names``, under these names, and with seconds since ``start``."""
-        validated = {name for name in names.values() if _VALIDATION_WORDS.intersection(_words(name))}
+        validated = {name for name in names.values() if VALIDATION_WORDS.intersection(_words(name))}
         ranks = {}
         for rank, frame in self.ranks.items():
             own = frame[frame["tag"].isin(names)]
@@ -99,6 +105,12 @@ class Run:
         return _evaluate_argument(self.metadata) if self.model is None else self.model
 
     @property
+    def world_size(self) -> int | None:
+        """Number of ranks; None if it is not known, as with a logger that writes on rank 0 only."""
+        has_rank_folders = any(self.path.glob("rank_*/"))
+        return self.metadata.get("world_size") or (len(self.ranks) if has_rank_folders else None)
+
+    @cached_property
     def tags(self) -> set[str]:
         """All tags that any rank logged."""
         return {tag for frame in self.ranks.values() for tag in frame["tag"].unique()}
@@ -165,9 +177,18 @@ class Run:
         tables = (frame[frame["tag"] == tag] for frame in self.ranks.values())
         return [table for table in tables if len(table)]
 
+    def monitor_tag(self, name: str) -> str:
+        """Return the tag of a quantity of ``GossipMonitor``, under the one of its two prefixes that this run has."""
+        return f"gossip/{name}" if f"gossip/{name}" in self.tags else f"downpour/{name}"
+
+    def received_tag(self) -> str:
+        """Return the tag whose mean over the ranks is the bytes received. Among peers, it equals the bytes sent."""
+        tag = self.monitor_tag("bytes_received")
+        return tag if tag in self.tags else "gossip/bytes_sent"
+
     def validation_tag(self, quantity: str, *, consensus: bool = False) -> str | None:
         """Return the tag of a validation quantity; see :func:`choose_tag`."""
-        return choose_tag(self.tags, quantity, _VALIDATION_WORDS, consensus=consensus)
+        return choose_tag(self.tags, quantity, VALIDATION_WORDS, consensus=consensus)
 
     def training_loss_tag(self) -> str | None:
         """Return the tag of the training loss, if the run has no validation loss to show instead."""
@@ -237,13 +258,14 @@ def read_run(path: Path) -> Run:
     """Read one run folder, without the values that a resume from an earlier checkpoint has abandoned.
 
     Only resumes that ``RankTensorBoardLogger`` has recorded count. Otherwise all values stay, and of a step that was
-    logged twice, the last.
+    logged twice, the last. An event file is read up to its first record that is cut off or damaged, as in TensorBoard.
 
     Raises:
-        UnreadableRunError: if there are no scalars, or a file is damaged or cut off.
+        UnreadableRunError: if there are no scalars, or ``metadata.json`` is damaged.
     """
     folders = {int(folder.name[5:]): folder for folder in path.glob("rank_*/") if folder.name[5:].isdigit()}
-    read = {rank: _read_rank(folder) for rank, folder in sorted((folders or {0: path}).items())}
+    unread: list[str] = []
+    read = {rank: _read_rank(folder, unread) for rank, folder in sorted((folders or {0: path}).items())}
     files = {rank: tables for rank, (tables, _, _) in read.items()}
     frames = [table for tables in files.values() for table in tables]
     if not frames:
@@ -254,7 +276,9 @@ def read_run(path: Path) -> Run:
     records = {rank: of_logger for rank, (_, _, of_logger) in read.items()}
     if not (kept := without_abandoned(scalars, records)):
         raise UnreadableRunError("a resume has abandoned all its scalars")
-    run = Run(path, metadata, {rank: _latest(frame) for rank, frame in kept.items()})
+    hparams = _read_hparams(path / "hparams.yaml", unread)
+    ranks = {rank: _latest(frame) for rank, frame in kept.items()}
+    run = Run(path, metadata, ranks, hparams=hparams, unread=tuple(unread))
     return _with_models(run, kept, records)
 
 
@@ -285,7 +309,7 @@ def _event_files(path: Path) -> list[Path]:
     return sorted([*path.glob(_EVENT_FILES), *path.glob(f"rank_*/{_EVENT_FILES}")])
 
 
-def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
+def _read_rank(folder: Path, unread: list[str]) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
     """Return the scalars in each of a rank's files, the Unix times of their opening, and the logger's records."""
     frames = []
     opened = []
@@ -296,7 +320,7 @@ def _read_rank(folder: Path) -> tuple[list[pd.DataFrame], list[float], list[Reco
         records = list(RawEventFileLoader(str(file)).Load())
         whole = sum(len(record) + _FRAME_BYTES for record in records)
         if whole < size:
-            raise UnreadableRunError(f"{file.relative_to(folder.parent)} is damaged or cut off at byte {whole}")
+            unread.append(f"{folder.name}/{file.name} is cut off or damaged, and only {whole} of {size} bytes are read")
         opened += [Event.FromString(record).wall_time for record in records[:1]]
         for event in (Event.FromString(record) for record in records if _RECORD in record):
             message = event.log_message.message
@@ -322,6 +346,18 @@ def _read_metadata(file: Path) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise UnreadableRunError(f"{file.name} cannot be read: {error}") from error
     return metadata if isinstance(metadata, dict) else {}
+
+
+def _read_hparams(file: Path, unread: list[str]) -> dict[str, Any]:
+    try:
+        # Lightning writes tags of Python objects. This loader ignores them, and constructs nothing.
+        hparams = yaml.load(file.read_bytes(), yaml.BaseLoader)
+    except FileNotFoundError:
+        return {}
+    except (OSError, yaml.YAMLError) as error:
+        unread.append(f"{file.name} cannot be read: {error}")
+        return {}
+    return hparams if isinstance(hparams, dict) else {}
 
 
 def _start_times(metadata: dict[str, Any]) -> list[float]:

@@ -27,14 +27,12 @@ from benchmarks.thesis.results import (
     CURVE_COLUMNS,
     Results,
     add,
-    cut_torn_event_files,
     finished,
     load,
     read_curve,
 )
 from benchmarks.thesis.rows import EXPERIMENTS, METHODS, TABLES, parse
 from benchmarks.thesis.table import as_markdown, published
-from lightning_gossip.tools.event_files import UnreadableRunError
 
 pytestmark = pytest.mark.processes
 
@@ -102,9 +100,6 @@ def test_curves_are_read_from_event_files_that_a_kill_truncated(tmp_path: Path) 
     [torn] = (tmp_path / "rank_1").iterdir()
     with torn.open("ab") as file:
         file.write(b"\x18\x00\x00\x00half")
-    with pytest.raises(UnreadableRunError):
-        read_curve(tmp_path, key, 0)
-    cut_torn_event_files(tmp_path)
     assert read_curve(tmp_path, key, 0) == whole
     assert [[*line.values()][3:] for line in whole] == [[400, 0.5, 0.25, 0.75, 4000], [800, 0.5, 0.25, 0.75, 8000]]
 

@@ -13,13 +13,13 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools.extras import PACKAGES, without_missing
 
 IMPORTED_BY = {
-    "matplotlib": ("report.png", "plan.plots"),
+    "matplotlib": ("report.figures", "plan.plots"),
     "pandas": ("report.command", "event_files"),
     "plotly": ("report.page",),
     "tbparse": ("report.command", "event_files"),
 }
 PLAN = ("plan", "--parameters", "1k", "--ranks", "4", "--mbit", "200", "--step-ms", "28.4")
-TABLES = {"summary.csv", "summary.md"}
+TABLES = {"groups.csv", "groups.md", "groups.tex", "summary.csv", "summary.md"}
 
 
 def hide(monkeypatch: pytest.MonkeyPatch, *packages: str) -> None:
@@ -50,7 +50,7 @@ def test_a_report_leaves_out_what_a_missing_package_draws(
     assert ("accuracy_vs_updates.png" in written) == ("matplotlib" not in missing)
     printed = capsys.readouterr()
     assert {Path(line).name for line in printed.out.splitlines()} == written
-    left_out = {"matplotlib": "the PNG plots are left out", "plotly": "report.html is left out"}
+    left_out = {"matplotlib": "the figures are left out", "plotly": "report.html is left out"}
     assert printed.err.splitlines() == [
         f"lightning-gossip report: {package} is not installed, so {left_out[package]}."
         " Install it: pip install 'lightning-gossip[report]'"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -23,7 +24,9 @@ from lightning_gossip.__main__ import main
 from lightning_gossip.tools import event_files
 from lightning_gossip.tools.event_files import choose_tag, read_run
 from lightning_gossip.tools.report import curves as report_plots
-from lightning_gossip.tools.report.command import as_markdown, final_numbers, read_runs
+from lightning_gossip.tools.report.command import read_runs
+from lightning_gossip.tools.report.numbers import final_numbers
+from lightning_gossip.tools.report.tables import Table
 
 
 @pytest.fixture
@@ -74,7 +77,7 @@ def test_a_validation_that_ranks_logged_at_different_steps_is_one_point(tmp_path
     curve = plot.curves["run"].to_dict("list")
     assert curve["step"] == [16, 33, 50]
     assert curve["low"] == curve["high"] == [25, 50, 75]
-    assert (curve["bytes"], plot.traffic) == ([1, 2, 3], "Cumulative traffic per rank (MB)")
+    assert (curve["bytes"], plot.traffic) == ([2, 4, 6], "Sent and received per rank (MB)")
 
 
 def test_ranks_that_missed_different_validations_keep_their_steps(tmp_path):
@@ -202,7 +205,7 @@ def test_a_report_has_every_plot_that_there_is_data_for(
         "loss_vs_bytes.png",
         "accuracy_vs_time.png",
         "accuracy_vs_updates.png",
-        "bytes_sent_vs_updates.png",
+        "traffic_vs_updates.png",
         "consensus_distance_vs_updates.png",
         "loss_vs_time.png",
         "loss_vs_updates.png",
@@ -210,14 +213,16 @@ def test_a_report_has_every_plot_that_there_is_data_for(
         "staleness_vs_updates.png",
         "wait_seconds_vs_updates.png",
     ]
-    names = sorted([*plots, "report.html", "summary.csv", "summary.md"])
+    vectors = [plot.replace(".png", extension) for plot in plots for extension in (".pdf", ".svg")]
+    tables = ["groups.csv", "groups.md", "groups.tex", "summary.csv", "summary.md"]
+    names = sorted([*plots, *vectors, "report.html", *tables])
     assert sorted(file.name for file in out.iterdir()) == names
     printed = capsys.readouterr()
     assert sorted(Path(line).name for line in printed.out.split()) == names
     assert printed.err == ""
     for plot in plots:
         image = imread(out / plot)[..., :3]
-        assert image.shape[1] == 1500, "five inches at 300 dots"
+        assert image.shape[1] == 1500, "a column at 450 dots an inch"
         assert image.std() > 0.02, "something is drawn"
         edges = np.concatenate([image[0], image[-1], image[:, 0], image[:, -1]])
         assert (edges == 1).all(), "nothing is cut off"
@@ -254,13 +259,13 @@ def test_updates_are_counted_with_and_without_a_test(tmp_path: Path, after_fit: 
 
 
 @pytest.mark.long
-def test_a_plain_tensorboard_folder_is_a_run_of_one_rank(tmp_path: Path) -> None:
+def test_a_plain_tensorboard_folder_is_a_run(tmp_path: Path) -> None:
     write_rank(tmp_path / "plain", {"val_acc": [(1, 0.5)], "val_loss": [(1, 2.0)]})
     (tmp_path / "plain" / "hparams.yaml").write_text("lr: 0.1")
     out = tmp_path / "out"
     assert main(["report", str(tmp_path / "plain"), "--out", str(out)]) == 0
     row = pd.read_csv(out / "summary.csv").iloc[0]
-    assert (row["run"], row["ranks"], row["val_accuracy_percent"], row["val_loss"]) == ("plain", 1, 50.0, 2.0)
+    assert (row["run"], row["val_accuracy_percent"], row["val_loss"]) == ("plain", 50.0, 2.0)
 
 
 @pytest.mark.long
@@ -270,9 +275,9 @@ def test_given_tags_are_used_and_unknown_ones_are_named(
     arguments = ["report", str(gossip_run), "--out", str(tmp_path / "out")]
     assert main([*arguments, "--accuracy-tag", "test_acc", "--loss-tag", "perplexity"]) == 0
     row = pd.read_csv(tmp_path / "out" / "summary.csv").iloc[0]
-    assert row["val_accuracy_percent"] == pytest.approx(76.25)
+    assert row["test_acc"] == pytest.approx(0.7625)
     assert "no run has the tag 'perplexity'; there are: consensus/test_acc," in capsys.readouterr().err
-    assert not (tmp_path / "out" / "loss_vs_time.png").exists()
+    assert not (tmp_path / "out" / "perplexity_vs_time.png").exists()
 
 
 def cut_off(run: Path) -> None:
@@ -285,6 +290,17 @@ def flip_a_bit(run: Path) -> None:
     data = bytearray(file.read_bytes())
     data[len(data) // 2] ^= 1
     file.write_bytes(data)
+
+
+@pytest.mark.parametrize("damage", [cut_off, flip_a_bit])
+def test_the_complete_records_of_an_event_file_are_read(gossip_run, damage, capsys):
+    whole = read_run(gossip_run).ranks
+    damage(gossip_run)
+    [run] = read_runs([gossip_run]).values()
+    assert len(run.ranks[0]) == len(whole[0])
+    assert len(run.ranks[1]) == len(whole[1]) - 1 if damage is cut_off else 0 < len(run.ranks[1]) < len(whole[1])
+    assert run.last("val_acc").tolist() == [0.75, 0.875]
+    assert re.search(r"rank_1/events.* is cut off or damaged, and only \d+ of \d+ bytes", capsys.readouterr().err)
 
 
 def tear_metadata(run: Path) -> None:
@@ -310,8 +326,6 @@ def without_scalars(run: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
-        (cut_off, "is damaged or cut off at byte"),
-        (flip_a_bit, "is damaged or cut off at byte"),
         (tear_metadata, "metadata.json cannot be read"),
         (bad_start_time, "start time in metadata.json cannot be read"),
         (empty, "no event files"),
@@ -388,8 +402,9 @@ def test_accuracy_is_in_percent_however_it_was_logged(gossip_run: Path, downpour
 def test_bytes_and_waiting_are_scaled_to_the_unit_on_their_axis(gossip_run: Path, downpour_run: Path) -> None:
     runs = {"gossip": read_run(gossip_run), "downpour": read_run(downpour_run)}
     plots = {plot.name: plot for plot in report_plots.network(runs)}
-    assert plots["bytes_sent"].label.endswith("(MB)")
-    assert plots["bytes_sent"].curves["downpour"]["mean"].tolist() == pytest.approx([1.0, 2.0])
+    assert plots["traffic"].label.endswith("(MB)")
+    assert plots["traffic"].curves["downpour"]["mean"].tolist() == pytest.approx([4.0, 8.0])
+    assert plots["traffic"].curves["gossip"]["mean"].tolist() == pytest.approx([8.0, 16.0])
     assert plots["wait_seconds"].label.endswith("(ms)")
     assert plots["wait_seconds"].curves["downpour"]["mean"].tolist() == pytest.approx([500.0])
     assert plots["consensus_distance"].log
@@ -402,7 +417,7 @@ def test_a_run_that_diverged_at_once_stays_in_the_table(tmp_path: Path) -> None:
     assert all(not plot.curves for plot in report_plots.accuracy_and_loss({"run": run}))
     row = final_numbers("a|b", run)
     assert np.isnan(row["val_loss"])
-    assert "| a\\|b |" in as_markdown(pd.DataFrame([row]))
+    assert "| a\\|b |" in Table.of_runs(pd.DataFrame([row])).as_markdown()
 
 
 @pytest.mark.parametrize("name", ["lr_$LR_$SEED", pytest.param("_first <b>*try*", marks=pytest.mark.linux)])

@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.tools.event_files import read_run
 from lightning_gossip.tools.report import curves
-from lightning_gossip.tools.report.command import final_numbers, read_runs
+from lightning_gossip.tools.report.command import read_runs
+from lightning_gossip.tools.report.numbers import final_numbers
 
 pytestmark = [pytest.mark.forks, pytest.mark.usefixtures("as_forked_script")]
 
@@ -39,7 +40,8 @@ class Script(LogsLoss):
             self.log("step", float(self.step_per_epoch * self.current_epoch), sync_dist=True)
 
     def on_train_end(self):
-        recorded(self)["sent"] = self.trainer.strategy.exchange.stats.bytes_sent
+        stats = self.trainer.strategy.exchange.stats
+        recorded(self).update(sent=stats.bytes_sent, received=stats.bytes_received)
 
 
 def train(folder, scheme, epochs, step=0, prefix="", validates=True, evaluate="consensus", sub_dir=None, **options):
@@ -84,18 +86,18 @@ def test_the_report_ends_with_what_the_script_saw(tmp_path, habit, scheme):
         options["ckpt_path"] = tmp_path / "saved_6/epoch=1.ckpt"
     ranks = train(tmp_path, scheme, 4, **options)
     tag = "val_loss" if options.get("validates", True) else "train_loss"
-    loss, sent = np.mean([(rank["metrics"][tag], rank["sent"]) for rank in ranks], axis=0)
+    loss, sent, received = np.mean([(rank["metrics"][tag], rank["sent"], rank["received"]) for rank in ranks], axis=0)
 
     [(label, run)] = (runs := read_runs([tmp_path / "logs"])).items()
     plot = curves.against_traffic(curves.accuracy_and_loss(runs)[1], runs)
     curve, unit = plot.curves[label], 1e3 if "kB" in plot.traffic else 1
-    assert (curve["mean"].iloc[-1], curve["bytes"].iloc[-1] * unit) == pytest.approx((loss, sent))
+    assert (curve["mean"].iloc[-1], curve["bytes"].iloc[-1] * unit) == pytest.approx((loss, sent + received))
     every = STEPS if tag == "val_loss" else 4
     assert curve["step"].tolist() == list(range(every - 1, 4 * STEPS, every))
     row = final_numbers(label, run)
     assert (row[tag], row["bytes_sent_per_rank"], row["updates"]) == pytest.approx((loss, sent, 4 * STEPS))
     drawn = {plot.name for plot in curves.network(runs) if plot.curves}
-    assert {"bytes_sent", "wait_seconds", "consensus_distance"} <= drawn
+    assert {"traffic", "wait_seconds", "consensus_distance"} <= drawn
 
 
 @pytest.mark.long

@@ -70,7 +70,7 @@ def test_the_replicas_and_their_adopted_consensus_get_a_row_each(tmp_path):
     runs = read_runs([tmp_path / "logs"])
     [label] = runs
     plot = next(plot for plot in curves.accuracy_and_loss(runs) if plot.name == "loss")
-    assert plot.subjects[label] == ", replicas"
+    assert plot.subjects[label] == "replicas"
     assert plot.curves[label]["step"].tolist() == [5, 11]
     assert plot.consensus[label]["mean"].tolist() == pytest.approx([seen["val_consensus"]])
 

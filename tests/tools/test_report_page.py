@@ -25,7 +25,7 @@ LOSING = {**GOSSIP, "gossip/lost": [(10, 0.0), (15, 1.0), (20, 1.0)], "gossip/jo
 @pytest.fixture
 def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a page with two runs: the first one lost a rank that rejoined, the second one has an unusual name."""
-    monkeypatch.setattr("lightning_gossip.tools.report.png.draw", lambda *args, **kwargs: tmp_path)  # takes seconds
+    monkeypatch.setattr("lightning_gossip.tools.report.figures.draw", lambda *args, **kwargs: [])  # takes seconds
     write_run(tmp_path / "logs" / "version_0", [GOSSIP, LOSING])
     write_run(tmp_path / "logs" / "version_1 <script>alert(1)<!--", [DOWNPOUR])
     assert main(["report", str(tmp_path / "logs"), "--out", str(tmp_path)]) == 0

@@ -53,6 +53,7 @@ GOSSIP: Points = {
 DOWNPOUR: Points = {
     "valid/accuracy": [(10, 40.0), (20, 60.0)],
     "downpour/bytes_sent": [(10, 1e6), (20, 2e6)],
+    "downpour/bytes_received": [(10, 3e6), (20, 6e6)],
     "downpour/wait_seconds": [(20, 0.5)],
     "downpour/staleness": [(10, 2.0), (20, 4.0)],
 }

@@ -21,10 +21,12 @@ class Payloads:
 
     Attributes:
         bytes_sent: bytes of snapshots sent since the start.
+        bytes_received: likewise received.
     """
 
     def __init__(self, rank: int) -> None:
         self.bytes_sent = 0
+        self.bytes_received = 0
         self._counting = threading.Lock()
         self._rank = rank
         self._warned: set[int] = set()
@@ -75,9 +77,9 @@ class Payloads:
         link.flush()  # not earlier: the peer receives this message only after it has sent its own acknowledgement
         if incoming is None:
             on_complete()
-        if own is not None:
-            with self._counting:
-                self.bytes_sent += own.payload.nbytes
+        with self._counting:
+            self.bytes_sent += 0 if own is None else own.payload.nbytes
+            self.bytes_received += 0 if incoming is None else incoming.nbytes
 
 
 def accept(link: Link, own: Snapshot, number: int = 0) -> bool:

@@ -1,19 +1,24 @@
-"""Data for the plots of a report: for each quantity one curve per run, with mean, min and max over its ranks."""
+"""Data for the plots of a report: for each quantity one curve per run, and from these one per group."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import product
 
 import numpy as np
 import pandas as pd
 
 from lightning_gossip.tools.event_files import Run
-from lightning_gossip.tools.plot_style import COLOURS
+from lightning_gossip.tools.plot_style import MANY_COLOURS
+from lightning_gossip.tools.report.groups import Group
 
 _WINDOWS = 25  # number of spans over which noisy quantities are averaged
-_SUBJECTS = {"consensus": ", consensus model", "replica": ", replicas", "first replica": ", first replica"}
+_MARKERS_A_LINE = 10
+_SUBJECTS = {"consensus": "consensus model", "replica": "replicas", "first replica": "first replica"}
 _CHANGES = ("gossip/lost", "gossip/joined")
+_TRAFFIC = "Sent and received per rank ({})"
 _BYTE_UNITS = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1.0, "B"))
 
 
@@ -25,12 +30,13 @@ class Plot:
         name: beginning of the file name.
         label: label of the vertical axis, with the unit.
         curves: result of :meth:`Run.curve` by the run's label, for each run that has this quantity. The further
-            column ``measured`` is False for a point that is interpolated, which gets no marker.
+            column ``measured`` is False for a point that is interpolated, which gets no marker. See also
+            :func:`over_seeds`.
         consensus: curves of the consensus model, if they were logged in addition to the replicas'.
         log: whether the vertical axis is logarithmic.
         from_zero: whether a linear vertical axis begins at 0.
         note: processing of the values, for the legend.
-        subjects: evaluated model of each run (consensus or replicas), for the legend.
+        subjects: evaluated model of each run (consensus or replicas).
         traffic: label of the horizontal axis, if that shows the curves' column ``bytes`` instead of steps or time.
     """
 
@@ -44,11 +50,71 @@ class Plot:
     subjects: Mapping[str, str] = field(default_factory=dict)
     traffic: str = ""
 
+    def entry(self, label: str) -> str:
+        """Return the legend's text for a curve. It names the evaluated model only if other curves show another."""
+        subject = "" if self._common_subject else self.subjects.get(label, "")
+        return f"{label}, {subject}" if subject else label
+
     def caption(self, dashes: bool, moments: bool) -> str:
         """Return what the lines mean, also the ``dashes`` of consensus models and the ``moments`` of losses."""
-        has_band = any((curve["ranks"] > 1).any() for curve in self.curves.values())
-        notes = self.note, "mean over ranks (line), min–max (band)" * has_band, "consensus model (dashes)" * dashes
-        return "; ".join(filter(None, (*notes, "a rank is lost (dots), or joins (dashes and dots)" * moments)))
+        counts = sorted({int(curve["runs"].iloc[0]) for curve in self.curves.values() if "runs" in curve})
+        of_ranks = any((curve["ranks"] > 1).any() for curve in self.curves.values() if "runs" not in curve)
+        notes = [self._common_subject, self.note]
+        if counts:
+            notes.append(f"mean ± standard deviation of {' or '.join(map(str, counts))} runs")
+        if of_ranks:
+            notes.append(f"{'single runs: ' if counts else ''}mean over ranks (line), min–max (band)")
+        if dashes:
+            notes.append("consensus model (dashes)")
+        if moments:
+            notes.append("a rank is lost (dots), or joins (dashes and dots)")
+        return "; ".join(filter(None, notes))
+
+    @property
+    def _common_subject(self) -> str:
+        subjects = {self.subjects.get(label, "") for label in self.curves} - {""}
+        return subjects.pop() if len(subjects) == 1 else ""
+
+
+def over_seeds(plot: Plot, groups: Sequence[Group]) -> Plot:
+    """Return ``plot`` with a curve for each group in place of its runs'.
+
+    The curve of several runs has their number in the column ``runs``. Its ``low`` and ``high`` are a standard deviation
+    away from their mean. It covers the steps that all of them have reached, so a run that diverges leaves a gap.
+    """
+
+    def merged(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
+        found = {group.label: [curves[label] for label in group.runs if label in curves] for group in groups}
+        return _drawable({label: _mean_of_runs(each, plot.log) for label, each in found.items() if each})
+
+    subjects = {group.label: plot.subjects.get(next(iter(group.runs)), "") for group in groups}
+    return replace(plot, curves=merged(plot.curves), consensus=merged(plot.consensus), subjects=subjects)
+
+
+def _mean_of_runs(curves: Sequence[pd.DataFrame], log: bool) -> pd.DataFrame:
+    if len(curves) == 1:
+        return curves[0]
+    first = max(curve["step"].iloc[0] for curve in curves)
+    last = min(curve["step"].iloc[-1] for curve in curves)
+    steps = np.unique(np.concatenate([curve["step"] for curve in curves]))
+    steps = steps[(steps >= first) & (steps <= last)]
+    columns = [name for name in ("step", "seconds", "bytes", "mean") if name in curves[0]]
+    if len(steps):
+        values = {name: [np.interp(steps, curve["step"], curve[name]) for curve in curves] for name in columns}
+    else:  # such as one test at the end of runs of unequal length
+        values = {name: [curve[name].to_numpy()[-1:] for curve in curves] for name in columns}
+    merged = pd.DataFrame({name: np.mean(each, axis=0) for name, each in values.items()})
+    deviation = np.std(values["mean"], axis=0, ddof=1)
+    low = merged["mean"] - deviation
+    if log:
+        low = low.where(low > 0, np.min(values["mean"], axis=0))
+    measured = merged["step"].isin(curves[0]["step"][curves[0]["measured"]]) | (len(merged) == 1)
+    return merged.assign(low=low, high=merged["mean"] + deviation, runs=len(curves), measured=measured)
+
+
+def has_band(curve: pd.DataFrame) -> bool:
+    """Whether a curve is the mean of several runs or ranks."""
+    return "runs" in curve or bool((curve["ranks"] > 1).any())
 
 
 def accuracy_and_loss(
@@ -67,7 +133,7 @@ def accuracy_and_loss(
         own_tags = {label: run.validation_tag(quantity, consensus=True) for label, run in runs.items()}
         consensus = _evaluations(dashed, tags) | _evaluations(runs, own_tags)
         axis = f"Validation {name}" if given is None else given
-        if name == "accuracy" and (given is None or "acc" in given.lower()):
+        if name == "accuracy":
             axis += " (%)"
             curves, consensus = (
                 {label: as_percent(curve) for label, curve in family.items()} for family in (curves, consensus)
@@ -80,6 +146,23 @@ def accuracy_and_loss(
         if training:
             name = "train_loss" if plots[-1].curves else plots.pop().name
             plots.append(Plot(name, "Training loss", training))
+    return plots
+
+
+def metrics(runs: Mapping[str, Run], tags: Sequence[str], taken: Sequence[str] = ()) -> list[Plot]:
+    """Return a plot of the logged values of each tag. Its name suits a file, and is not among those ``taken``."""
+    names = set(taken)
+    plots = []
+    for tag in tags:
+        name = re.sub(r"[^a-z0-9]+", "_", tag.lower()).strip("_")[:100] or "metric"
+        while name in names:
+            name += "_"
+        names.add(name)
+        models = {label: _models_of(run, tag) for label, run in runs.items()}
+        of_runs = dict.fromkeys(runs, tag)
+        solid = _interpolated({label: each.solid for label, each in models.items()}, of_runs)
+        dashed = _interpolated({label: each.dashed for label, each in models.items() if each.dashed}, of_runs)
+        plots.append(Plot(name, tag, solid, dashed))
     return plots
 
 
@@ -101,7 +184,7 @@ def _models_of(run: Run, tag: str | None) -> _Models:
 
 
 def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
-    """Return ``plot`` against the bytes that a rank has sent, for the runs that logged them."""
+    """Return ``plot`` against the bytes that a rank has sent and received, for the runs that logged them."""
     sent, unit = _traffic(runs)
 
     def with_bytes(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
@@ -109,7 +192,7 @@ def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
 
     curves = with_bytes(plot.curves)
     consensus = with_bytes(plot.consensus)
-    return replace(plot, curves=curves, consensus=consensus, traffic=f"Cumulative traffic per rank ({unit})")
+    return replace(plot, curves=curves, consensus=consensus, traffic=_TRAFFIC.format(unit))
 
 
 def _sent_by(steps: pd.Series, sent: pd.DataFrame) -> np.ndarray:
@@ -120,10 +203,19 @@ def _sent_by(steps: pd.Series, sent: pd.DataFrame) -> np.ndarray:
 
 
 def _traffic(runs: Mapping[str, Run]) -> tuple[dict[str, pd.DataFrame], str]:
+    """Return the curves of the bytes that a rank has sent and received, and their unit."""
+    received = _interpolated(runs, {label: run.received_tag() for label, run in runs.items()})
     sent = _logged(runs, "bytes_sent")
-    largest = max((float(np.nanmax(curve["high"])) for curve in sent.values()), default=0.0)
+    both = {label: _sum(sent[label], received[label]) for label in sent if label in received}
+    largest = max((float(np.nanmax(curve["high"])) for curve in both.values()), default=0.0)
     scale, unit = next((pair for pair in _BYTE_UNITS if largest >= pair[0]), _BYTE_UNITS[-1])
-    return {label: _scaled(curve, 1 / scale) for label, curve in sent.items()}, unit
+    return {label: _scaled(curve, 1 / scale) for label, curve in both.items()}, unit
+
+
+def _sum(sent: pd.DataFrame, received: pd.DataFrame) -> pd.DataFrame:
+    """Add the ranks' mean of the bytes received to a curve of the bytes sent, and to its band."""
+    mean = np.interp(sent["step"], received["step"], received["mean"])
+    return sent.assign(**{column: sent[column] + mean for column in ("mean", "low", "high")})
 
 
 def network(runs: Mapping[str, Run]) -> list[Plot]:
@@ -138,12 +230,12 @@ def network(runs: Mapping[str, Run]) -> list[Plot]:
     averaged = f"averaged over {_WINDOWS} windows of steps"
     return [
         Plot("consensus_distance", "Consensus distance (relative)", distance, log=True),
-        Plot("partner_distance", "Distance between peers (relative)", partners, log=True, note=averaged),
-        Plot("bytes_sent", f"Cumulative traffic per rank ({unit})", sent, from_zero=True),
+        Plot("partner_distance", "Peer distance (relative)", partners, log=True, note=averaged),
+        Plot("traffic", _TRAFFIC.format(unit), sent, from_zero=True),
         Plot("wait_seconds", "Waiting time per step (ms)", waits, from_zero=True, note=averaged),
-        Plot("staleness", "Staleness (server updates by others)", staleness, from_zero=True, note=averaged),
+        Plot("staleness", "Staleness (updates by others)", staleness, from_zero=True, note=averaged),
         Plot("partner_step_lag", "Peer lag (steps)", lags, note=averaged),
-        Plot("busy", "Fraction of rounds without a peer", busy, from_zero=True),
+        Plot("busy", "Share of rounds without a peer", busy, from_zero=True),
     ]
 
 
@@ -152,19 +244,26 @@ def as_percent(curve: pd.DataFrame) -> pd.DataFrame:
     return _scaled(curve, 100.0 if np.nanmax(curve["high"]) <= 1.0 else 1.0)
 
 
-def changes(run: Run, against: str) -> list[tuple[str, float]]:
+def changes(runs: Iterable[Run], against: str) -> list[tuple[str, float]]:
     """Return the times at which ranks were lost or joined: the tag, and the step or second of its first new value."""
     found = []
-    for tag in _CHANGES:
+    for run, tag in product(runs, _CHANGES):
         if (curve := run.curve(tag)) is not None:
             most = curve["high"].cummax()
             found += [(tag, float(moment)) for moment in curve[against][most > most.shift(fill_value=0)]]
     return found
 
 
+def marked(curve: pd.DataFrame, phase: float = 0.0) -> np.ndarray:
+    """Return which points of a curve get a marker: about ten measured ones, shifted by ``phase`` of their distance."""
+    measured = np.flatnonzero(curve["measured"])
+    every = max(1, len(measured) // _MARKERS_A_LINE)
+    return np.isin(np.arange(len(curve)), measured[int(phase * every) :: every])
+
+
 def colour(number: int) -> str:
-    """Return the colour of a run in all plots."""
-    return COLOURS[number % len(COLOURS)]
+    """Return the colour of a group in all plots."""
+    return MANY_COLOURS[number % len(MANY_COLOURS)]
 
 
 def _evaluations(runs: Mapping[str, Run], tags: Mapping[str, str | None]) -> dict[str, pd.DataFrame]:
@@ -187,9 +286,7 @@ def _interpolated(
 
 
 def _tags(runs: Mapping[str, Run], name: str) -> dict[str, str]:
-    """Return the tags of a quantity of ``GossipMonitor``, under either of its prefixes."""
-    tag = f"gossip/{name}"
-    return {label: tag if tag in run.tags else f"downpour/{name}" for label, run in runs.items()}
+    return {label: run.monitor_tag(name) for label, run in runs.items()}
 
 
 def _drawable(curves: Mapping[str, pd.DataFrame | None]) -> dict[str, pd.DataFrame]:

@@ -209,7 +209,7 @@ def test_loggers_keep_their_folders_and_reports_mark_the_lost_rank(
         assert [value for _, value in scalars(tmp_path / "ranks" / "version_0" / f"rank_{rank}", "gossip/members")][
             -1
         ] == 3
-    [(_, step)] = report_plots.changes(followed, "step")
+    [(_, step)] = report_plots.changes([followed], "step")
     assert 8 <= step < 14, "a report marks the lost rank at this step"
 
 

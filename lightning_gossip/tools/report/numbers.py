@@ -1,0 +1,160 @@
+"""Data for the tables of a report: the last values of each run, and their mean and spread in each group."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from lightning_gossip.tools.event_files import Run
+from lightning_gossip.tools.report.groups import Group
+
+
+class Column(NamedTuple):
+    """A column with its ``name`` in CSV files, and with the ``heading``, ``form`` and ``scale`` of other tables."""
+
+    name: str
+    heading: str
+    form: str = "{}"
+    scale: float = 1.0
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the cells are no numbers."""
+        return self.form == "{}"
+
+
+COLUMNS = (
+    Column("run", "run"),
+    Column("strategy", "strategy"),
+    Column("evaluated", "evaluated"),
+    Column("ranks", "ranks", "{:.0f}"),
+    Column("updates", "updates", "{:.0f}"),
+    Column("seconds", "time (s)", "{:.1f}"),
+    Column("val_accuracy_percent", "val. accuracy (%)", "{:.2f}"),
+    Column("val_accuracy_percent_min", "min", "{:.2f}"),
+    Column("val_accuracy_percent_max", "max", "{:.2f}"),
+    Column("val_loss", "val. loss", "{:.4g}"),
+    Column("train_loss", "training loss", "{:.4g}"),
+    Column("test_accuracy_percent", "test accuracy (%)", "{:.2f}"),
+    Column("test_loss", "test loss", "{:.4g}"),
+    Column("consensus_distance", "consensus distance", "{:.3g}"),
+    Column("bytes_sent_per_rank", "sent by a rank (MB)", "{:.4g}", 1e-6),
+    Column("wait_seconds_per_step", "waiting in a step (ms)", "{:.3g}", 1e3),
+    Column("staleness", "staleness", "{:.3g}"),
+    Column("bytes_received_per_rank", "received by a rank (MB)", "{:.4g}", 1e-6),
+)
+TRAFFIC = Column("traffic_bytes_per_rank", "traffic (MB)", "{:.4g}", 1e-6)
+RESULTS = ("val_accuracy_percent", "val_loss", "train_loss", "test_accuracy_percent", "test_loss")
+"""The columns that the table of groups shows, beside the traffic and the metrics that the user names."""
+_RESERVED = {column.name for column in (*COLUMNS, TRAFFIC)} | {"group", "runs"}
+
+
+def metric_column(tag: str) -> Column:
+    """Return the column of a logged metric."""
+    return Column(f"{tag} (logged)" if tag in _RESERVED else tag, tag, "{:.4g}")
+
+
+def setting_column(setting: str) -> Column:
+    """Return the column of a setting in the table of groups."""
+    return Column(f"setting: {setting}", setting)
+
+
+def table_of_runs(
+    groups: Sequence[Group], accuracy_tag: str | None, loss_tag: str | None, metrics: Sequence[str]
+) -> pd.DataFrame:
+    """Return the :func:`final_numbers` of all runs, in a row for each model that a run has validated or tested."""
+    rows = []
+    for group in groups:
+        for label, run in group.runs.items():
+            whole = final_numbers(label, run, accuracy_tag, loss_tag) | _metrics(run, metrics) | {"group": group.label}
+            of_models = []
+            for model, part in run.by_model().items():
+                results = _results(part, accuracy_tag, loss_tag) | _metrics(part, metrics)
+                if not all(map(np.isnan, results.values())):
+                    of_models.append(whole | {"evaluated": model or None} | results)
+            rows += of_models or [whole]
+    table = pd.DataFrame(rows).astype({"ranks": "Int64"})
+    return table.loc[:, table.notna().any() | (table.columns == "ranks")]
+
+
+def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame:
+    """Return a row for each group and evaluated model, from the :func:`table_of_runs`.
+
+    Each number X is the mean of the runs that have a finite one. ``X_std`` is their sample standard deviation, and
+    ``X_count`` their number.
+    """
+    numbers = runs.select_dtypes("number").drop(columns="ranks").astype(float).replace([np.inf, -np.inf], np.nan)
+    if "bytes_received_per_rank" in numbers:
+        numbers[TRAFFIC.name] = numbers["bytes_sent_per_rank"] + numbers["bytes_received_per_rank"]
+    models = runs["evaluated"].fillna("") if "evaluated" in runs else pd.Series("", runs.index)
+    by_label = {group.label: group for group in groups}
+    rows = []
+    for (label, model), own in numbers.groupby([runs["group"], models], sort=False):
+        group = by_label[label]
+        row = {"group": group.name}
+        row |= {setting_column(name).name: value or None for name, value in group.settings.items()}
+        row |= {"evaluated": model or None, "runs": len(own)}
+        for name, values in own.items():
+            row |= {name: values.mean(), f"{name}_std": values.std(), f"{name}_count": values.count()}
+        rows.append(row)
+    return pd.DataFrame(rows)
+
+
+def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_tag: str | None = None) -> dict[str, Any]:
+    """Return one row of the table: the last value of each rank, averaged over ranks; nan if nothing was logged."""
+    logged = pd.concat(run.ranks.values())
+    waits = logged["tag"] == run.monitor_tag("wait_seconds")
+    numbers = {
+        "run": label,
+        "strategy": run.strategy or None,
+        "evaluated": run.evaluated or None,
+        "ranks": run.world_size,
+        "updates": _updates(logged),
+        "seconds": logged["seconds"].max(),
+        "train_loss": _mean(run.last(None if loss_tag else run.training_loss_tag())),
+        "consensus_distance": _mean(run.last("gossip/consensus_distance")),
+        "bytes_sent_per_rank": _mean(run.last(run.monitor_tag("bytes_sent"))),
+        "bytes_received_per_rank": _mean(run.last(run.received_tag())),
+        "wait_seconds_per_step": _mean(logged.loc[waits, "value"].to_numpy()),
+        "staleness": _mean(logged.loc[logged["tag"] == "downpour/staleness", "value"].to_numpy()),
+    }
+    numbers |= _results(run, accuracy_tag, loss_tag)
+    return {column.name: numbers[column.name] for column in COLUMNS}
+
+
+def _results(run: Run, accuracy_tag: str | None, loss_tag: str | None) -> dict[str, float]:
+    """Return the columns of :func:`final_numbers` that depend on the evaluated model."""
+    validation = _percent(run.last(accuracy_tag or run.validation_tag("acc")))
+    return {
+        "val_accuracy_percent": _mean(validation),
+        "val_accuracy_percent_min": validation.min(initial=np.inf) if len(validation) else np.nan,
+        "val_accuracy_percent_max": validation.max(initial=-np.inf) if len(validation) else np.nan,
+        "val_loss": _mean(run.last(loss_tag or run.validation_tag("loss"))),
+        "test_accuracy_percent": _mean(_percent(run.last(run.test_tag("acc")))),
+        "test_loss": _mean(run.last(run.test_tag("loss"))),
+    }
+
+
+def _metrics(run: Run, tags: Sequence[str]) -> dict[str, float]:
+    return {metric_column(tag).name: _mean(run.last(tag)) for tag in tags}
+
+
+def _updates(logged: pd.DataFrame) -> int:
+    """Return the number of updates up to the last logged one.
+
+    During ``fit`` Lightning logs the index of the last update, counted from 0; afterwards it logs their number.
+    Only the tags of ``GossipMonitor`` are certain to be logged during ``fit``.
+    """
+    within = logged.loc[logged["tag"].str.match("gossip/|downpour/"), "step"] + 1
+    return int(max(logged["step"].max(), within.max() if len(within) else 0))
+
+
+def _percent(values: np.ndarray) -> np.ndarray:
+    return values * 100.0 if len(values) and np.nanmax(values) <= 1.0 else values
+
+
+def _mean(values: np.ndarray) -> float:
+    return float(np.mean(values)) if len(values) else float("nan")
