@@ -35,14 +35,6 @@ def test_the_package_imports_no_old_path() -> None:
     assert [f"{module} imports {name}" for module, name in names if f"{name}.".startswith(old)] == []
 
 
-def test_the_analysis_of_user_code_has_one_entry_point():
-    package = ROOT / PACKAGE
-    outside = [file for file in package.rglob("*.py") if not {"script_analysis.py", "side_effects"} & set(file.parts)]
-    lines = {line for file in outside for line in file.read_text().splitlines() if line.lstrip().startswith("from ")}
-    imports = {line for line in lines if "script_analysis" in line or "side_effects" in line}
-    assert imports == {"from lightning_gossip.trainer.load_balancing.script_analysis import analyze"}
-
-
 def test_every_call_of_the_store_says_whether_it_uses_libuv():
     package = ROOT / PACKAGE
     files = [*package.rglob("*.py"), *package.with_name("examples").rglob("*.py")]

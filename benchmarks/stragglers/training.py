@@ -40,7 +40,7 @@ class Sleeper(pl.LightningModule):
 
 
 class WithStepHook(Sleeper):
-    """Has a hook that reads the step count, so that load balancing is off by default."""
+    """Has a hook that reads the step count."""
 
     def on_train_batch_end(self, *args: Any) -> None:
         self.last_step = self.global_step
@@ -63,10 +63,8 @@ SETUPS: dict[str, tuple[Callable[[], Any], type[Sleeper]]] = {
     "ddp": (DDPStrategy, Sleeper),
     "gossip": (_gossip, Sleeper),
     "gossip-delayed": (partial(_gossip, delay=7), Sleeper),
-    "asynchronous": (_asynchronous, Sleeper),
     "asynchronous-hook": (_asynchronous, WithStepHook),
     "asynchronous-balanced": (partial(_asynchronous, load_balancing=True), WithStepHook),
-    "downpour": (_downpour, Sleeper),
     "downpour-hook": (_downpour, WithStepHook),
     "downpour-balanced": (partial(_downpour, load_balancing=True), WithStepHook),
 }

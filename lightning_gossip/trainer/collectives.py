@@ -95,8 +95,8 @@ def all_gather(strategy: RunStrategy, tensor: Tensor, group: Any | None, sync_gr
             if _evens_out_samples(strategy, shapes) and not sync_grads:
                 return _gather_rows(strategy, tensor, [shape[0] for shape in shapes])
             raise ValueError(
-                f"`all_gather` needs the same shape on all ranks, got {shapes}. Pad the tensors, or set"
-                " `load_balancing=False` if ranks have trained different numbers of batches."
+                f"`all_gather` needs the same shape on all ranks, got {shapes}. Pad the tensors, or remove"
+                " `load_balancing=True` if ranks have trained different numbers of batches."
             )
     return strategy.collective("all_gather", partial(DDPStrategy.all_gather, strategy, tensor, group, sync_grads))
 

@@ -4,7 +4,7 @@ import json
 import shutil
 
 import pytest
-from helpers.awkward_sizes import EqualSteps, batches_of, train
+from helpers.awkward_sizes import batches_of, train
 from write_awkward_sizes import SCRIPTS, STORED
 
 pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint")]
@@ -25,8 +25,8 @@ def test_the_epoch_ends_as_it_was_saved(tmp_path, name):
 
 
 @pytest.mark.long
-def test_so_does_it_after_a_second_resume_of_a_script_that_now_gets_equal_steps(tmp_path):
+def test_so_does_it_after_a_second_resume(tmp_path):
     path, left = stored(tmp_path, "balanced")
-    first = train(tmp_path / "first", SCRIPTS["balanced"](EqualSteps), ckpt_path=path, save_every=8, max_epochs=1)
-    second = train(tmp_path / "second", SCRIPTS["balanced"](EqualSteps), ckpt_path=tmp_path / "first/step=8.ckpt")
+    first = train(tmp_path / "first", SCRIPTS["balanced"](), ckpt_path=path, save_every=8, max_epochs=1)
+    second = train(tmp_path / "second", SCRIPTS["balanced"](), ckpt_path=tmp_path / "first/step=8.ckpt")
     assert sorted(batches_of(first, 0, until=8) + batches_of(second, 0)) == left

@@ -2,7 +2,7 @@
 
 ``stored/awkward_sizes_<NAME>.zip`` gets a folder for each script, with ``step=4.ckpt`` and with ``left.json``, the
 batches of the epoch that were trained after it. Put the package that is to write them first on ``PYTHONPATH``, and
-``tests`` after it.
+``tests`` after it. The stored ``balanced`` and ``drop_last`` are of a version that balanced them by default.
 """
 
 import json
@@ -12,15 +12,15 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from helpers.awkward_sizes import EqualSteps, Script, batches_of, train
+from helpers.awkward_sizes import Script, batches_of, train
 
 STORED = Path(__file__).resolve().parent / "stored"
 SAMPLES, SAVED_AT = 343, 4
 
 SCRIPTS = {
-    "balanced": lambda kind=Script: kind(SAMPLES, (16, 16), pause=0.02),
-    "drop_last": lambda kind=Script: kind(SAMPLES, (16, 16), pause=0.02, drop_last=True),
-    "equal_steps": lambda: EqualSteps(SAMPLES, (16, 16)),
+    "balanced": lambda: Script(SAMPLES, (16, 16), pause=0.02),
+    "drop_last": lambda: Script(SAMPLES, (16, 16), pause=0.02, drop_last=True),
+    "equal_steps": lambda: Script(SAMPLES, (16, 16)),
     "unequal_sizes": lambda: Script(SAMPLES, (24, 8)),
 }
 

@@ -16,7 +16,7 @@ from lightning_gossip import LocalSGDStrategy
 
 
 class Script(pl.LightningModule):
-    """Gets load balancing by default. ``sizes`` has the batch size of each rank, and ``steps`` sizes a OneCycleLR."""
+    """``sizes`` has the batch size of each rank, and ``steps`` sizes a OneCycleLR."""
 
     def __init__(self, samples, sizes, steps=None, sampler=None, pause=0.0, **loader):
         super().__init__()
@@ -52,13 +52,6 @@ class Script(pl.LightningModule):
         recorded(self).update(trained=self.trained, saved=self.saved, steps=self.global_step)
         recorded(self)["balanced"] = batches is not None and batches.is_balanced
         recorded(self)["scheduled"] = [config.scheduler.last_epoch for config in self.trainer.lr_scheduler_configs]
-
-
-class EqualSteps(Script):
-    """Gets equal steps, because it has a hook in each step."""
-
-    def on_train_batch_end(self, *args):
-        pass
 
 
 def auto(**options):

@@ -111,7 +111,6 @@ def late_batches(results: list[dict[str, Any]], epoch: int) -> int:
 
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
-    """`Walk` counts steps, so its batches are load-balanced only on request."""
     options: dict[str, Any] = {
         "n_push": 2,
         "n_pull": 2,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypedDict, cast
 
 import numpy as np
@@ -81,7 +81,7 @@ class BatchSizes:
     """The batch sizes of all ranks in one ``fit``, under a scheme in which no rank waits for another.
 
     Args:
-        applies: False with ``load_balancing=True``, which leaves the batch sizes as they are.
+        applies: False with ``load_balancing=True``, where all ranks have one batch size, and the queue is resumed.
         resumed: returns what a checkpoint has under a key, if the current epoch continues from it; else empty.
 
     Attributes:
@@ -106,19 +106,13 @@ class BatchSizes:
         self._loaders.clear()
         self._resumed_batches = None
 
-    def divide(self, loader: Any, joins_queue: bool = False) -> Any:
-        """Return a training loader with this rank's shard of the samples, if the batch sizes differ; a collective.
-
-        A rank that joins while batches are load-balanced (``joins_queue``) has the others' size until the epoch ends.
-        """
-        if not self._applies:
-            return loader
+    def divide(self, loader: Any) -> Any:
+        """Return a training loader with this rank's shard of the samples, if the batch sizes differ; a collective."""
         rank = self._membership.place.rank
         sampler = distributed_sampler_of(loader, self._membership)
         size = getattr(getattr(loader, "batch_sampler", None), "batch_size", 0)
         own = self._describe(sampler, size if isinstance(size, int) else 0)
-        gathered = self._membership.gather(vars(own), f"the batch sizes of loader {len(self._loaders)}")
-        found = [_RankLoader(**fields) for fields in gathered]
+        found = self._loaders_of_all(own)
         self._sizes = {each.rank: each.size for each in found}
         if sampler is None:
             self._warn_of_undivided(loader)
@@ -131,10 +125,16 @@ class BatchSizes:
         sharded = ShardSampler(sampler, leader.seed, shard, loader.batch_sampler.drop_last)
         self._loaders.append(sharded)
         if not self.differ:
-            return with_batches(loader, batch_size=leader.size) if joins_queue else loader
+            return loader
         if leader.epoch is not None and not self._membership.joining:
             sharded.rest = RemainingSamples(leader.epoch, leader.first, leader.left, leader.total)
         return with_batches(loader, sampler=sharded)
+
+    def _loaders_of_all(self, own: _RankLoader) -> list[_RankLoader]:
+        if not self._applies:
+            return [replace(own, rank=rank) for rank in self._membership.members]
+        gathered = self._membership.gather(vars(own), f"the batch sizes of loader {len(self._loaders)}")
+        return [_RankLoader(**fields) for fields in gathered]
 
     def _describe(self, sampler: Any, size: int) -> _RankLoader:
         rank = self._membership.place.rank
@@ -154,7 +154,7 @@ class BatchSizes:
         )
 
     def _saved_position(self) -> SavedPosition:
-        return cast(SavedPosition, self._resumed(KEY) if self._trainer.fit_loop.restarting else {})
+        return cast(SavedPosition, self._resumed(KEY) if self._applies and self._trainer.fit_loop.restarting else {})
 
     def continue_epoch(self, loader: Any) -> Any:
         """Return a loader for equal steps and equal batch sizes that skips what a resumed epoch has trained."""
@@ -186,7 +186,7 @@ class BatchSizes:
                 " `DistributedSampler`, or give each rank samples in proportion to its batch size."
             )
 
-    def advice(self, seconds: Mapping[int, float], reason: str, may_balance: bool) -> str:
+    def advice(self, seconds: Mapping[int, float], may_balance: bool) -> str:
         """Return a warning with the batch sizes that suit the ``seconds`` of each rank's steps; empty if these do.
 
         A step keeps its number of samples, so that the run keeps its steps and its learning rate.
@@ -194,7 +194,7 @@ class BatchSizes:
         sizes = {rank: self._sizes.get(rank) or _UNKNOWN_SIZE for rank in seconds}
         step = sum(sizes.values()) / sum(sizes[rank] / seconds[rank] for rank in seconds)
         slowest = max(seconds, key=seconds.__getitem__)
-        if not reason or step >= FASTER * seconds[slowest]:
+        if step >= FASTER * seconds[slowest]:
             return ""
         suited = {rank: max(1, round(sizes[rank] * step / seconds[rank])) for rank in sorted(sizes)}
         each = ", ".join(f"{size} on rank {rank}" for rank, size in suited.items())
@@ -205,7 +205,7 @@ class BatchSizes:
         remedy = "; or ".join(remedies)
         return remedy and (
             f"Waiting for rank {slowest} costs {1 - step / seconds[slowest]:.0%} of the time, because every rank takes"
-            f" every step: {reason}. {remedy[0].upper()}{remedy[1:]}."
+            f" every step. {remedy[0].upper()}{remedy[1:]}."
         )
 
     # -- checkpoints --------------------------------------------------------------------------------------------------

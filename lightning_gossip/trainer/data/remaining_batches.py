@@ -140,18 +140,18 @@ class ElasticBatches(BatchDistribution):
         if not self._trainer.training:
             return loader
         taken, lengths = self._donors if self._membership.joining else (0, [])
-        loader = self._divide(loader, joins_queue=self._membership.joining and not lengths)
+        loader = self._divide(loader)
         self._among = self._membership.members
         return self._data.position_loader(loader, taken, lengths)
 
-    def _divide(self, loader: Any, joins_queue: bool) -> Any:
-        """Return this rank's part of a training loader; ``joins_queue``: whether it joins a load-balanced epoch."""
+    def _divide(self, loader: Any) -> Any:
+        """Return this rank's part of a training loader."""
         return super().distribute(loader)
 
     def position(self) -> dict[str, Any]:
         """Return this rank's position in the epoch, for a joining rank."""
         return {
-            "dealt": list(self._among),
+            "among": list(self._among),
             "taken": counters.counts_of(self._trainer).batches,
             "lengths": [] if self.is_balanced else list(self._data.lengths),
         }

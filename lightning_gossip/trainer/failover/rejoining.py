@@ -44,7 +44,7 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
         ) from error
     if isinstance(strategy.batches, ElasticBatches):
         strategy.batches.continue_at(state)
-        membership.take_place_among(state["dealt"])
+        membership.take_place_among(state["among"])
     checkpoints.saved = dict(state["saved"])
     checkpoints.entry = {"state": state["training"]}
     trainer = strategy.module.trainer

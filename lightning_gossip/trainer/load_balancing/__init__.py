@@ -2,6 +2,6 @@
 
 ``distribution``, ``decisions`` and ``mode`` extend the classes for equal steps in ``data/`` and ``epochs/``.
 ``balancer`` connects the DataLoader to the shared queue (:mod:`lightning_gossip.batches`), and ``steps`` keeps
-Lightning's counters at the global step. ``eligibility`` decides whether to balance. If the user has not chosen, it asks
-``script_analysis``, which reads the training step with ``side_effects/``.
+Lightning's counters at the global step. ``eligibility`` checks that any rank can load any batch. ``monitored`` finds
+the logged values that a script reads after each step.
 """

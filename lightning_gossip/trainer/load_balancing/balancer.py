@@ -207,8 +207,8 @@ class LoadBalancer:
             batches = order.batches(queue.shards)
         if not self._may_differ or len(batches) < queue.total:
             remedy = (
-                "Use the same dataset and batch sampler on all ranks, or set `load_balancing=False` to give each rank"
-                " a shard of its own data. For unequal batch sizes, leave out `load_balancing=True`."
+                "Use the same dataset and batch sampler on all ranks, or remove `load_balancing=True` to let each rank"
+                " have its own data or batch size."
             )
             check_mark(batches, queue.mark, self._rank, epoch, remedy)
         elif mark_of(batches) != queue.mark:

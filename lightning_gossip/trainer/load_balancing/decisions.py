@@ -26,7 +26,7 @@ from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals import loaders, uneven
 from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 from lightning_gossip.trainer.load_balancing.mode import LoadBalanced
-from lightning_gossip.trainer.load_balancing.script_analysis import analyze
+from lightning_gossip.trainer.load_balancing.monitored import monitored
 from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
 from lightning_gossip.trainer.speedup import samples_in
 from lightning_gossip.trainer.timing import Meter
@@ -98,7 +98,7 @@ class HeterogeneousDecisions(EpochDecisions):
         equal = steps is None and even and lengths[0] != math.inf and keeps_schedules and not self._is_for_one_epoch
         self._in_step, self._ended = together and self._runs_ahead, _BEFORE_TRAINING
         self._length = 1 if math.inf in lengths else trainer.num_training_batches or max(lengths)
-        self._logged_values.monitored = analyze(trainer).monitored() if self._in_step else set()
+        self._logged_values.monitored = monitored(trainer) if self._in_step else set()
         self._logged_values.equal_steps = equal
         self._prepare_mode(equal, together, lambda: self._ended if self._in_step else context.run.exchange.step)
         found = partial(self._found_collective, "of torch.distributed")

@@ -19,11 +19,10 @@ from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.epochs.logged_values import LoggedValues
 from lightning_gossip.trainer.internals import hooks, loaders, methods, uneven
-from lightning_gossip.trainer.internals.names import MisconfigurationException, rank_zero_info
+from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.load_balancing.balancer import LoadBalancer
 from lightning_gossip.trainer.load_balancing.decisions import HeterogeneousDecisions
 from lightning_gossip.trainer.load_balancing.eligibility import NO_LENGTH, Placed, choose
-from lightning_gossip.trainer.load_balancing.script_analysis import analyze
 from lightning_gossip.trainer.speedup import SpeedupMeter
 
 log = logging.getLogger(__name__)
@@ -35,16 +34,18 @@ _KEY = "dealing"
 class HeterogeneousBatches(ElasticBatches):
     """Distributes the batches if a fast rank can run ahead of slow ones, or with ``load_balancing=True``.
 
+    Without that argument every rank takes every step. Only an epoch that was saved with load balancing still ends from
+    its queue, which alone knows the remaining batches. The ranks then take them in turn.
+
     Attributes:
         sizes: divides the samples among ranks with different batch sizes.
-        reason: why every rank takes every step, as a clause; empty with load balancing or a synchronous scheme.
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         trainer = self._trainer
         run = self._run
-        self._requested = self._options.load_balancing
+        self._requested = bool(self._options.load_balancing)
         self._synchronous = run.scheme.synchronous
         self._logged_values = LoggedValues(trainer, run.closing, run.membership, self.runs_ahead)
         self.sizes = BatchSizes(trainer, run.membership, not self._requested, self._resumed)
@@ -52,18 +53,15 @@ class HeterogeneousBatches(ElasticBatches):
         self._own_lengths: list[int | None] = []  # of the script's loaders
         self._resumed_epoch: int | None = None  # set while batches are load-balanced only to end it
         self._has_warned = False
-        self._announced: bool | None = None  # whether the last message said that load balancing is on
-        self.reason = "`load_balancing=False`" if self._requested is False else ""
         self._balancer = self._make_balancer()
 
     def _make_balancer(self) -> LoadBalancer | None:
-        requested, membership = self._requested, self._membership
-        if not (requested or (requested is None and not self._synchronous)) or membership.place.world_size == 1:
+        membership = self._membership
+        if (self._synchronous and not self._requested) or membership.place.world_size == 1:
             return None
         if membership.backend == "nccl":
-            self.reason = "NCCL needs equal numbers of batches"
-            if requested:
-                raise _cannot_distribute(self.reason, "Set `process_group_backend='gloo'`")
+            if self._requested:
+                raise _cannot_distribute("NCCL needs equal numbers of batches", "Set `process_group_backend='gloo'`")
             return None
         uneven.note_placed_samplers(self._trainer, self._run.closing, self._note_sampler)
         return LoadBalancer(self._trainer, self._run, self._resumed, self._initial_ranks)
@@ -80,17 +78,12 @@ class HeterogeneousBatches(ElasticBatches):
 
     @override
     def _install(self, context: EpochContext) -> EpochDecisions:
-        trainer, membership = self._trainer, self._membership
+        trainer = self._trainer
         advice = self._advice if trainer.world_size > 1 and not self._requested else None
         if trainer.num_nodes > 1 or advice:
             self.speedup = SpeedupMeter(trainer, self._run, advice)
-        if hooks.is_resuming(trainer):
-            # load the data for the epoch of the checkpoint, as a replica's state does
-            reloads = "state" not in (self._entry() or {})
-        else:  # `estimated_stepping_batches` has loaded the data before there were optimizers and schedulers
-            reloads = self.is_balanced and any(membership.gather(analyze(trainer).doubt())) and not self._requested
-        if reloads:
-            self.loading.reload()
+        if hooks.is_resuming(trainer) and "state" not in (self._entry() or {}):
+            self.loading.reload()  # for the epoch of the checkpoint, as a replica's state does
         methods.wrap_iteration_start(trainer, self._run.closing, self._start_iteration)
         return HeterogeneousDecisions(context, self.speedup, self._logged_values, self.sizes, self._balancer)
 
@@ -110,27 +103,6 @@ class HeterogeneousBatches(ElasticBatches):
         if self._balancer is not None:
             self._balancer.begin_loading()
 
-    @override
-    def _after_loading(self) -> None:
-        super()._after_loading()
-        if self.decisions is not None:
-            self._announce_choice()
-
-    def _announce_choice(self) -> None:
-        """Log the automatic choice of load balancing once, and again only if it changes."""
-        is_on = self.is_balanced and not self.reason
-        if self._requested is not None or self._balancer is None or is_on == self._announced:
-            return
-        self._announced = is_on
-        if is_on:
-            rank_zero_info(
-                "Dynamic load balancing is on: faster ranks train more batches, because a heuristic found no code that"
-                " counts steps. Set `load_balancing=False` to make every rank take every step."
-            )
-        elif self.reason:
-            remedy = " Set `load_balancing=True` to force it on." if self.may_balance and not self.sizes.differ else ""
-            rank_zero_info(f"Dynamic load balancing is off, so every rank takes every step: {self.reason}.{remedy}")
-
     def _note_sampler(self, placed: Placed, loader: Any) -> None:
         self._placed = placed
         if (self._requested or self._resumed()) and length_of(loader) is not None:
@@ -142,51 +114,43 @@ class HeterogeneousBatches(ElasticBatches):
             place_in(placed, len(members), members.index(self._membership.place.rank))
 
     @override
-    def _divide(self, loader: Any, joins_queue: bool) -> Any:
+    def _divide(self, loader: Any) -> Any:
         """Return a loader that yields this rank's batches; a collective."""
         placed, self._placed = self._placed, None
         self._set_shard(placed, whole=False)
-        loader = self.sizes.divide(loader, joins_queue)
-        if self.sizes.differ:
-            self.reason = "the batch sizes differ"
-        elif self._balancer is None:
+        loader = self.sizes.divide(loader)
+        balancer = self._balancer
+        if balancer is None:
             self.may_balance &= len(self._own_lengths) == 1 and None not in self._own_lengths
             self.may_balance &= loaders.may_replace_samplers(self._trainer)
-        elif not self._data.lengths and self._is_eligible(self._balancer, loader, placed):
-            loader = self._balancer.attach(loader, placed, in_turn=self._resumed_epoch is not None)
-            placed = None
-        elif len(self._own_lengths) == 1:
-            loader = self.sizes.continue_epoch(loader)
+        elif not (self.sizes.differ or self._data.lengths) and self._is_eligible(balancer, loader, placed):
+            self._resumed_epoch = None if self._requested else loaders.epoch_of(self._trainer)
+            return balancer.attach(loader, placed, in_turn=not self._requested)
         self._set_shard(placed, whole=False)
+        if len(self._own_lengths) == 1 and not self.sizes.differ:
+            return self.sizes.continue_epoch(loader)
         return loader
 
     def _is_eligible(self, balancer: LoadBalancer, loader: Any, placed: Placed) -> bool:
         """Decide with all ranks whether they take the batches of the first loader from the queue."""
         trainer = self._trainer
-        required = bool(self._requested)
         lengths = self._own_lengths
-        saved = bool(self._resumed())
         self._set_shard(placed, whole=True)
-        obstacle, doubt, resumes = choose(trainer, self._membership, loader, len(lengths), placed, required, saved)
+        wanted = self._requested or bool(self._resumed())
+        obstacle, wanted = choose(trainer, self._membership, loader, len(lengths), placed, wanted)
         is_stream = set(lengths) == {None} and not self._synchronous and uneven.may_be_endless(trainer)
         self.may_balance = is_stream or not obstacle
-        if required and is_stream:
+        if not (self._requested and obstacle):
+            return wanted and not obstacle
+        if is_stream:
             balancer.count_streams()
-        self.reason = "" if required and self.may_balance else obstacle or doubt
-        if required and self.reason == NO_LENGTH:
+        elif obstacle == NO_LENGTH:
             self._warn(
                 f"`load_balancing` has no effect on this loader: {NO_LENGTH}. Give it `__len__`, or set `max_steps`."
             )
-        elif required and self.reason:
-            raise _cannot_distribute(self.reason, "Use one DataLoader over the whole dataset, alike on all ranks")
-        elif required and doubt and not self._synchronous:
-            self._warn(
-                f"With `load_balancing=True` a slow rank passes steps and a fast one repeats some, and {doubt}. Remove"
-                " `load_balancing=True` if that must happen once in every step, as under DDP."
-            )
-        elif doubt and resumes and not (required or obstacle):
-            self._resumed_epoch = loaders.epoch_of(trainer)
-        return not obstacle and (not self.reason or self._resumed_epoch is not None)
+        else:
+            raise _cannot_distribute(obstacle, "Use one DataLoader over the whole dataset, alike on all ranks")
+        return False
 
     def _warn(self, message: str) -> None:
         if self._trainer.is_global_zero and not self._has_warned:
@@ -198,7 +162,7 @@ class HeterogeneousBatches(ElasticBatches):
     def _advice(self, seconds: Mapping[int, float]) -> str:
         """Return a warning if a slow rank holds up equal shards, given the ``seconds`` of each rank's steps."""
         is_even = self.context is not None and self.context.is_even
-        return self.sizes.advice(seconds, self.reason if is_even else "", self.may_balance)
+        return self.sizes.advice(seconds, self.may_balance) if is_even and not self.is_balanced else ""
 
     @override
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:

@@ -1,9 +1,4 @@
-"""Decides whether a DataLoader is load-balanced, and why not. All ranks decide alike whenever data is loaded.
-
-With ``load_balancing=None`` they do only for a script of a known kind (:mod:`.script_analysis`).
-``load_balancing=True`` asks for it whatever the script does. An epoch that was saved with load balancing ends in that
-way, because only its queue knows which samples remain.
-"""
+"""Checks whether a DataLoader can be load-balanced, and why not. All ranks decide alike whenever data is loaded."""
 
 from __future__ import annotations
 
@@ -16,7 +11,6 @@ from lightning_gossip.batches.sampler import divider_of, length_of, mark_of_draw
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.load_balancing.script_analysis import analyze
 
 NO_LENGTH = "its sampler has no length"
 
@@ -27,49 +21,39 @@ class _Findings(NamedTuple):
     """What one rank has found. It travels as a plain tuple, which a barrier can carry."""
 
     obstacle: str
-    doubt: str
-    resumes: bool
+    wanted: bool
     mark: int | None
     seed: int
 
 
 def choose(
-    trainer: pl.Trainer, membership: Membership, loader: Any, count: int, placed: Placed, required: bool, resumes: bool
-) -> tuple[str, str, bool]:
+    trainer: pl.Trainer, membership: Membership, loader: Any, count: int, placed: Placed, wanted: bool
+) -> tuple[str, bool]:
     """Return the findings of all ranks; a collective. Give ``placed`` the seed of the first rank.
 
     Args:
         loader: the first training loader, as Lightning has made it.
         count: number of training loaders.
         placed: the sampler that Lightning has put into the loader, set to the whole dataset.
-        required: whether batches are load-balanced in spite of a doubt.
-        resumes: whether this rank's epoch was saved with load balancing.
+        wanted: whether this rank wants load balancing. If not, the script's sampler is not even copied.
 
     Returns:
-        The obstacle: why no rank can load any batch. The doubt: why the script may depend on taking every step. Each
-        is a clause, and empty if there is none. And whether any rank ``resumes``.
+        The obstacle: why not every rank can load any batch, as a clause; empty if there is none. And whether load
+        balancing is ``wanted`` on any rank.
     """
     obstacle = _obstacle(trainer, loader, count, placed, len(membership.members))
-    mark = None
-    if obstacle:
-        doubt = analyze(trainer).doubt()
-    else:
-        sampler = loader.sampler if placed is None else loaders.wrapped_by(placed)
-        doubt = analyze(trainer).doubt(loader, sampler)
-        if required or resumes or not doubt:  # else the script's sampler is not even copied
-            mark = _mark(loader, sampler, placed, membership)
-    own = _Findings(obstacle, doubt, resumes, mark, seed=0 if placed is None else placed.seed)
+    mark = _mark(loader, placed, membership) if wanted and not obstacle else None
+    own = _Findings(obstacle, wanted, mark, seed=0 if placed is None else placed.seed)
     ranks = [_Findings._make(each) for each in membership.gather(tuple(own), "the epoch mode")]
     obstacle = next((rank.obstacle for rank in ranks if rank.obstacle), "")
-    doubt = next((rank.doubt for rank in ranks if rank.doubt), "")
-    resumes = any(rank.resumes for rank in ranks)
-    if not obstacle and (required or resumes or not doubt):
+    wanted = any(rank.wanted for rank in ranks)
+    if wanted and not obstacle:
         marks = {rank.mark for rank in ranks}
         if len(marks) > 1 or None in marks:
             obstacle = "the samplers of the ranks draw in different orders"
         elif placed is not None:
             placed.seed = ranks[0].seed
-    return obstacle, doubt, resumes
+    return obstacle, wanted
 
 
 def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, ranks: int) -> str:
@@ -88,9 +72,10 @@ def _obstacle(trainer: pl.Trainer, loader: Any, count: int, placed: Placed, rank
     return f"there are {batches} batches for {ranks} ranks" if placed is not None and batches < ranks else ""
 
 
-def _mark(loader: DataLoader[Any], sampler: Any, placed: Placed, membership: Membership) -> int | None:
+def _mark(loader: DataLoader[Any], placed: Placed, membership: Membership) -> int | None:
     """Return a checksum of the order in which the script's own sampler draws for all ranks; None if it has none."""
     if placed is not None:
+        sampler = loaders.wrapped_by(placed)
         return 0 if sampler is None else mark_of_draws(sampler, loader.dataset)
     source = source_of(loader)
     place = membership.place

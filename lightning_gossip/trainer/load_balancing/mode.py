@@ -31,7 +31,7 @@ class LoadBalanced(UnequalSteps):
     def __init__(
         self, context: EpochContext, pace: Pace, steps: TrainingSteps, has_collectives: Callable[[], bool]
     ) -> None:
-        super().__init__(context, pace, "Set `load_balancing=False` to give all ranks equal shards.")
+        super().__init__(context, pace, "Remove `load_balancing=True` to give all ranks equal shards.")
         self._steps = steps
         self._has_collectives = has_collectives
         self._actions.register(BY_STEPS, self._act_by_steps)

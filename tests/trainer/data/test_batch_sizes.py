@@ -47,7 +47,7 @@ LOADERS = {
 
 
 class Known(Linear):
-    """A program that gets load balancing if its sizes are equal. Records the rows of each batch, by epoch."""
+    """Records the rows of each batch, by epoch."""
 
     def __init__(self, *sizes, rows=45, loader="shuffled", pauses=(0, 0, 0)):
         super().__init__()
@@ -187,7 +187,8 @@ class Saving(ModelCheckpoint):
 @pytest.mark.parametrize("case", RESUMES)
 def test_a_resume_in_mid_epoch_trains_the_rows_that_are_left(tmp_path, case):
     first, second = RESUMES[case]
-    before = train(tmp_path, first, SCHEMES["auto"](), Saving(tmp_path, every_n_train_steps=17))
+    strategy = SCHEMES["auto"](load_balancing="on demand" in case)
+    before = train(tmp_path, first, strategy, Saving(tmp_path, every_n_train_steps=17))
     after = train(tmp_path, second, SCHEMES["auto"](), ckpt_path=tmp_path / "step=17.ckpt", max_epochs=3)
     saved = [row for rank in before for row in rank["saved"][17]]
     assert set(rows_in(after, 1) + saved) == set(range(first.rows))
@@ -257,7 +258,9 @@ def test_the_remaining_ranks_divide_all_rows_from_the_next_epoch_on(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.faults
-@pytest.mark.parametrize(("before", "after"), [(2, 2), (2, 1), (6, 2)], ids=["its size", "a smaller one", "on demand"])
+@pytest.mark.parametrize(
+    ("before", "after"), [(2, 2), (2, 1), (6, 2)], ids=["its size", "a smaller one", "equal before"]
+)
 def test_a_rank_joins(tmp_path, before, after):
     module, fault = Returning(6, before, after=after), OnceOnly(1, hook="on_validation_start", epoch=0)
     ranks = train(tmp_path, module, SCHEMES["auto"](min_replicas=1, restarts=1), fault, max_epochs=20)
@@ -293,12 +296,12 @@ def said_by(folder, module, strategy):
 
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_a_slow_rank_gets_one_warning_with_the_reason_and_the_sizes(tmp_path, monkeypatch, scheme):
+def test_a_slow_rank_gets_one_warning_with_the_sizes(tmp_path, monkeypatch, scheme):
     monkeypatch.setattr(speedup, "STEP_SECONDS", 0)
     [said] = said_by(tmp_path, Counting(2, 2, rows=4 * 24, pauses=(0, 0.1)), SCHEMES[scheme]())
-    reason, sizes = r"test_batch_sizes.py:\d+ reads `\w+`", r"[34] on rank 0, 1 on rank 1"
+    sizes = r"[34] on rank 0, 1 on rank 1"
     assert re.fullmatch(
-        rf"Waiting for rank 1 costs \d+% of the time, because every rank takes every step: {reason}\."
+        r"Waiting for rank 1 costs \d+% of the time, because every rank takes every step\."
         rf" Set `batch_size` to {sizes}; or set `load_balancing=True`\.",
         said,
     )
@@ -310,9 +313,8 @@ def test_a_slow_rank_gets_one_warning_with_the_reason_and_the_sizes(tmp_path, mo
     [
         Counting(2, 2, rows=4 * 24, pauses=(0.1, 0.1)),
         Counting(3, 1, rows=4 * 24, pauses=(0.1, 0.1)),
-        Known(2, 2, rows=4 * 40, pauses=(0.03, 0.09)),
     ],
-    ids=["equal nodes", "sizes that suit", "on demand"],
+    ids=["equal nodes", "sizes that suit"],
 )
 def test_nothing_is_said_if_no_rank_waits(tmp_path, monkeypatch, module):
     monkeypatch.setattr(speedup, "STEP_SECONDS", 0)
@@ -330,23 +332,23 @@ def sizes_with(size, **loader):
 
 def test_the_advice_keeps_the_rows_of_a_step_and_begins_at_a_tenth():
     sizes = sizes_with(32, sampler=DistributedSampler(range(99), 2, 0))
-    assert sizes.advice({0: 0.3, 1: 0.1}, "why", may_balance=False) == (
-        "Waiting for rank 0 costs 50% of the time, because every rank takes every step: why."
+    assert sizes.advice({0: 0.3, 1: 0.1}, may_balance=False) == (
+        "Waiting for rank 0 costs 50% of the time, because every rank takes every step."
         " Set `batch_size` to 16 on rank 0, 48 on rank 1."
     )
-    assert sizes.advice({0: 1, 1: 1.2}, "why", True) == ""
-    assert "costs 11%" in sizes.advice({0: 1, 1: 1.25}, "why", True)
+    assert sizes.advice({0: 1, 1: 1.2}, True) == ""
+    assert "costs 11%" in sizes.advice({0: 1, 1: 1.25}, True)
 
 
 def test_ranks_with_their_own_data_are_told_to_divide_that_too():
     assert (
         sizes_with(4)
-        .advice({0: 1, 1: 3}, "why", False)
+        .advice({0: 1, 1: 3}, False)
         .endswith("Give data and batch sizes in the proportion 6 on rank 0, 2 on rank 1.")
     )
 
 
 def test_the_advice_never_names_the_present_sizes():
     sizes = sizes_with(1, sampler=DistributedSampler(range(99), 2, 0))
-    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=True).endswith("why. Set `load_balancing=True`.")
-    assert sizes.advice({0: 1, 1: 1.5}, "why", may_balance=False) == ""
+    assert sizes.advice({0: 1, 1: 1.5}, may_balance=True).endswith("step. Set `load_balancing=True`.")
+    assert sizes.advice({0: 1, 1: 1.5}, may_balance=False) == ""

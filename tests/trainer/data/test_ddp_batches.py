@@ -17,10 +17,10 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.cases("drop_last-None")
-@pytest.mark.parametrize(("name", "load_balancing"), [*((name, None) for name in SCRIPTS), ("one sample left", True)])
-def test_an_epoch_has_the_batches_and_steps_of_ddp(tmp_path, name, load_balancing):
-    own = train(tmp_path / "own", SCRIPTS[name](), auto(load_balancing=load_balancing))
+@pytest.mark.cases("drop_last")
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_an_epoch_has_the_batches_and_steps_of_ddp(tmp_path, name):
+    own = train(tmp_path / "own", SCRIPTS[name](), auto(load_balancing=True))
     ddp = train(tmp_path / "ddp", SCRIPTS[name](), "ddp_fork")
     for rank in own:
         assert (rank["balanced"], rank["steps"], rank["scheduled"]) == (True, ddp[0]["steps"], ddp[0]["scheduled"])
@@ -40,8 +40,8 @@ def test_unequal_batch_sizes_have_the_steps_of_ddp_and_no_single_sample(tmp_path
 
 @pytest.mark.long
 def test_a_resume_on_fewer_ranks_keeps_the_batches_and_the_schedule(tmp_path):
-    whole = train(tmp_path, Script(245, (8, 8, 8), steps=22), save_every=4)
-    rest = train(tmp_path / "rest", Script(245, (8, 8), steps=22), ckpt_path=tmp_path / "step=4.ckpt")
+    whole = train(tmp_path, Script(245, (8, 8, 8), steps=22), auto(load_balancing=True), save_every=4)
+    rest = train(tmp_path / "rest", Script(245, (8, 8), steps=22), auto(load_balancing=True), tmp_path / "step=4.ckpt")
     assert sorted(batches_of(whole, 0, until=4) + batches_of(rest, 0)) == batches_of(whole, 0)
     assert batches_of(rest, 1) == batches_of(whole, 1)
     assert [rank["scheduled"] for rank in rest] == [[22]] * 2

@@ -114,7 +114,7 @@ def test_datasets_that_differ_between_ranks_are_an_error(tmp_path: Path) -> None
             return DataLoader(Numbered(60 + self.trainer.global_rank), 2)
 
     with pytest.raises(
-        Exception, match=r"the same dataset and batch sampler on all ranks, or set `load_balancing=False`"
+        Exception, match=r"the same dataset and batch sampler on all ranks, or remove `load_balancing=True`"
     ):
         train(tmp_path, Different(), devices=2, max_epochs=1)
 

@@ -271,25 +271,14 @@ def test_a_stream_that_ends_keeps_fixed_shares_from_then_on(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("module", "options", "told"),
-    [
-        (
-            Walk(24),
-            {"reload_dataloaders_every_n_epochs": 1},
-            r"With `load_balancing=True` a slow rank passes steps .* load_balancing.py:\d+ reads `batch_idx`. Remove",
-        ),
-        (Reduces(24), {}, r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"),
-    ],
-    ids=["counts steps", "collective"],
-)
-def test_the_run_warns_once_of_what_differs_from_ddp(tmp_path, module, options, told):
+def test_the_run_warns_once_of_a_collective(tmp_path):
+    told = r"a collective \(`all_gather`\), so the slowest rank sets the pace.* move it to the end"
     handler = logging.FileHandler(tmp_path / "log")
     loggers = [logging.getLogger(name) for name in ("lightning_gossip", "lightning.pytorch.utilities.rank_zero")]
     for logger in loggers:
         logger.addHandler(handler)
     try:
-        train(tmp_path, module, devices=2, max_epochs=2, **options)
+        train(tmp_path, Reduces(24), devices=2, max_epochs=2)
     finally:
         for logger in loggers:
             logger.removeHandler(handler)
@@ -330,7 +319,7 @@ class Gathers(Walk):
     def on_train_epoch_end(self):
         recorded(self)["equal"] = self.all_gather(torch.full((2,), self.global_rank)).tolist()
         with pytest.raises(
-            ValueError, match=r"same shape on all ranks, got \[\(3,\), \(4,\)\].*`load_balancing=False`"
+            ValueError, match=r"same shape on all ranks, got \[\(3,\), \(4,\)\].*remove `load_balancing=True`"
         ):
             self.all_gather(torch.zeros(3 + self.global_rank))
 
