@@ -1,19 +1,15 @@
 """MNIST and CIFAR-10 as tensors of pixels: search paths, download, and image folders that are decoded once.
 
 Two layouts are supported: torchvision's own files, and image folders ``train/<class>/*`` and ``test/<class>/*``.
-torchvision is imported only to download and for CIFAR-10's files, Pillow only for image folders.
+torchvision is imported only for its own files, Pillow only for image folders.
 """
 
 from __future__ import annotations
 
 import argparse
-import gzip
 import hashlib
-import math
 import os
-import struct
 import tempfile
-import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib import import_module
@@ -38,13 +34,13 @@ class DataNotFoundError(Exception):
 class Source:
     """A dataset of torchvision: its class, a folder that exists if it was downloaded, and its image mode in Pillow.
 
-    ``files`` tells a user without a network what belongs in that folder.
+    ``files`` tells a user what belongs in that folder.
     """
 
     name: str
     mark: str
     mode: str
-    files: str = "its files"
+    files: str
 
     def dataset(self, folder: Path, **options: bool) -> Any:
         """Return torchvision's dataset in ``folder``.
@@ -59,7 +55,7 @@ class Source:
 _MNIST_FILES = [f"{part}-{kind}-ubyte" for part in ("train", "t10k") for kind in ("images-idx3", "labels-idx1")]
 
 SOURCES = {
-    "mnist": Source("MNIST", "MNIST/raw", "L", f"{', '.join(_MNIST_FILES)} (or their .gz archives)"),
+    "mnist": Source("MNIST", "MNIST/raw", "L", f"the unpacked files {', '.join(_MNIST_FILES)}"),
     "cifar10": Source("CIFAR10", "cifar-10-batches-py", "RGB", "the unpacked files of cifar-10-python.tar.gz"),
 }
 
@@ -116,17 +112,12 @@ def prepare(source: Source, data_dir: Path | None) -> None:
     """Download or decode the data if needed; call it once on each node, before :func:`read`.
 
     Raises:
-        DataNotFoundError: if there is nothing to read, or a file of MNIST is damaged.
+        DataNotFoundError: as for :func:`read`, and if the download fails.
     """
-    if source.name == "MNIST" and all(map(Path.exists, _mnist_files((data_dir or CACHE) / source.mark))):
-        read(source, data_dir)
-    elif data_dir is None:
-        _download(source, CACHE)  # completes a partial download
-    elif not (data_dir / source.mark).is_dir():
-        _decoded(source, data_dir)
+    read(source, data_dir, download=data_dir is None)
 
 
-def read(source: Source, data_dir: Path | None) -> tuple[Labelled, Labelled]:
+def read(source: Source, data_dir: Path | None, download: bool = False) -> tuple[Labelled, Labelled]:
     """Return training and test set, after :func:`prepare`.
 
     Raises:
@@ -135,89 +126,34 @@ def read(source: Source, data_dir: Path | None) -> tuple[Labelled, Labelled]:
     folder = data_dir or CACHE
     if data_dir is not None and not (folder / source.mark).is_dir():
         return _decoded(source, folder)
-    advice = f"Put a complete copy there, or leave out --data-dir to download {source.name}."
-    if data_dir is None:
-        advice = "Delete it, and the next run downloads it again."
-    if source.name == "MNIST":
-        files = _mnist_files(folder / source.mark)
-        return _read_mnist(files[0], files[1], advice), _read_mnist(files[2], files[3], advice)
     try:
-        train, test = (source.dataset(folder, train=train) for train in (True, False))
-    except RuntimeError as error:  # incomplete or damaged
-        problem = _cifar_problem(folder / source.mark) if source.name == "CIFAR10" else None
-        raise DataNotFoundError(f"{problem or error}. {advice}") from error
-    return _tensors(train), _tensors(test)
-
-
-def _mnist_files(folder: Path) -> list[Path]:
-    """Return the paths of MNIST's files, or of their archives where only those exist."""
-    pairs = [(folder / name, folder / f"{name}.gz") for name in _MNIST_FILES]
-    return [archive if archive.exists() and not file.exists() else file for file, archive in pairs]
-
-
-def _read_mnist(images: Path, labels: Path, advice: str) -> Labelled:
-    pixels = _read_idx(images, 3, advice)
-    classes = _read_idx(labels, 1, advice)
-    if len(pixels) != len(classes):
-        raise DataNotFoundError(
-            f"{labels} has {len(classes)} labels for the {len(pixels)} images of {images.name}. {advice}"
-        )
-    return Labelled(pixels.unsqueeze(1), classes.long())
-
-
-def _read_idx(file: Path, dimensions: int, advice: str) -> Tensor:
-    """Return the array of bytes in an IDX file. torchvision reads no archive in place, and names no damaged file."""
-    if not file.exists():
-        raise DataNotFoundError(f"{file} is missing. {advice}")
-    header = struct.Struct(f">4x{dimensions}I")
-    try:
-        content = gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
-        if len(content) <= header.size or content[:4] != bytes([0, 0, 8, dimensions]):
-            raise ValueError(f"its {len(content):,} bytes are not an array in the IDX format")
-        shape = header.unpack_from(content)
-        size = header.size + math.prod(shape)
-        if len(content) != size:
-            raise ValueError(f"it has {len(content):,} bytes instead of {size:,}")
-    except (ValueError, EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise DataNotFoundError(f"{file} is damaged: {error}. {advice}") from error
-    return torch.frombuffer(bytearray(content), dtype=torch.uint8, offset=header.size).view(shape).clone()
-
-
-def _cifar_problem(folder: Path) -> str | None:
-    """Say which file torchvision has rejected, which its own message does not."""
-    from torchvision.datasets import CIFAR10, utils
-
-    for name, md5 in (*CIFAR10.train_list, *CIFAR10.test_list, (CIFAR10.meta["filename"], CIFAR10.meta["md5"])):
-        file = folder / name
-        if not utils.check_integrity(file, md5):
-            return f"{file} is {'damaged' if file.exists() else 'missing'}"
-    return None
+        train, test = (_tensors(source.dataset(folder, train=train, download=download)) for train in (True, False))
+    except (AssertionError, LookupError, OSError, RuntimeError, TypeError, ValueError) as error:  # torchvision's
+        advice = f"Put {source.files} there, or leave out --data-dir to download {source.name}."
+        if data_dir is None:
+            advice = (
+                f"Delete it, and the next run downloads it again. Without a network, put {source.files} there, or"
+                " point --data-dir at a copy."
+            )
+        raise DataNotFoundError(f"torchvision cannot read {folder / source.mark}: {error!r}\n{advice}") from error
+    return train, test
 
 
 def _tensors(dataset: Any) -> Labelled:
     """Return the tensors of a torchvision dataset, which has all its data in memory."""
+    if len(dataset.targets) != len(dataset.data):
+        raise ValueError(f"{len(dataset.targets)} labels for {len(dataset.data)} images")
     pixels = torch.as_tensor(dataset.data)  # MNIST (samples, 28, 28), CIFAR-10 (samples, 32, 32, 3)
     pixels = pixels.unsqueeze(1) if pixels.dim() == 3 else pixels.permute(0, 3, 1, 2)
     return Labelled(pixels.contiguous(), torch.as_tensor(dataset.targets))
 
 
-def _download(source: Source, folder: Path) -> None:
-    try:
-        source.dataset(folder, download=True)
-    except (OSError, RuntimeError) as error:  # no network; torchvision raises RuntimeError after its last mirror
-        raise DataNotFoundError(
-            f"{_not_found(source, None)} The download failed: {str(error).strip()}\n"
-            f"Without a network, put {source.files} into {folder / source.mark}."
-        ) from error
-
-
-def _not_found(source: Source, data_dir: Path | None) -> str:
-    name, mark = source.name, source.mark
-    advice = "" if data_dir is None else " Without --data-dir, torchvision downloads it."
+def _not_found(source: Source, data_dir: Path) -> str:
+    name = source.name
     return (
-        f"No {name} in {(data_dir or CACHE).resolve()}. Point --data-dir at a folder DIR with torchvision's files"
-        f" (DIR/{mark}, as torchvision.datasets.{name}(root=DIR) opens them), or with image folders"
-        f" (DIR/train/<class>/* and DIR/test/<class>/*).{advice}"
+        f"No {name} in {data_dir.resolve()}. Point --data-dir at a folder DIR with torchvision's files"
+        f" (DIR/{source.mark}, as torchvision.datasets.{name}(root=DIR) opens them), or with image folders"
+        " (DIR/train/<class>/* and DIR/test/<class>/*). Without --data-dir, torchvision downloads it."
     )
 
 

@@ -57,7 +57,7 @@ def add_text_options(parser: argparse.ArgumentParser, text_bytes: int) -> None:
     add(
         "--encoding",
         type=known_encoding,
-        help="encoding of files that are not Unicode, such as cp1250; None: detect it",
+        help="encoding of files that are not Unicode, such as cp1250; None: cp1252",
     )
 
 

@@ -1,8 +1,7 @@
-"""The documents in a user's file or folder: text in any encoding, and records in JSON Lines, JSON or CSV."""
+"""The documents in a user's file or folder: plain text, and records in JSON Lines, JSON or CSV."""
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import json
@@ -18,19 +17,17 @@ from typing import Any
 import charset_normalizer
 
 from common.image_data import DataNotFoundError
+from lightning_gossip import __version__
 
 Chat = Callable[[list[dict[str, Any]]], str]
 """Turns messages with ``role`` and ``content`` into text."""
 Records = Iterator[tuple[str, Any]]
 """Records, each with its place in the file."""
 
-_MARKS = {
-    "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),  # before UTF-16, whose mark is the beginning of this one
-    "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
-}
-_TYPESET = (b"%PDF-", b"%!PS", b"{\\rtf")  # these begin with printable bytes
+_UNICODE = ("utf_8", "utf_16", "utf_16_le", "utf_16_be", "utf_32")
+_MOST_MESS = 0.5  # charset-normalizer's default refuses French with many accents
+_TYPESET = ("%PDF-", "%!PS", "{\\rtf")  # these can consist of printable characters
 _CONTROL = re.compile("[\0-\x08\x0e-\x19\x1c-\x1f]")
-_NOT_WESTERN = re.compile("\ufffd|[À-ÿ]{4}|[a-z][¡-¬¯-³¶¸-¿][a-z]")  # other alphabets, or signs within words
 _HEAD = 1 << 16
 _FIELDS = "`text`, `messages`, or `prompt` and `completion`"
 
@@ -50,7 +47,7 @@ class Texts:
     Args:
         path: a file or a folder; None stands for Python's standard library without its tests. That differs between
             installations, so it only suits benchmarks on one host.
-        encoding: the encoding of files that are not Unicode; None to guess it.
+        encoding: the encoding of files that are not Unicode; None for cp1252.
         field: the column or key with the text of a record; None for the usual ones.
 
     Raises:
@@ -82,10 +79,10 @@ class Texts:
                 yield from filter(Path.is_file, found)
 
     def identity(self) -> str:
-        """Return a text that changes when the documents do."""
+        """Return a text that changes when the documents do, which another version may read differently."""
         statuses = [path.stat() for path in self.files]
         stats = [(str(path), stat.st_size, stat.st_mtime_ns) for path, stat in zip(self.files, statuses, strict=True)]
-        return repr((stats, self._encoding, self._field))
+        return repr((stats, self._encoding, self._field, __version__))
 
     def documents(self, limit: int | None, chat: Chat = as_lines, record_end: str = "") -> Iterator[bytes]:
         """Yield the text of each file or record in UTF-8, up to ``limit`` bytes in all.
@@ -181,7 +178,9 @@ class Texts:
             raise LeftOut(self._without_fields([text.strip().partition("\n")[0][:80]]))
         # Spreadsheets quote the cells of a TSV file; other programs write quotes as they are in the text.
         quoting = csv.QUOTE_NONE if suffix == ".tsv" and not _is_quoted(text, delimiter) else csv.QUOTE_MINIMAL
-        rows = csv.reader(io.StringIO(text), delimiter=delimiter, quoting=quoting, strict=True)
+        # People type a space after a comma. After a tab, and in a table of one column, it belongs to the text.
+        skips = delimiter != "\t" and len(names) > 1
+        rows = csv.reader(io.StringIO(text), delimiter=delimiter, quoting=quoting, skipinitialspace=skips, strict=True)
         try:
             for row in islice(rows, skipped, None):
                 cells = [delimiter.join(row)] if len(names) == 1 else row
@@ -195,7 +194,8 @@ class Texts:
 
 def _header(text: str, delimiter: str, has_text: Callable[[list[str]], object]) -> tuple[int, list[str]]:
     """Return the number of rows up to the header, and its names; none if it has no column with text."""
-    for number, row in enumerate(islice(csv.reader(io.StringIO(text[:_HEAD]), delimiter=delimiter), 20), start=1):
+    rows = csv.reader(io.StringIO(text[:_HEAD]), delimiter=delimiter, skipinitialspace=True)
+    for number, row in enumerate(islice(rows, 20), start=1):
         names = [cell.strip().lower() for cell in row]
         if has_text(names):
             return number, names
@@ -253,37 +253,17 @@ def _message(message: Any) -> dict[str, Any]:
     return message | {"role": message["role"], "content": content}
 
 
-def _decode(path: Path, fallback: str | None) -> tuple[str, str]:
+def _decode(path: Path, code_page: str | None) -> tuple[str, str]:
     """Return a file's text with Unix line ends, and its encoding; raise :class:`LeftOut` if it is not text."""
-    with path.open("rb") as file:
-        head = file.read(_HEAD)
-    encoding = next((name for name, marks in _MARKS.items() if head.startswith(marks)), None)
-    if encoding is None and b"\0" in head:
-        # in UTF-16, Latin letters and spaces have a zero byte
-        even = head[::2].count(0)
-        odd = head[1::2].count(0)
-        if max(even, odd) > max(20 * min(even, odd), len(head) / 20):
-            encoding = "utf-16-le" if odd > even else "utf-16-be"
-    sample = head.decode(encoding or "latin-1", errors="replace")
-    if head.startswith(_TYPESET) or len(_CONTROL.findall(sample)) > 1 + len(sample) / 100:
+    encodings = [*_UNICODE, code_page or "cp1252"]
+    matches = charset_normalizer.from_bytes(path.read_bytes(), cp_isolation=encodings, threshold=_MOST_MESS)
+    if not matches:
+        raise LeftOut("not text, or in another encoding (--encoding names it)")
+    match = min(matches, key=lambda match: match.encoding != "utf_8")  # `best` can prefer cp1252 to valid UTF-8
+    text = str(match)
+    if text.startswith(_TYPESET) or len(_CONTROL.findall(text, 0, _HEAD)) > 1 + min(len(text), _HEAD) / 100:
         raise LeftOut("not text")
-    data = path.read_bytes()
-    text = data.decode(encoding or "utf-8", errors="replace")
-    damaged = text.count("\ufffd") - data.count("\ufffd".encode())
-    if encoding is None and 2 * damaged > len(text) - len(text.encode("ascii", errors="ignore")):
-        encoding = fallback or _guess(data)
-        text = data.decode(encoding, errors="replace")
-        damaged = 0
-        encoding += "" if fallback else " (a guess; --encoding names another)"
-    name = (encoding or "utf-8") + (" with damaged characters" if damaged > 0 else "")
+    name = match.encoding.replace("_", "-")
+    if name == "cp1252" and code_page is None:
+        name += " (a guess; --encoding names another)"
     return re.sub("[\ufeff\0]", "", text).replace("\r\n", "\n").replace("\r", "\n"), name
-
-
-def _guess(data: bytes) -> str:
-    """Return a file's code page: the Western one if it gives Latin words, where charset_normalizer often errs."""
-    western = data[:_HEAD].decode("cp1252", errors="replace")
-    if not _NOT_WESTERN.search(western):
-        return "cp1252"
-    if (best := charset_normalizer.from_bytes(data).best()) is None:
-        raise LeftOut("in an unknown encoding (--encoding names it)")
-    return best.encoding

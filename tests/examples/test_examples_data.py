@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gzip
 import importlib
 import re
 import sys
@@ -244,9 +243,7 @@ def test_an_error_names_a_failed_download(cache: Path, monkeypatch: pytest.Monke
 
     monkeypatch.setattr("urllib.request.urlopen", no_network)
     for name in ("mnist", "cifar10"):
-        with pytest.raises(
-            DataNotFoundError, match=f"(?s)in {re.escape(str(cache))}.*DIR/train/<class>.*The download failed"
-        ):
+        with pytest.raises(DataNotFoundError, match=f"(?s){re.escape(str(cache))}.*Without a network.*--data-dir"):
             image_data.prepare(SOURCES[name], None)
 
 
@@ -266,21 +263,6 @@ def mnist(request, tmp_path, cache, monkeypatch):
     return (data_dir or cache) / "MNIST" / "raw", data_dir
 
 
-def packed(file):
-    (archive := file.with_suffix(".gz")).write_bytes(gzip.compress(file.read_bytes()))
-    file.unlink()
-    return archive
-
-
-def test_the_archives_of_mnist_are_read_in_place(mnist):
-    raw, data_dir = mnist
-    archives = set(map(packed, list(raw.iterdir())))
-    image_data.prepare(SOURCES["mnist"], data_dir)
-    expected = random_images(120, 1, 28, 0), random_images(40, 1, 28, 1)
-    torch.testing.assert_close(image_data.read(SOURCES["mnist"], data_dir), expected)
-    assert set(raw.iterdir()) == archives, "the folder may be read-only"
-
-
 DAMAGES = {
     "empty": lambda content: b"",
     "cut in the header": lambda content: content[:6],
@@ -291,28 +273,25 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-@pytest.mark.parametrize("name", ["train-images-idx3-ubyte", "t10k-labels-idx1-ubyte", "train-images-idx3-ubyte.gz"])
-def test_an_error_names_a_damaged_file_of_mnist(mnist, name, damage):
+@pytest.mark.parametrize("name", ["train-images-idx3-ubyte", "t10k-labels-idx1-ubyte"])
+def test_an_error_names_the_folder_of_a_damaged_file_of_mnist(mnist, name, damage):
     raw, data_dir = mnist
-    file = packed((raw / name).with_suffix("")) if name.endswith(".gz") else raw / name
-    file.write_bytes(DAMAGES[damage](file.read_bytes()))
+    (raw / name).write_bytes(DAMAGES[damage]((raw / name).read_bytes()))
     advice = "leave out --data-dir" if data_dir else "Delete it"
     for function in (image_data.prepare, image_data.read):
-        with pytest.raises(DataNotFoundError, match=f"^{re.escape(str(file))} is damaged.*{advice}"):
+        with pytest.raises(DataNotFoundError, match=f"(?s)cannot read {re.escape(str(raw))}.*{advice}"):
             function(SOURCES["mnist"], data_dir)
 
 
 def test_an_error_names_labels_of_other_images(mnist):
     raw, data_dir = mnist
     (raw / "train-labels-idx1-ubyte").write_bytes((raw / "t10k-labels-idx1-ubyte").read_bytes())
-    with pytest.raises(DataNotFoundError, match="train-labels-idx1-ubyte has 40 labels for the 120 images"):
+    with pytest.raises(DataNotFoundError, match="40 labels for 120 images"):
         image_data.read(SOURCES["mnist"], data_dir)
 
 
-@pytest.mark.parametrize(("name", "first"), [("mnist", "train-images-idx3-ubyte"), ("cifar10", "data_batch_1")])
-def test_an_error_names_the_first_file_that_is_missing_or_empty(tmp_path, name, first):
-    (folder := tmp_path / SOURCES[name].mark).mkdir(parents=True)
-    for problem in ("missing", "damaged"):
-        with pytest.raises(DataNotFoundError, match=f"{first} is {problem}.*leave out --data-dir"):
-            image_data.read(SOURCES[name], tmp_path)
-        (folder / first).touch()
+@pytest.mark.parametrize("name", SOURCES)
+def test_an_error_says_which_files_belong_in_an_empty_folder(tmp_path, name):
+    (tmp_path / SOURCES[name].mark).mkdir(parents=True)
+    with pytest.raises(DataNotFoundError, match=f"(?s){re.escape(SOURCES[name].files)}.*leave out --data-dir"):
+        image_data.prepare(SOURCES[name], tmp_path)

@@ -45,8 +45,6 @@ FILES = {
     "unmarked.txt": (TEXT.encode("utf-16-le"), TEXT),
     "stray.txt": (TEXT + "\0", TEXT),
     "latin.txt": (TEXT.encode("latin-1"), TEXT),
-    "russian.txt": (RUSSIAN.encode("cp1251"), RUSSIAN),
-    "cut.txt": (TEXT.encode() + "é".encode()[:1], TEXT + "\ufffd"),
     "text.jsonl": (lines({"text": "Zoë", "id": 1}, {"text": None}) + "\n" + lines({"text": "b"}), "Zoë\n\nb\n\n"),
     "separator.jsonl": ('{"text": "a\u2028b"}\n', "a\u2028b\n\n"),
     "pairs.jsonl": (
@@ -59,6 +57,9 @@ FILES = {
     "lines.json": (lines({"text": "a"}, {"text": "b"}), "a\n\nb\n\n"),
     "plain.csv": ('id,text\n1,"a, ""b""\nc"\n2,007\n', 'a, "b"\nc\n\n007\n\n'),
     "EXCEL.CSV": ("Export;\r\n;\r\n Prompt;Completion\r\nWer, bitte?;Zoë\r\n".encode("cp1252"), "Wer, bitte?\nZoë\n\n"),
+    "typed.csv": ('id, "text", kind\n1, "a, b", x\n2, c, y\n', "a, b\n\nc\n\n"),
+    "spaces.csv": ('Export\nPROMPT; Completion\nWho?; Zoë\nIt is; " blue"\n', "Who?\nZoë\n\nIt is blue\n\n"),
+    "leading.tsv": ("prompt\tcompletion\nIt is\t blue\n", "It is blue\n\n"),
     "column.csv": ("text\na, b\n", "a, b\n\n"),
     "tabs.tsv": ('text\tid\n"Hi," she said\t1\n', '"Hi," she said\n\n'),
 }
@@ -70,6 +71,20 @@ def test_a_file_is_read_as_meant_alone_and_in_a_folder(tmp_path, name):
     folder = folder_of(tmp_path, {name: content})
     assert read(folder) == meant
     assert read(folder / name) == meant
+
+
+def test_utf_8_is_not_mistaken_for_a_code_page():
+    """charset-normalizer ranks cp1252 first for some pages with many signs, such as the README."""
+    for page in (*EXAMPLES.parent.glob("*.md"), *EXAMPLES.parent.glob("docs/*.md")):
+        assert b"".join(text_files.Texts(page).documents(None)).decode() == page.read_text(encoding="utf-8")
+
+
+def test_another_code_page_is_refused_until_it_is_named(tmp_path):
+    folder = folder_of(tmp_path, {"russian.txt": RUSSIAN.encode("cp1251")})
+    with pytest.raises(text_files.DataNotFoundError, match=r"--encoding.*russian\.txt"):
+        read(folder)
+    folder_of(tmp_path, {"unicode.txt": TEXT})
+    assert read(folder, encoding="cp1251") == RUSSIAN + TEXT
 
 
 def test_options_name_the_encoding_and_the_field(tmp_path):
@@ -105,7 +120,8 @@ def test_hidden_and_binary_files_are_left_out_and_too_little_text_is_reported_fi
     out, error = capsys.readouterr()
     for line in ("read as utf-8: a.txt", "read as utf-16: sub/b.txt", "left out, hidden: .env, .git"):
         assert line in out
-    assert "left out, not text: paper.pdf, photo.jpg" in out
+    assert "left out, not text: paper.pdf" in out
+    assert "(--encoding names it): photo.jpg" in out
     assert "budget.csv" in out
     assert f"{2 * len(TEXT.encode())} bytes of text are too few: it takes 19,521" in error
 
