@@ -25,7 +25,7 @@ def uses_libuv() -> bool:
     Before 2.16, torch for Windows lacks that server, and refuses it to clients, too. Since then there is no other, and
     False causes a warning.
     """
-    lacks_it = WINDOWS and minor_version(installed_version("torch") or "") < (2, 16)
+    lacks_it = WINDOWS and minor_version(installed_version("torch") or "0") < (2, 16)
     return os.environ.get("USE_LIBUV", "0" if lacks_it else "1") == "1"
 
 

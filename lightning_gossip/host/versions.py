@@ -9,6 +9,8 @@ from __future__ import annotations
 import warnings
 from importlib.metadata import PackageNotFoundError, version
 
+from packaging.version import Version
+
 _LIGHTNING = ("lightning", "pytorch-lightning")
 TESTED = {"torch": ((2, 9), (2, 16)), "transformers": ((4, 57), (5, 27))} | dict.fromkeys(_LIGHTNING, ((2, 6), (2, 6)))
 """The oldest and the newest minor version of each package with which the tests pass."""
@@ -64,7 +66,7 @@ def installed_version(package: str) -> str | None:
 
 def minor_version(text: str) -> tuple[int, ...]:
     """Return the first two numbers of a version, such as ``(2, 9)`` for ``"2.9.1+cpu"``."""
-    return tuple(int(part) for part in text.split(".")[:2] if part.isdigit())
+    return Version(text).release[:2]
 
 
 def _words(numbers: tuple[int, int]) -> str:

@@ -41,11 +41,16 @@ OPTIONS = ["--ranks", "4", "--mbit", "200", "--step-ms", "28.4"]
 @pytest.mark.parametrize(
     ("text", "number"),
     [("4810", 4810), ("25M", 25_000_000), ("1.3B", 1_300_000_000), ("350k", 350_000), ("2.9e6", 2_900_000),
-     ("1,5B", 1_500_000_000), ("0,125 b", 125_000_000), ("141,108", 141_108), ("1,500M", 1_500_000_000),
-     ("1.500.000", 1_500_000), ("1 500 000", 1_500_000), ("1T", 10**12)],
+     ("1T", 10**12)],
 )  # fmt: skip
 def test_parameter_counts_accept_suffixes_and_exponents(text: str, number: int) -> None:
     assert parse_parameters(text) == number
+
+
+@pytest.mark.parametrize("text", ["1,3B", "1,500M", "141,108", "1.500.000", "1.500", "nan", "B", ""])
+def test_a_parameter_count_that_depends_on_the_locale_is_refused(text):
+    with pytest.raises(ValueError, match="such as 4810, 25M or"):
+        parse_parameters(text)
 
 
 @pytest.mark.parametrize("inside", ["top level", "state_dict", "model"])

@@ -75,6 +75,11 @@ def test_a_console_script_is_found_on_the_path(run, monkeypatch):
     (folder := run.folder / "bin").mkdir()
     (script := folder / "my-trainer").write_text(f"#!{sys.executable}\n{PLAIN.read_text()}")
     script.chmod(0o755)
+    (installed := folder / "my_trainer-1.0.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: my-trainer\nVersion: 1.0\n")
+    (installed / "entry_points.txt").write_text("[console_scripts]\nmy-trainer = my_trainer:main\n")
+    monkeypatch.setitem(LEAN, "PYTHONPATH", f"{folder}{os.pathsep}{LEAN['PYTHONPATH']}")
+    monkeypatch.syspath_prepend(folder)
     monkeypatch.setitem(LEAN, "PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
     leader = run.lead("my-trainer", "fit", "--m", 3, machines=1)
     assert run.ranks(1)[0]["argv"] == [str(script), "fit", "--m", "3"]

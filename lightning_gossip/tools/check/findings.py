@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from tabulate import tabulate
+
 from lightning_gossip.host.addresses import INTERFACE, is_loopback
 from lightning_gossip.tools.plan.speedup import START_TRIPS, VALIDATION_TRIPS
 
@@ -174,5 +176,4 @@ def _nodes(nodes: Sequence[int]) -> str:
 
 
 def _table(rows: list[list[str]]) -> str:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return tabulate(rows, tablefmt="plain", disable_numparse=True)

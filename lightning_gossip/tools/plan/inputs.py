@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 _MULTIPLES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9, "g": 10**9, "t": 10**12}
-_GROUPED = re.compile(r"[1-9]\d{0,2}(,\d\d)*(,\d{3})+(\.\d*)?")
 _SHARD = re.compile(r"-(\d+)-of-(\d+)(?=\.)")
 _MODELS = ("adapter_model.safetensors", "adapter_model.bin", "model.safetensors", "pytorch_model.bin")
 """Files of ``save_pretrained``. A folder may hold its model several times, and the first of these counts."""
@@ -31,18 +30,16 @@ _FROZEN = "base_layer."
 
 
 def parse_parameters(text: str) -> int:
-    """Read a number of parameters such as 25M, 1.3B, 1,3B or 4,810.
+    """Read a number of parameters such as 4810, 25M or 1.3B.
 
     Raises:
         ValueError: if ``text`` is not such a number.
     """
-    compact = re.sub(r"[\s_']", "", text).lower()
-    digits = compact.rstrip("".join(_MULTIPLES))
-    multiple = _MULTIPLES.get(compact[len(digits) :], math.nan)
-    if digits.count(".") > 1:
-        digits = digits.translate(str.maketrans(".,", ",."))
+    lower = text.strip().lower()
+    digits = lower.rstrip("".join(_MULTIPLES))
+    multiple = _MULTIPLES.get(lower[len(digits) :], math.nan)
     try:
-        number = float(digits.replace(",", "" if _GROUPED.fullmatch(digits) else ".")) * multiple
+        number = float(digits) * multiple
     except ValueError:
         number = math.nan
     if not 1 <= number <= 1e15 or (multiple == 1 and not number.is_integer()):

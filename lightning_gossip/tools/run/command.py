@@ -13,6 +13,7 @@ import sysconfig
 from argparse import Namespace
 from collections.abc import Callable
 from functools import partial
+from importlib.metadata import entry_points
 from ssl import SSLContext
 
 import torch
@@ -83,12 +84,10 @@ def _complete(job: Namespace) -> None:
 
 
 def _console_script(name: str) -> str:
-    """Return the file of a command that is written in Python. Ranks run it with this process's interpreter."""
-    if path := shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name):
-        with open(path, "rb") as file:
-            head = file.readline(4096) + file.readline(4096)  # pip names an interpreter with a long path in line 2
-        if head.startswith(b"#!") and b"python" in head:
-            return path
+    """Return the file of a console script of this environment. Ranks run it with this process's interpreter."""
+    path = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)
+    if path and entry_points(group="console_scripts", name=name):
+        return path
     hint = f". Leave out `{name}`" if name.startswith("python") else ""
     raise ValueError(f"the script must be a Python file, a Python console script or `check`, got {name!r}{hint}")
 
