@@ -112,7 +112,8 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     assert run_folder(before)["files"] <= run_folder(tmp_path)["files"]
     at_times = {(rank, "gossip/partner_step_lag") for rank in range(RANKS)}  # only if the logged step had a peer
     assert run_folder(before)["tags"] - at_times - distances <= run_folder(tmp_path)["tags"]
-    assert list(lost(run_folder(before)["metadata"], run_folder(tmp_path)["metadata"])) == []
+    gone = lost(run_folder(before)["metadata"], run_folder(tmp_path)["metadata"])
+    assert [place for place in gone if not place.endswith("/dealt")] == []  # now `load_balancing`
 
 
 @pytest.mark.forks

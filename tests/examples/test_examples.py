@@ -77,7 +77,7 @@ def test_invalid_options_end_with_status_2(
 
 
 SHARED = {"timeout": 7.0}  # not a hang guard
-SHARED |= {"process_group_backend": "gloo", "dealt": True, "evaluate": "replica"}
+SHARED |= {"process_group_backend": "gloo", "load_balancing": True, "evaluate": "replica"}
 TOLERANT = SHARED | {"min_replicas": 2, "restarts": 3}
 EXCHANGE = TOLERANT | {"period": 8, "delay": 2, "wire_dtype": "int8", "orthogonalize": 1.5}
 GOSSIP = EXCHANGE | {"probability": 0.75, "peers": "ring", "seed": 5}
@@ -99,7 +99,7 @@ OUTER = {"outer_lr": 0.5, "outer_momentum": 0.25, "outer_warmup": 9}
 )
 def test_every_script_passes_the_flags_to_its_strategy(monkeypatch, script, strategy, kind, arguments):
     """Three scripts write the constructors out, so one of them could drop a flag."""
-    flags = {name: value for name, value in arguments.items() if name not in ("dealt", "evaluate")}
+    flags = {name: value for name, value in arguments.items() if name not in ("load_balancing", "evaluate")}
     options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
     made = script.make_strategy(parsed(monkeypatch, "--strategy", strategy, "--data-shares=dealt", *options))
     assert type(made).__name__ == kind

@@ -19,7 +19,6 @@ def test_every_public_argument_is_drawn(kind):
     public = set(inspect.signature(CLASSES[kind].__init__).parameters) - {"self", "module"}
     if "options" in public:
         public = public - {"options"} | set(LoopOptions.__annotations__)
-    public -= {"dealt"}
     assert public == set(ARGUMENTS[kind])
     scripts = [script for script in map(draw, range(SEEDS)) if script.kind == kind]
     assert public - {name for script in scripts for name in script.options} == set()

@@ -436,7 +436,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "replica_size": 1,
         "lost_after": 30.0,
         "nonfinite": "error",
-        "dealt": None,
+        "load_balancing": False,
         "epoch_ends": "all",
         "process_group_backend": None,
         "start_method": "popen",

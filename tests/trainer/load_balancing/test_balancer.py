@@ -288,8 +288,8 @@ def test_bad_arguments(strategy: Any) -> None:
     with pytest.raises(ValueError, match=r"`epoch_ends='first'` is for fixed data shards.*`load_balancing=True`"):
         strategy(load_balancing=True, epoch_ends="first")
     values = strategy(load_balancing=False, epoch_ends="first").hyperparameters
-    assert (values["dealt"], values["epoch_ends"]) == (False, "first")
-    assert (strategy().hyperparameters["dealt"], strategy().hyperparameters["epoch_ends"]) == (None, "all")
+    assert (values["load_balancing"], values["epoch_ends"]) == (False, "first")
+    assert strategy().hyperparameters == strategy(load_balancing=None).hyperparameters == values | {"epoch_ends": "all"}
 
 
 def test_dealt_true_on_a_single_rank(tmp_path: Path) -> None:
