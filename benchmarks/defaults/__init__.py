@@ -1,1 +1,1 @@
-"""The five strategies with their default arguments beside DDP, all with the optimizer that suits DDP."""
+"""The default arguments beside DDP."""

@@ -1,0 +1,131 @@
+"""The five strategies with their default arguments beside DDP, all with the optimizer that suits DDP.
+
+    python -m benchmarks.defaults --data-dir DIR --results-dir logs/results  # measure the missing runs
+    python -m benchmarks.defaults --table  # print the stored results
+
+A row records the arguments that its result depends on, so a strategy is measured again when such a default changes.
+`gossip` is not simulated: between its default pairs, it computes the same as `elastic-gossip`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.pytorch.strategies import DDPStrategy
+
+from benchmarks import RESULTS
+from benchmarks.defaults import real_ranks, simulated
+from benchmarks.shared.options import csv_file, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.tables import show, spread
+from benchmarks.shared.trainer import quieten
+from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+
+STRATEGIES = {
+    "ddp": DDPStrategy,
+    "elastic-gossip": ElasticGossipStrategy,
+    "gossip": GossipStrategy,
+    "local-sgd": LocalSGDStrategy,
+    "diloco": DiLoCoStrategy,
+    "downpour": DownpourStrategy,
+}
+TASKS = (*real_ranks.SCRIPTS, *simulated.DDP_LR)
+SEEDS = [3, 4, 5]
+"""Other seeds than those with which DDP's learning rates were chosen."""
+
+SETTINGS = (
+    *("period", "overlap", "wire_dtype"),
+    *("outer_lr", "outer_momentum", "outer_warmup"),
+    *("n_push", "n_pull", "reduction"),
+)
+HEAD = ("task", "strategy", "seeds", "loss", "over DDP's", "accuracy (%)")
+
+
+def settings_of(strategy: str) -> dict[str, Any]:
+    """Return a strategy's defaults for those of ``SETTINGS`` that it has."""
+    defaults = {} if strategy == "ddp" else STRATEGIES[strategy]().hyperparameters
+    return {name: defaults[name] for name in SETTINGS if name in defaults}
+
+
+@dataclass(frozen=True)
+class Run:
+    """A strategy with its default arguments on a task."""
+
+    task: str
+    strategy: str
+    seed: int
+
+    def key(self) -> dict[str, Any]:
+        """Return the columns that identify its row."""
+        settings = " ".join(f"{name}={value}" for name, value in settings_of(self.strategy).items())
+        return {"task": self.task, "strategy": self.strategy, "settings": settings, "seed": self.seed}
+
+    def measure(self, data_dir: Path | None) -> dict[str, float | None]:
+        """Train, and return the other columns."""
+        if self.task in real_ranks.SCRIPTS:
+            strategy = STRATEGIES[self.strategy](start_method="fork")
+            return real_ranks.measure(real_ranks.SCRIPTS[self.task], strategy, self.seed)
+        method = simulated.method_of(self.strategy, settings_of(self.strategy), self.seed)
+        return {"loss": simulated.final_loss(self.task, method, self.seed, data_dir), "accuracy": None}
+
+
+def planned(tasks: list[str], seeds: list[int]) -> Iterator[Run]:
+    """Yield all runs of the first seed, then those of the second, and so on."""
+    for seed, task, strategy in product(seeds, tasks, STRATEGIES):
+        if task in real_ranks.SCRIPTS or strategy != "gossip":
+            yield Run(task, strategy, seed)
+
+
+def lines(rows: list[Row], tasks: list[str], seeds: list[int]) -> Iterator[tuple[str, ...]]:
+    """Yield the mean and the range of each strategy's results with its current defaults."""
+    current = [row for run in planned(tasks, seeds) for row in find(rows, run.key())]
+    for task, strategy in product(tasks, STRATEGIES):
+        if runs := find(current, {"task": task, "strategy": strategy}):
+            of_ddp = {row["seed"]: float(row["loss"]) for row in find(current, {"task": task, "strategy": "ddp"})}
+            losses = [float(run["loss"]) for run in runs]
+            ratios = [float(run["loss"]) / of_ddp[run["seed"]] for run in runs if task in simulated.DDP_LR]
+            accuracies = [float(run["accuracy"]) for run in runs if run["accuracy"]]
+            yield (
+                task,
+                strategy,
+                str(len(runs)),
+                spread(losses, ".4g"),
+                spread(ratios, ".3f"),
+                spread(accuracies, ".1f"),
+            )
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = make_parser(__spec__, __doc__)
+    add = parser.add_argument
+    add("--tasks", type=listed(one_of(TASKS)), default=list(TASKS), help="the models to train")
+    add("--seeds", type=listed(int), default=SEEDS, help="seeds of the initial weights and the data order")
+    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
+    add("--out", type=csv_file, default=RESULTS / "defaults.csv", help="existing rows are kept")
+    add_results_dir(parser)
+    add("--table", action="store_true", help="print existing results without training")
+    args = parser.parse_args(arguments)
+    for run in () if args.table else planned(args.tasks, args.seeds):
+        if not find(read(args.out), run.key()):
+            row = run.key() | run.measure(args.data_dir)
+            append(args.out, [row], digits=5)
+            print(row, flush=True)
+    show("The defaults beside DDP", HEAD, lines(read(args.out), args.tasks, args.seeds))
+    if not args.table:
+        report_if_all_skipped(args.out)
+
+
+if __name__ == "__main__":
+    quieten()
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    try:
+        main()
+    finally:
+        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
