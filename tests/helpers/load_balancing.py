@@ -118,7 +118,7 @@ def downpour(**kwargs: Any) -> DownpourStrategy:
         "start_method": "fork",
         "timeout": TIMEOUT,
     }
-    return DownpourStrategy(**options | kwargs)
+    return DownpourStrategy(**{"reduction": "sum"} | options | kwargs)
 
 
 def train(

@@ -40,8 +40,8 @@ State = dict[str, Tensor]
 
 
 def downpour(**kwargs: Any) -> DownpourStrategy:
-    """Return the strategy with fixed shards of the data; `test_balancer.py` tests load balancing."""
-    return DownpourStrategy(start_method="fork", timeout=TIMEOUT, load_balancing=False, **kwargs)
+    """Return the summing strategy with fixed shards of the data; `test_balancer.py` tests load balancing."""
+    return DownpourStrategy(start_method="fork", timeout=TIMEOUT, load_balancing=False, **{"reduction": "sum"} | kwargs)
 
 
 class Constant(Linear):

@@ -65,7 +65,7 @@ def test_parameters_without_an_optimizer_are_not_summed_over_workers(
 ) -> None:
     module = Momentum()
     module.average.requires_grad_(not frozen)
-    strategy = DownpourStrategy(n_push=1, n_pull=1, evaluate=evaluate, start_method="fork")
+    strategy = DownpourStrategy(n_push=1, n_pull=1, reduction="sum", evaluate=evaluate, start_method="fork")
     train = DataLoader(regression(96), 4)
     results = fit(tmp_path, module, strategy, devices=4, recorder=RecordAverages(tmp_path), train=train, max_epochs=40)
     largest = max(result["largest"] for result in results)
@@ -110,7 +110,7 @@ def test_parameters_that_the_program_sets_itself_move_as_under_ddp(tmp_path: Pat
     options = {"shards": 4, "server_optimizer": optimizer, "evaluate": "replica", "load_balancing": False}
     expected = fit(tmp_path, copy.deepcopy(module), "ddp_fork", max_epochs=3)[0]["state"]
     for path in (None, tmp_path / "0.ckpt"):
-        strategy = DownpourStrategy(2, 2, start_method="fork", **options)
+        strategy = DownpourStrategy(2, 2, reduction="sum", start_method="fork", **options)
         for rank in fit(tmp_path, copy.deepcopy(module), strategy, max_epochs=3, ckpt_path=path):
             torch.testing.assert_close(rank["state"]["policy"], expected["policy"], rtol=0, atol=1e-12)
         moved = torch.load(tmp_path / "2.ckpt")["state_dict"]["layer.bias"] - module.layer.bias
@@ -172,7 +172,7 @@ def test_without_a_lightning_optimizer_every_change_counts_as_an_update(tmp_path
 
     module = ByHand()
     nn.init.zeros_(module.layer.bias)
-    results = fit(tmp_path, module, DownpourStrategy(n_push=2, n_pull=100, start_method="fork"), max_epochs=1)
+    results = fit(tmp_path, module, DownpourStrategy(n_push=2, n_pull=100, reduction="sum", start_method="fork"), max_epochs=1)
     assert [result["state"]["layer.bias"].item() for result in results] == [12.0, 12.0], "6 steps of each worker"
 
 

@@ -177,7 +177,7 @@ class Script:
         }
         names = [name for option in self.among(excluded) for name in excluded[option]]
         names += ["delay", "fragments", "overlap"] * (self["period"] == "auto")
-        names += ["orthogonalize"] * (self.kind == "DownpourStrategy" and self["reduction"] != "mean")
+        names += ["orthogonalize"] * (self.kind == "DownpourStrategy" and self["reduction"] == "sum")
         names += ["load_balancing"] * bool(
             self["load_balancing"] and (self["uneven_shards"] or self["replica_size"] or self["epoch_ends"])
         )

@@ -98,8 +98,6 @@ def check_training(script, outcome, also_expected=()):
         expected += ["A step contains a collective", "`Classifier` has `on_train_batch_end`"]
     if script.is_loop and script["ema"] and script["uneven_shards"] and not script["waits_for_all"]:
         expected += ["its weights were changed after its last step", "it waits at a barrier"]
-    if script.kind == "DownpourStrategy" and not (script["reduction"] or script["server_optimizer"]):
-        expected.append("reduction")
     if "Gossip" in script.kind and script["outer_momentum"]:
         expected.append("Both momenta are high")
     if script.outlasts_timeout:

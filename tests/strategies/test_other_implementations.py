@@ -149,5 +149,5 @@ def test_diloco_equals_torchft(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("TORCHFT_USE_OTEL", "false")
     expected = run_processes(tmp_path, RANKS, with_torchft)
-    found = replicas_after_fit(tmp_path, Network(), DiLoCoStrategy(PERIOD, wire_dtype=None, outer_warmup=0, **REPLICAS))
+    found = replicas_after_fit(tmp_path, Network(), DiLoCoStrategy(PERIOD, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, **REPLICAS))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)

@@ -26,7 +26,7 @@ LR = 0.01
 def downpour(
     min_replicas: int | None = 1, lost_after: float = LOST_AFTER.total_seconds(), **options: Any
 ) -> DownpourStrategy:
-    options = {"n_push": 1, "n_pull": 2, "shards": 2, "start_method": "fork", "load_balancing": False, **options}
+    options = {"n_push": 1, "n_pull": 2, "shards": 2, "reduction": "sum", "start_method": "fork", "load_balancing": False, **options}
     return DownpourStrategy(
         min_replicas=min_replicas,
         lost_after=timedelta(seconds=lost_after),
