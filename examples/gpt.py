@@ -30,7 +30,7 @@ def fill_in(args: argparse.Namespace) -> None:
     args.lr = SIZES[args.model].lr if args.lr is None else args.lr
     if args.non_iid is not None:
         raise ValueError(
-            "--non-iid distributes classes, and text has none. Use --data-shares contiguous for non-IID shards"
+            "--dirichlet distributes classes, and text has none. Use --data-shares contiguous for non-IID shards"
         )
     if args.text_bytes is not None and args.text_bytes < 1:
         raise ValueError(f"--text-bytes must be at least 1, got {args.text_bytes}")

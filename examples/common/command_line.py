@@ -24,9 +24,7 @@ from lightning_gossip import (
     GossipStrategy,
     LocalSGDStrategy,
 )
-from lightning_gossip.rules.topologies import SELECTORS
 from lightning_gossip.strategies.base import TIMEOUT
-from lightning_gossip.trainer.devices import assign_devices
 
 STRATEGIES = ("local", "none", "all-reduce", "gossip", "elastic-gossip", "local-sgd", "diloco", "downpour")
 NO_REPLICAS = ("local", "all-reduce")
@@ -109,7 +107,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="gossip: whether a rank pulls its peer's parameters or pushes its own",
     )
     add("--probability", type=float, default=1.0, help="probability that a rank or pair takes part in a round")
-    add("--peers", choices=tuple(SELECTORS), default="matching", help="gossip topology")
+    add(
+        "--peers",
+        choices=("matching", "uniform", "weighted", "ring", "exponential"),
+        default="matching",
+        help="gossip topology",
+    )
     add(
         "--delay",
         type=int,
@@ -198,8 +201,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         default="fixed",
         help="how the training set is sharded. fixed: each rank keeps one random shard; reshuffled: new shards in each"
         " epoch (DistributedSampler); whole: each rank uses all samples, in its own order; contiguous: like fixed,"
-        " but with adjacent samples; dealt: dynamic load balancing, where faster ranks take more batches (the"
-        " default with --period auto)",
+        " but with adjacent samples; load-balancing: faster ranks take more batches (the default with"
+        " --period auto)",
     )
     add(
         "--dirichlet",
@@ -209,7 +212,6 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         help="draw each rank's class distribution from Dirichlet(ALPHA), with fixed shards of equal size: 0.1 gives a"
         " rank few classes, and 100 is almost IID",
     )
-    add("--non-iid", type=float, metavar="ALPHA", help="the same as --dirichlet")
     add = parser.add_argument_group("results").add_argument
     add(
         "--run-id", default=None, help="name of the run's folder, which must be new without --resume; None: version_<n>"
@@ -297,7 +299,7 @@ def parse(
         args.wire_dtype = "float32" if args.strategy == "downpour" else parser.get_default("wire_dtype")
     if args.data_shares is None:
         own_pace = args.period == "auto" and args.strategy in ROUNDS and args.non_iid is None
-        args.data_shares = "dealt" if own_pace else parser.get_default("data_shares")
+        args.data_shares = "load-balancing" if own_pace else parser.get_default("data_shares")
     if args.strategy == "local":
         args.devices = args.num_nodes = 1
     fill_in_sizes(args, parser)
@@ -364,7 +366,7 @@ def check(args: argparse.Namespace) -> None:
             "--batch-size is the global batch size and must be a multiple of the world size:"
             f" {args.batch_size} is not divisible by {ranks}"
         )
-    for name, value in (("lr", args.lr), ("timeout", args.timeout), ("non-iid", args.non_iid)):
+    for name, value in (("lr", args.lr), ("timeout", args.timeout), ("dirichlet", args.non_iid)):
         if value is not None and not 0 < value < float("inf"):
             raise ValueError(f"--{name} must be a finite number above 0, got {value}")
     if not 0 <= args.momentum < 1:
@@ -372,9 +374,9 @@ def check(args: argparse.Namespace) -> None:
     if not 0 <= args.seed < 2**32:
         raise ValueError(f"--seed must be from 0 to {2**32 - 1}, got {args.seed}")
     if args.non_iid is not None and args.data_shares != "fixed":
-        raise ValueError(f"--non-iid needs --data-shares fixed, got {args.data_shares}")
-    if args.data_shares == "dealt" and args.strategy == "all-reduce":
-        raise ValueError(f"--data-shares dealt (dynamic load balancing) does not work with --strategy {args.strategy}")
+        raise ValueError(f"--dirichlet needs --data-shares fixed, got {args.data_shares}")
+    if args.data_shares == "load-balancing" and args.strategy == "all-reduce":
+        raise ValueError(f"--data-shares load-balancing does not work with --strategy {args.strategy}")
     if args.min_replicas is not None and args.strategy in ("local", "all-reduce", "none"):
         raise ValueError(
             f"--min-replicas needs replicas that exchange; it does not work with --strategy {args.strategy}"
@@ -427,14 +429,14 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     """Return the selected strategy's arguments, except the main ones that :func:`make_strategy` passes by name."""
     options = {"timeout": timedelta(seconds=args.timeout), "process_group_backend": args.process_group_backend}
     if args.shared_gpus and args.strategy == "all-reduce":  # DDP has no `replicas_per_node`
-        gpus = [torch.device("cuda", index) for index in range(args.shared_gpus)]
-        options |= {"parallel_devices": assign_devices(gpus, args.devices), "process_group_backend": "gloo"}
+        gpus = [torch.device("cuda", rank % args.shared_gpus) for rank in range(args.devices)]
+        options |= {"parallel_devices": gpus, "process_group_backend": "gloo"}
     elif args.shared_gpus:
         options |= {"replicas_per_node": args.devices}
     if args.strategy in NO_REPLICAS:
         return options
     # Each replica is evaluated unchanged, so that TensorBoard shows how the ranks differ.
-    options |= {"evaluate": "replica", "load_balancing": args.data_shares == "dealt"}
+    options |= {"evaluate": "replica", "load_balancing": args.data_shares == "load-balancing"}
     if args.strategy == "none":
         return options
     options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}

@@ -1,7 +1,7 @@
 """Samplers that select and order each worker's training samples in an epoch, one for each scheme.
 
 All are pure functions of (seed, epoch, rank, world size), so a resumed run has the same order as an uninterrupted one.
-The exception is ``"dealt"``: there a worker requests the next batch of the epoch whenever it needs one.
+The exception is ``"load-balancing"``: there a worker requests the next batch of the epoch whenever it needs one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Sampler
 
-DATA_SHARDS = ("fixed", "reshuffled", "whole", "contiguous", "dealt")
+DATA_SHARDS = ("fixed", "reshuffled", "whole", "contiguous", "load-balancing")
 
 
 def place_of(trainer: pl.Trainer | None) -> tuple[int, int, int]:

@@ -112,7 +112,7 @@ def shard_options(train: Labelled, args: argparse.Namespace, trainer: pl.Trainer
     """
     share, shares, workers = place_of(trainer)
     options: dict[str, Any] = {"batch_size": args.batch_size // workers}
-    if args.data_shares == "dealt":  # load balancing needs the sampler that Lightning adds
+    if args.data_shares == "load-balancing":  # load balancing needs the sampler that Lightning adds
         options["shuffle"] = True
     else:
         options["sampler"] = make_sampler(args.data_shares, train.labels, share, shares, args.seed, args.non_iid)

@@ -206,7 +206,7 @@ class TextData(pl.LightningDataModule):
     def train_dataloader(self) -> Any:
         args, windows = self.args, self.split.train
         share, shares, workers = place_of(self.trainer)
-        if args.data_shares == "dealt":
+        if args.data_shares == "load-balancing":
             cut = WindowLoader(self.data, windows, self.context, EVALUATION_BATCH).cut
             return balanced_loader(len(windows), args.batch_size // workers, cut)
         sampler = make_sampler(args.data_shares, windows, share, shares, args.seed)

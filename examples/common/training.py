@@ -214,7 +214,7 @@ def shared_options(args: argparse.Namespace, costs: Costs | None = None, epoch_l
         "plugins": [AtomicCheckpointIO()],
         "enable_model_summary": False,
         "enable_progress_bar": on_terminal,
-        "use_distributed_sampler": args.data_shares == "dealt",
+        "use_distributed_sampler": args.data_shares == "load-balancing",
         "log_every_n_steps": args.log_every,
         "num_sanity_val_steps": 0,
     }

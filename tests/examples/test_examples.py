@@ -52,10 +52,10 @@ def parsed(monkeypatch: pytest.MonkeyPatch, *options: str, fill_in: Callable[...
         ("--momentum 1", "--momentum must be at least 0 and below 1, got 1.0"),
         ("--timeout 0", "--timeout must be a finite number above 0, got 0.0"),
         ("--seed -1", "--seed must be from 0 to 4294967295, got -1"),
-        ("--non-iid 0", "--non-iid must be a finite number above 0, got 0.0"),
-        ("--dirichlet -1", "--non-iid must be a finite number above 0, got -1.0"),
-        ("--non-iid 1 --data-shares whole", "--non-iid needs --data-shares fixed, got whole"),
-        ("--strategy all-reduce --data-shares dealt", "--data-shares dealt (dynamic load balancing) does not work"),
+        ("--dirichlet 0", "--dirichlet must be a finite number above 0, got 0.0"),
+        ("--dirichlet -1", "--dirichlet must be a finite number above 0, got -1.0"),
+        ("--dirichlet 1 --data-shares whole", "--dirichlet needs --data-shares fixed, got whole"),
+        ("--strategy all-reduce --data-shares load-balancing", "--data-shares load-balancing does not work"),
         ("--resume", "--resume needs --run-id"),
         ("--alpha 2", "`alpha` must be a number in (0, 1], got 2.0"),
         ("--strategy downpour --n-push 0", "`n_push` must be an integer of at least 1, got 0"),
@@ -101,7 +101,7 @@ def test_every_script_passes_the_flags_to_its_strategy(monkeypatch, script, stra
     """Three scripts write the constructors out, so one of them could drop a flag."""
     flags = {name: value for name, value in arguments.items() if name not in ("load_balancing", "evaluate")}
     options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
-    made = script.make_strategy(parsed(monkeypatch, "--strategy", strategy, "--data-shares=dealt", *options))
+    made = script.make_strategy(parsed(monkeypatch, "--strategy", strategy, "--data-shares=load-balancing", *options))
     assert type(made).__name__ == kind
     assert {name: made.hyperparameters[name] for name in arguments} == arguments
 

@@ -127,7 +127,7 @@ def test_a_node_whose_launcher_starts_a_rank_for_each_gpu_shares_none(with_gpus,
     for variable, value in (place | {"TORCHELASTIC_RUN_ID": "run"}).items():
         monkeypatch.setenv(variable, str(value))
     strategy = strategy_of("mnist.py --accelerator cuda --devices 4")
-    assert (str(strategy.root_device), strategy.replicas_per_node) == ("cuda:0", None)
+    assert (str(strategy.root_device), strategy.options.replicas_per_node) == ("cuda:0", None)
     assert "ranks share" not in capsys.readouterr().err
 
 

@@ -68,7 +68,7 @@ def test_a_model_of_hugging_face_learns_as_a_user_starts_it(tmp_path: Path, monk
     [
         ("--lora -1", "--lora must be at least 0, got -1"),
         ("--context 0", "--context must be at least 1, got 0"),
-        ("--non-iid 1", "--non-iid distributes classes, and text has none"),
+        ("--dirichlet 1", "distributes classes, and text has none"),
     ],
 )
 def test_invalid_options_end_with_status_2(

@@ -140,9 +140,9 @@ def strategy_of(*options: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_orthogonalize_from_the_command_line(monkeypatch, capsys):
-    assert strategy_of(monkeypatch=monkeypatch).orthogonalize is False
-    assert strategy_of("--orthogonalize", monkeypatch=monkeypatch).orthogonalize is True
-    assert strategy_of("--strategy=diloco", "--orthogonalize=1.5", monkeypatch=monkeypatch).orthogonalize == 1.5
+    assert strategy_of(monkeypatch=monkeypatch).options.orthogonalize is False
+    assert strategy_of("--orthogonalize", monkeypatch=monkeypatch).options.orthogonalize is True
+    assert strategy_of("--strategy=diloco", "--orthogonalize=1.5", monkeypatch=monkeypatch).options.orthogonalize == 1.5
     for unsupported in ("--strategy=downpour", "--asynchronous"):
         with pytest.raises(SystemExit):
             strategy_of(unsupported, "--orthogonalize", monkeypatch=monkeypatch)
@@ -161,7 +161,7 @@ def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> N
     gossip = strategy_of(*outer, *rounds, monkeypatch=monkeypatch)
     expected = {"outer_lr": 0.5, "outer_momentum": 0.8, "outer_warmup": 90, "alpha": 0.5}
     assert gossip.hyperparameters.items() >= expected.items()
-    assert strategy_of(monkeypatch=monkeypatch).outer is None
+    assert strategy_of(monkeypatch=monkeypatch).scheme.outer is None
 
 
 def test_the_batch_is_divided_among_the_ranks_of_unlike_machines(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,8 +180,8 @@ def test_an_automatic_period_takes_batches_on_demand_unless_shares_are_given(
         return command_line.parse(command_line.make_parser("An example."))
 
     auto = parsed("--strategy local-sgd --period auto")
-    assert (auto.strategy_object.hyperparameters["period"], auto.data_shares) == ("auto", "dealt")
-    for options in ("--period auto --data-shares fixed", "--period auto --non-iid 1", "--period 4"):
+    assert (auto.strategy_object.hyperparameters["period"], auto.data_shares) == ("auto", "load-balancing")
+    for options in ("--period auto --data-shares fixed", "--period auto --dirichlet 1", "--period 4"):
         assert parsed(f"--strategy diloco {options}").data_shares == "fixed"
     assert parsed("--strategy local --period auto").data_shares == "fixed", "the run to compare with"
     for options, message in (("--period auto", "needs --strategy local-sgd or diloco"), ("--period x", "or auto")):

@@ -35,7 +35,9 @@ def run_cells(folder, cells):
 @pytest.mark.launches
 def test_the_readme_forks_in_a_kernel_and_says_so_once(tmp_path):
     first_lines, script, *_ = python_blocks("README.md")
-    checks = "print('method:', trainer.strategy.start_method, 'error:', (model.layer.weight - 1).abs().max().item())"
+    checks = (
+        "print('method:', trainer.strategy.options.start_method, 'error:', (model.layer.weight - 1).abs().max().item())"
+    )
     outputs = run_cells(tmp_path, [first_lines, script, checks])
     text = "".join(output.get("text", "") for output in outputs)
     assert text.count("Using `start_method='fork'`") == 1
