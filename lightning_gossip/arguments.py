@@ -144,10 +144,3 @@ def describe_object(value: object) -> str:
         if not name.startswith("_") and isinstance(setting, (int, float, str, torch.dtype))
     ]
     return f"{type(value).__qualname__}({', '.join(settings)})"
-
-
-def check_alias(name: str, value: Any, alias: str, alias_value: Any) -> Any:
-    """Return the value of an argument that has two names; raise ``ValueError`` if they have different ones."""
-    if None not in (value, alias_value) and value != alias_value:
-        raise ValueError(f"`{alias}` is another name for `{name}`, got {alias_value!r} and {value!r}. Pass only one")
-    return alias_value if value is None else value

@@ -86,7 +86,7 @@ class _StatsMeter(Meter):
         """See :meth:`Meter.start`."""
         self._waited = self._mixed = 0.0
         if trainer is not None and isinstance(trainer.strategy, (ElasticGossipStrategy, GossipStrategy)):
-            exchange = trainer.strategy.running_exchange
+            exchange = trainer.strategy.running.exchange
             end_step = exchange.end_step
 
             def end_and_count() -> None:

@@ -136,7 +136,7 @@ class LinkMeter(Meter):
         if (
             not isinstance(strategy, (ElasticGossipStrategy, GossipStrategy))
             or strategy.exchange is None
-            or strategy.schedule.period != 1
+            or strategy.scheme.schedule.period != 1
         ):
             return
         exchange = strategy.exchange

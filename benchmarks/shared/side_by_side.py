@@ -229,7 +229,7 @@ def make_links(strategy: ReplicaStrategy) -> None:
 
     It ends at a multiple of the period, and with equal replicas, as it began.
     """
-    exchange, schedule, size = strategy.exchange, strategy.schedule, strategy.world_size
+    exchange, schedule, size = strategy.exchange, strategy.scheme.schedule, strategy.world_size
     if exchange is None:
         raise RuntimeError("`make_links` must be called within `fit`")
     if isinstance(exchange, AsynchronousExchange):

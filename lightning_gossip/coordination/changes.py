@@ -34,11 +34,6 @@ class Change:
     cause: str
 
     @property
-    def seat(self) -> int:
-        """The name of :attr:`rank` in version 0.2."""
-        return self.rank
-
-    @property
     def ends(self) -> bool:
         """Whether this entry removes the rank's process from the members."""
         return self.kind in (LOST, LEFT)

@@ -129,7 +129,7 @@ def test_two_ranks_that_gossip_in_every_round_train_as_under_diloco(tmp_path: Pa
 
 @pytest.mark.long
 def test_outer_lr_1_and_momentum_0_equal_plain_elastic_gossip_bit_for_bit(tmp_path: Path) -> None:
-    assert ElasticGossipStrategy(outer_lr=1.0, outer_momentum=0.0).outer is None
+    assert ElasticGossipStrategy(outer_lr=1.0, outer_momentum=0.0).scheme.outer is None
     explicit = run(tmp_path, ElasticGossipStrategy(outer_lr=1, outer_momentum=0, period=2, start_method="fork"))
     plain = run(tmp_path, ElasticGossipStrategy(period=2, start_method="fork"))
     for one, other in zip(explicit, plain, strict=True):

@@ -417,7 +417,7 @@ def test_a_typo_is_an_error() -> None:
 
 def test_hyperparameters_hold_every_argument() -> None:
     strategy = GossipStrategy(peers=WeightedPeers(2.0), wire_dtype="bfloat16", period=2)
-    assert strategy.wire_dtype is torch.bfloat16
+    assert strategy.scheme.wire_dtype is torch.bfloat16
     assert strategy.hyperparameters == {
         "variant": "pull",
         "probability": 1.0,

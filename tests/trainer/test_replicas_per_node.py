@@ -96,7 +96,7 @@ def test_ranks_take_the_gpus_that_there_are(with_gpus, kind, count, expected):
     with_gpus(count)
     trainer = Trainer(strategy=strategy_of(kind, replicas_per_node=4), logger=False)
     assert trainer.strategy.parallel_devices == expected
-    assert (trainer.world_size, trainer.num_devices, trainer.strategy.replicas_per_node) == (4, 4, 4)
+    assert (trainer.world_size, trainer.num_devices, trainer.strategy.options.replicas_per_node) == (4, 4, 4)
     as_without = connected(strategy_of(kind), devices=4)._get_process_group_backend() if count == 8 else "gloo"
     assert trainer.strategy._get_process_group_backend() == as_without
 
@@ -176,7 +176,7 @@ def test_pickled_strategies_of_earlier_releases_have_a_rank_for_each_device(with
     with_gpus(2)
     file = ROOT / "tests" / "compatibility" / "stored" / f"strategies_{version}.ckpt"
     for strategy in torch.load(file, weights_only=False)["hyper_parameters"]["strategies"]:
-        assert (connected(strategy).parallel_devices, strategy.replicas_per_node) == (gpus(0, 1), None)
+        assert (connected(strategy).parallel_devices, strategy.options.replicas_per_node) == (gpus(0, 1), None)
 
 
 # -- launchers that start the ranks themselves -------------------------------------------------------------------------

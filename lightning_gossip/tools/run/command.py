@@ -18,7 +18,7 @@ from ssl import SSLContext
 
 import torch
 
-from lightning_gossip.arguments import MOST_PROCESSES, check_alias, check_integer, check_seconds
+from lightning_gossip.arguments import MOST_PROCESSES, check_integer, check_seconds
 from lightning_gossip.host.addresses import family_of
 from lightning_gossip.host.open_files import raise_limit
 from lightning_gossip.tools.run.direct import parse_advertised
@@ -32,8 +32,6 @@ from lightning_gossip.tools.run.streams import dial, dial_within, spawn
 JOIN = "LIGHTNING_GOSSIP_JOIN"
 """Environment variable with ``SECRET@HOST:PORT``; other users of a node could read an argument."""
 
-_ALIASES = {"nnodes": "machines", "min_nodes": "min_machines", "nproc_per_node": "ranks"}
-"""The earlier names of options."""
 _SHARED = ("nproc_per_node", "wait", "timeout", "shutdown_timeout")
 """Options that each node reads for itself. The join command repeats those that node 0 was given."""
 
@@ -46,8 +44,6 @@ def run(job: Namespace, default_of: Callable[[str], object] = lambda name: None)
     try:
         if secret and len(secret) < 32:
             raise ValueError(f"the secret in {JOIN} needs 32 characters, got {len(secret)}. Use `openssl rand -hex 16`")
-        for name, alias in _ALIASES.items():
-            setattr(job, name, check_alias(_flag(name), getattr(job, name), _flag(alias), getattr(job, alias)))
         shared = [name for name in _SHARED if getattr(job, name) != default_of(name)]
         _complete(job)
         launcher = _join(job, secret) if job.nnodes is None else _lead(job, secret, shared)

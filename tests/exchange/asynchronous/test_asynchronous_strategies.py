@@ -322,7 +322,7 @@ def test_a_synchronous_exchange_in_flight_cannot_be_restored() -> None:
     strategy = ElasticGossipStrategy(asynchronous=True)
 
     def body(rank: Rank) -> None:
-        exchange = rank.asynchronous(strategy.schedule, strategy.rule, {})
+        exchange = rank.asynchronous(strategy.scheme.schedule, strategy.scheme.rule, {})
         exchange.load_state_dict({"step": 3, "stats": {}, "in_flight": {"step": 3}})
 
     with pytest.raises(ValueError, match=r"`asynchronous=True` cannot apply"):

@@ -48,7 +48,7 @@ class OwnData(pl.LightningDataModule):
         self.allow_zero_length_dataloader_with_multiple_devices = True
 
     def train_dataloader(self):
-        replica = self.trainer.global_rank // self.trainer.strategy.replica_size
+        replica = self.trainer.global_rank // self.trainer.strategy.options.replica_size
         return torch.utils.data.DataLoader(self.kind([replica + 1.0] * self.lengths[replica]))
 
     def val_dataloader(self):
@@ -77,7 +77,7 @@ class Descending(pl.LightningModule):
 
 def train(folder, data, settings, module=None, **options):
     strategy = strategy_of("local sgd", timeout=TIMEOUT, **settings)
-    options |= {"devices": len(data.lengths) * strategy.replica_size, "max_epochs": EPOCHS}
+    options |= {"devices": len(data.lengths) * strategy.options.replica_size, "max_epochs": EPOCHS}
     return fit(folder, module or Descending(), strategy, train=data, use_distributed_sampler=False, **options)
 
 
