@@ -107,7 +107,7 @@ def counted():
 
 
 def test_collectives_of_a_step(tmp_path):
-    """No batch of a stream is sent. The one collective is the Trainer's count of labels."""
+    """The one collective is the Trainer's count of labels. Independent processes send no batch of a stream."""
 
     def body(rank):
         found = []
@@ -116,7 +116,7 @@ def test_collectives_of_a_step(tmp_path):
                 counts = []
                 note = on(on_step_end=lambda *_, counts=counts, count=count: counts.append(count()))
                 callback = ReplicaCallback(LocalSGD, period=50, independent=independent)
-                data = {"train_dataset": Stream(texts())}
+                data = {"train_dataset": Stream(texts()) if independent else texts()}
                 trainer_of(tmp_path, callback, note, data=data, max_steps=6, save_strategy="no").train()
             found.append(counts[5] - counts[4])
         return found

@@ -3,8 +3,8 @@
 import os
 import random
 import signal
-import warnings
 from collections import Counter
+from functools import partial
 
 import pytest
 import torch
@@ -237,27 +237,47 @@ def shuffled(seed):
     return random.Random(seed).sample(numbered(32), 32)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("workers", [0, 2])
-def test_a_stream_that_differs_between_processes_gets_a_warning(tmp_path, workers):
+def test_a_stream_that_shuffles_without_a_seed_trains_each_row_once(tmp_path):
     def body(rank):
-        orders = {
-            "alike": shuffled,
-            "always": lambda epoch: shuffled(rank),
-            "in the second epoch": lambda epoch: shuffled(rank * epoch),
-            "after its beginning": lambda epoch: numbered(32) + shuffled(rank) * 2,
-        }
-        found = []
-        for order in list(orders.values())[: 3 if workers else 4]:
-            callback = ReplicaCallback(LocalSGD, period=50, independent=True)
-            settings = {"max_steps": 18, "save_strategy": "no", "dataloader_num_workers": workers}
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                trainer_of(tmp_path, callback, data={"train_dataset": Stream(order)}, **settings).train()
-            found.append([str(each.message) for each in caught if "other samples" in str(each.message)])
-        return found
+        data = {"train_dataset": Stream(lambda epoch: shuffled(None))}
+        trainer = trainer_of(tmp_path, ReplicaCallback(LocalSGD, period=2), data=data, max_steps=8, save_strategy="no")
+        steps = noting_rows(trainer)
+        trainer.train()
+        return [row for batches in steps.values() for batch in batches for row in batch]
 
-    alike, *others = (one + other for one, other in zip(*run_ranks(tmp_path, body), strict=True))
-    assert alike == []
-    for [message] in others:
-        assert "same seed" in message
+    first, second = run_ranks(tmp_path, body)
+    assert sorted(first + second) == list(range(32))
+
+
+ORDERS = {
+    "alike": lambda rank, epoch: shuffled(epoch),
+    "always": lambda rank, epoch: shuffled(rank),
+    "in the second epoch": lambda rank, epoch: shuffled(rank * epoch),
+    "after its beginning": lambda rank, epoch: numbered(32) + shuffled(rank) * 2,
+}
+
+
+@pytest.mark.cases("always-0-independent")
+@pytest.mark.parametrize(
+    ("order", "workers", "mode"),
+    [
+        *((order, 0, "independent") for order in ORDERS),
+        *((order, 2, "independent") for order in ("alike", "always", "in the second epoch")),
+        *((order, 0, "unequal sizes") for order in ("alike", "always")),
+    ],
+)
+def test_processes_that_read_a_stream_themselves_raise_if_it_differs(tmp_path, order, workers, mode):
+    def body(rank):
+        callback = ReplicaCallback(LocalSGD, period=50, independent=mode == "independent")
+        settings = {"max_steps": 18, "save_strategy": "no", "dataloader_num_workers": workers}
+        if mode == "unequal sizes":
+            settings["per_device_train_batch_size"] = (3, 1)[rank]
+        data = {"train_dataset": Stream(partial(ORDERS[order], rank))}
+        trainer = trainer_of(tmp_path, callback, data=data, **settings)
+        if order == "alike":
+            return trainer.train().global_step
+        with pytest.raises((ValueError, RunStopped), match=r"other samples .* same seed") as refusal:
+            trainer.train()
+        return refusal.type
+
+    assert (18 if order == "alike" else ValueError) in run_ranks(tmp_path, body)
