@@ -24,7 +24,7 @@ from write_examples import STORED, is_exact
 import lightning_gossip
 
 SAVED_AFTER, STOPPED_AFTER, STEPS = 6, 9, 12
-ROUNDS = {"period": 2, "outer_lr": 0.5, "outer_momentum": 0.5, "wire_dtype": None, "outer_warmup": 0}
+ROUNDS = {"period": 2, "outer_lr": 0.5, "outer_momentum": 0.5, "wire_dtype": None, "outer_warmup": 0, "overlap": True}
 ROWS = [{"x": row} for row in torch.arange(2 * SAVED_AFTER * 3).reshape(-1, 3) * 7 % 11 - 5]
 
 

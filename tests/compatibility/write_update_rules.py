@@ -22,9 +22,9 @@ from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDSt
 
 MEAN = partial(DownpourStrategy, reduction="mean", n_push=2, n_pull=3)
 CASES = {
-    "gossip": partial(ElasticGossipStrategy, orthogonalize=True),
+    "gossip": partial(ElasticGossipStrategy, orthogonalize=True, overlap=True),
     "gossip_period": partial(ElasticGossipStrategy, orthogonalize=True, period=4, overlap=False),
-    "local_sgd": partial(LocalSGDStrategy, orthogonalize=True, period=4),
+    "local_sgd": partial(LocalSGDStrategy, orthogonalize=True, period=4, overlap=True),
     "mean": MEAN,
     "mean_bfloat16": MEAN,
     "mean_int4": partial(MEAN, wire_dtype="int4"),

@@ -190,7 +190,7 @@ class SlowUntilRejoined(Pace):
 def test_a_rank_that_rejoins_applies_the_rule(tmp_path):
     options = {"min_replicas": 1, "restarts": 1, "lost_after": LOST_AFTER}
     callbacks = [SlowUntilRejoined(0.3), OnceOnly(1, hook="on_train_batch_end", epoch=0, batch=2)]
-    strategy = strategy_of("local sgd", period=8, orthogonalize=3, **options)
+    strategy = strategy_of("local sgd", period=8, overlap=True, orthogonalize=3, **options)
     survivor, rejoined = train(tmp_path, Slope(), strategy, steps=70, callbacks=callbacks)[1]
     assert min(rejoined["changes"]) > 1
     check_corrections(survivor)

@@ -111,10 +111,14 @@ class Replicas:
             exchanges = OuterExchanges(nets, strategy, alpha, steps)
         else:
             exchanges = PairwiseExchanges(nets, strategy, alpha)
+        overlap = strategy.hyperparameters["overlap"]
         for step in range(1, steps + 1):
-            exchanges.begin(step)
+            if overlap:
+                exchanges.begin(step)
             for rank, (net, optimizer) in enumerate(zip(nets, optimizers, strict=True)):
                 self._step(net, optimizer, Batches(rank, self.dtype).at(step))
+            if not overlap:
+                exchanges.begin(step)
             exchanges.end(step)
         exchanges.settle()
         return [flat(net) for net in nets]

@@ -28,6 +28,7 @@ outer = partial(elastic, period=4, outer_lr=0.7, outer_momentum=0.9)
 
 CASES = {  # with `alpha` or the variant for the replay, and the optimizer
     "matching": (elastic, 0.5, adamw),
+    "overlap": (partial(elastic, overlap=True), 0.5, adamw),
     "links": (partial(elastic, shared_memory=False), 0.5, sgd),
     "uniform": (partial(elastic, alpha=0.3, probability=0.5, peers="uniform"), 0.3, sgd),
     "delay": (partial(elastic, period=4, delay=3), 0.5, adamw),

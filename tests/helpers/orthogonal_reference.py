@@ -41,20 +41,24 @@ def target(replica, step):
     return np.random.default_rng([replica, step]).normal(size=SHAPE)
 
 
-def replay(steps, period, delay=0, gain=3, replicas=2, shards=1):
+def replay(steps, period, delay=0, gain=3, replicas=2, shards=1, overlap=True):
     """Return the replicas after SGD on ½ ‖θ − target‖². Between two replicas, gossip and LocalSGD both average."""
     weights = np.stack([initial()] * replicas)
     updates, moves = np.zeros_like(weights), {}
     dampings = [[Damping() for _ in range(shards)] for _ in range(replicas)]
     for step in range(1, steps + 1):
-        if step % period == 0:
+        if overlap and step % period == 0:
             moves[step + delay] = weights.mean(axis=0) - weights
         change = -LR * (weights - [target(replica, step) for replica in range(replicas)])
         updates += change
-        weights += change + moves.pop(step, 0)
-        if step % 16 == 15:
+        weights += change
+        sent_at = step + overlap  # the step of the next snapshot
+        if sent_at % 16 == 0:
             for weight, update, own in zip(weights, updates, dampings, strict=True):
                 parts = zip(own, np.array_split(update, shards), strict=True)
-                weight += np.concatenate([damped(part, gain, step + 1) for damped, part in parts])
+                weight += np.concatenate([damped(part, gain, sent_at) for damped, part in parts])
             updates[:] = 0
+        if not overlap and step % period == 0:
+            moves[step + delay] = weights.mean(axis=0) - weights
+        weights += moves.pop(step, 0)
     return weights

@@ -331,14 +331,15 @@ def replayed(loops: Loops) -> dict[int, np.ndarray]:
         there = [stay for stay in stays if stay.began_after < step]
         snapshots = {id(stay): theta[id(stay)].copy() for stay in there}
         latest = {stay.rank: stay for stay in there}
+        for stay in there:  # also one that was killed in this step, whose snapshot may have arrived
+            velocity[id(stay)] = MOMENTUM * velocity[id(stay)] + gradient(theta[id(stay)], stay.rank, step)
+            theta[id(stay)] = theta[id(stay)] - LR * velocity[id(stay)]
+        if not loops.options.get("overlap"):
+            snapshots = dict(theta)
         for stay in there:
-            if stay.steps < step:
-                continue
             partners = stay.mixed.get(step, ())
             moves = sum((snapshots[id(stay)] - snapshots[id(latest[k])] for k in partners), np.zeros(SIZE))
-            now = theta[id(stay)]
-            velocity[id(stay)] = MOMENTUM * velocity[id(stay)] + gradient(now, stay.rank, step)
-            theta[id(stay)] = now - LR * velocity[id(stay)] - (rule.weight(len(partners)) * moves if partners else 0)
+            theta[id(stay)] = theta[id(stay)] - (rule.weight(len(partners)) * moves if partners else 0)
     return theta
 
 

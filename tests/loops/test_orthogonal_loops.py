@@ -23,13 +23,16 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*trains a single rank")
 
 
 class Loop:
-    """One rank, which pulls its weights towards a new target in each step."""
+    """One rank, which pulls its weights towards a new target in each step.
+
+    With ``overlap``, the rule is due one step before a round, so that tests can tell their effects apart.
+    """
 
     def __init__(self, kind=LocalSGD, rank=0, world_size=1, store=None, model=None, **options):
         self.rank = rank
         self.model = model or nn.ParameterDict({"weight": torch.tensor(initial())})
         self.optimizer = torch.optim.SGD([self.model.weight], LR)
-        options = {"orthogonalize": 3, "period": 100 * 16, "timeout": TIMEOUT} | options
+        options = {"orthogonalize": 3, "period": 100 * 16, "overlap": True, "timeout": TIMEOUT} | options
         self.replicas = kind(
             self.model, store=store or HashStore(), rank=rank, world_size=world_size, min_replicas=1, **options
         )
@@ -70,8 +73,11 @@ def descend(weight, steps):
     return weight
 
 
-@pytest.mark.parametrize(("kind", "period", "delay"), [(Gossip, 1, 0), (Gossip, 8, 3), (LocalSGD, 16, 15)])
-def test_ranks_equal_the_replay_also_with_validations(kind, period, delay, caplog):
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "period", "delay"), [(Gossip, 1, 0), (Gossip, 8, 3), (LocalSGD, 8, 0), (LocalSGD, 16, 15)]
+)
+def test_ranks_equal_the_replay_also_with_validations(kind, period, delay, overlap, caplog):
     def body(loop):
         for _ in range(5):
             loop.train(10)
@@ -79,13 +85,14 @@ def test_ranks_equal_the_replay_also_with_validations(kind, period, delay, caplo
                 pass
         return loop.values
 
-    found = on_two_ranks(body, kind, period=period, delay=delay, orthogonalize=True)
-    np.testing.assert_allclose(found, replay(50, period, delay, gain=2 * 2**0.5), atol=1e-11)
+    found = on_two_ranks(body, kind, period=period, delay=delay, overlap=overlap, orthogonalize=True)
+    np.testing.assert_allclose(found, replay(50, period, delay, gain=2 * 2**0.5, overlap=overlap), atol=1e-11)
     assert "orthogonalize" not in caplog.text
 
 
+@pytest.mark.parametrize("order", [{"delay": 3}, {"overlap": False}], ids=str)
 @pytest.mark.parametrize("kind", [Gossip, DiLoCo])
-def test_a_resume_with_compression_is_exact(kind):
+def test_a_resume_with_compression_is_exact(kind, order):
     def whole(loop):
         loop.train(25)
         saved = copy.deepcopy(loop.model.state_dict()), loop.replicas.state_dict()
@@ -96,7 +103,7 @@ def test_a_resume_with_compression_is_exact(kind):
         loop.replicas.load_state_dict(saved[loop.rank][1])
         return loop.train(15)
 
-    options = {"period": 4, "delay": 3, "wire_dtype": "int4"}
+    options = {"period": 4, "wire_dtype": "int4"} | order
     saved, expected = zip(*on_two_ranks(whole, kind, **options), strict=True)
     np.testing.assert_array_equal(on_two_ranks(resumed, kind, **options), expected)
 
@@ -110,6 +117,8 @@ def matrices(**to):
 
 MOVES = {
     "plain": (Gossip, {"alpha": 0.3}),
+    "step first": (Gossip, {"alpha": 0.3, "overlap": False}),
+    "rounds, step first": (DiLoCo, {"overlap": False}),
     "int8": (Gossip, {"wire_dtype": "int8", "delay": 1}),
     "int4": (Gossip, {"wire_dtype": "int4", "delay": 3}),
     "outer step": (Gossip, {"outer_momentum": 0.5}),
