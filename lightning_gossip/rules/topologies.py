@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from lightning_gossip.arguments import check_choice, check_integer, check_number
-from lightning_gossip.rules.graphs import Choices, Neighbors, as_choices, spectral_limit
+from lightning_gossip.rules.graphs import Choices, as_choices, spectral_limit
 
 
 @runtime_checkable
@@ -28,7 +28,8 @@ class Chooser(Protocol):
     If it supports only some numbers of ranks, also give it the method ``check_world_size`` of :class:`Peers`.
     """
 
-    def choices(self, step: int, world_size: int) -> Choices | Neighbors:
+    # without annotations, because LightningCLI would accept only classes that repeat them exactly
+    def choices(self, step, world_size):  # type: ignore[no-untyped-def]
         """Return the choice of each rank at ``step`` (counted from 1): a rank, -1 for none, or a list of neighbors.
 
         It must be a pure function of its arguments, because every rank calls it and must get the same result. It may be

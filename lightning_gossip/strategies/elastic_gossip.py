@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-from typing import Any
+from typing import Unpack
 
 import torch
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.select import gossip_scheme
-from lightning_gossip.exchange.stats import NonFinite
-from lightning_gossip.membership.replica_size import ReplicaSize
 from lightning_gossip.rules.mixing import MixingRule
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Chooser, Peers
 from lightning_gossip.strategies.base import ReplicaStrategy
-from lightning_gossip.trainer.internals.names import Accelerator, CheckpointIO, ClusterEnvironment, Precision
-from lightning_gossip.trainer.options import LOST_AFTER, TIMEOUT, CommonOptions, EpochEnds, Evaluate, StartMethod
+from lightning_gossip.strategies.constructor import takes_options
+from lightning_gossip.trainer.options import CommonOptions, OptionsWithDDP
 
 
 class ElasticGossipStrategy(ReplicaStrategy):
@@ -39,95 +36,56 @@ class ElasticGossipStrategy(ReplicaStrategy):
         alpha: mixing weight α, in (0, 1]. With 0.5, two partners average their weights, which is stable on all built-in
             topologies. A value above the topology's :func:`~lightning_gossip.rules.topologies.stability_limit` causes a
             warning.
-        mixing: a :class:`~lightning_gossip.MixingRule` that replaces the constant ``alpha``.
         period: number of optimizer steps between gossip rounds.
-        probability: probability that a pair exchanges in a round, in (0, 1]. With the ``"uniform"`` and ``"weighted"``
-            topologies, it is the probability that a rank chooses a peer.
-        peers: the topology: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or your own
-            object with a method ``choices(step, world_size)``, which returns a peer or a list of peers for each rank.
-        seed: random seed of the topology. Must be the same on all ranks.
         delay: number of steps for which an exchange overlaps with training before it is applied. Must be less than
             ``period``.
-        asynchronous: if True, ranks do not wait for stragglers. They synchronize only for validation, for checkpoints
-            and at the end of training. ``period`` then counts each rank's own steps, and ``delay`` must be 0.
         wire_dtype: how weights are compressed. None sends them uncompressed. ``torch.bfloat16`` and ``torch.float16``
             (for values up to 65,504) halve the traffic of float32, and ``"int8"`` and ``"int4"`` use block-wise
             quantization. With ``"int8"``, rounding can change untrained weights that share a block with trained ones.
             You can also pass your own :class:`~lightning_gossip.Codec`.
-        shared_memory: if True, ranks on the same Linux node exchange through shared memory.
         outer_lr, outer_momentum: learning rate and momentum of a DiLoCo-style outer optimizer, which each replica
             applies before mixing (:mod:`~lightning_gossip.rules.outer`). The defaults disable that optimizer.
             ``outer_lr=0.7`` with ``outer_momentum=0.9`` helps if ``period`` is 25 or more. With an outer momentum, an
             optimizer whose own momentum or β₁ to the power of ``period`` exceeds 0.1 causes a warning.
         outer_warmup: number of initial steps in which the outer momentum rises from 0. It helps ``outer_momentum=0.9``
             with a long period to train from scratch.
+        asynchronous: if True, ranks do not wait for stragglers. They synchronize only for validation, for checkpoints
+            and at the end of training. ``period`` then counts each rank's own steps, and ``delay`` must be 0.
         overlap: if False, replicas step first and then mix. If True, the snapshot is taken before the step and sent
             during it, as in the paper. That hides up to one step of communication, but needs a lower learning rate with
             a short period. None means True with ``delay`` or ``asynchronous=True``, which requires it, and else False.
+        peers: the topology: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or your own
+            object with a method ``choices(step, world_size)``, which returns a peer or a list of peers for each rank.
+        probability: probability that a pair exchanges in a round, in (0, 1]. With the ``"uniform"`` and ``"weighted"``
+            topologies, it is the probability that a rank chooses a peer.
+        seed: random seed of the topology. Must be the same on all ranks.
+        mixing: a :class:`~lightning_gossip.MixingRule` that replaces the constant ``alpha``.
+        shared_memory: if True, ranks on the same Linux node exchange through shared memory.
 
     :class:`~lightning_gossip.trainer.options.CommonOptions` describes the other arguments, which all strategies share.
     """
 
+    @takes_options
     def __init__(
         self,
         alpha: float = 0.5,
-        probability: float = 1.0,
+        *,
         period: int = 1,
-        peers: str | Peers | Chooser = "matching",
         delay: int = 0,
         wire_dtype: torch.dtype | str | Codec | None = None,
-        evaluate: Evaluate = "consensus",
-        seed: int = 0,
-        timeout: timedelta = TIMEOUT,
-        shared_memory: bool = True,
-        min_replicas: int | None = None,
-        restarts: int = 0,
-        lost_after: timedelta = LOST_AFTER,
-        nonfinite: NonFinite | None = None,
-        asynchronous: bool = False,
-        outer_lr: float = 1.0,
         outer_momentum: float = 0.0,
-        epoch_ends: EpochEnds = "all",
-        accelerator: Accelerator | None = None,
-        parallel_devices: list[torch.device] | None = None,
-        cluster_environment: ClusterEnvironment | None = None,
-        checkpoint_io: CheckpointIO | None = None,
-        precision_plugin: Precision | None = None,
-        process_group_backend: str | None = None,
-        start_method: StartMethod = "popen",
-        replica_size: ReplicaSize = 1,
+        outer_lr: float = 1.0,
         outer_warmup: int = 0,
-        mixing: MixingRule | None = None,
-        *,
-        orthogonalize: bool | float = False,
-        progress_timeout: timedelta | None = None,
-        load_balancing: bool | None = False,
+        asynchronous: bool = False,
         overlap: bool | None = None,
-        replicas_per_node: int | None = None,
-        **ddp: Any,
+        peers: str | Peers | Chooser = "matching",
+        probability: float = 1.0,
+        seed: int = 0,
+        mixing: MixingRule | None = None,
+        shared_memory: bool = True,
+        **options: Unpack[OptionsWithDDP],
     ) -> None:
-        options = CommonOptions(
-            evaluate=evaluate,
-            timeout=timeout,
-            min_replicas=min_replicas,
-            restarts=restarts,
-            lost_after=lost_after,
-            nonfinite=nonfinite,
-            epoch_ends=epoch_ends,
-            accelerator=accelerator,
-            parallel_devices=parallel_devices,
-            cluster_environment=cluster_environment,
-            checkpoint_io=checkpoint_io,
-            precision_plugin=precision_plugin,
-            process_group_backend=process_group_backend,
-            start_method=start_method,
-            replica_size=replica_size,
-            orthogonalize=orthogonalize,
-            progress_timeout=progress_timeout,
-            load_balancing=load_balancing,
-            replicas_per_node=replicas_per_node,
-            ddp=ddp,
-        )
+        common = CommonOptions.of(options)
         outer = OuterStep(outer_lr, outer_momentum, outer_warmup)
         scheme = gossip_scheme(asynchronous)(
             variant="elastic",
@@ -144,5 +102,5 @@ class ElasticGossipStrategy(ReplicaStrategy):
             mixing=mixing,
             overlap=overlap,
         )
-        scheme.check_backend(process_group_backend)
-        super().__init__(scheme, options)
+        scheme.check_backend(common.process_group_backend)
+        super().__init__(scheme, common)

@@ -1,0 +1,45 @@
+"""What makes ``**options`` in a strategy's constructor behave like arguments that are spelled out."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import fields
+from difflib import get_close_matches
+from functools import wraps
+from inspect import Parameter
+from typing import Any, TypeVar, cast, get_args, get_type_hints
+
+from lightning_gossip.trainer.options import CommonOptions
+from lightning_gossip.trainer.usage_errors import OF_DDP
+
+Init = TypeVar("Init", bound=Callable[..., None])
+
+
+def takes_options(init: Init) -> Init:
+    """Decorate a constructor that ends with ``**options: Unpack[…]``.
+
+    Its signature then shows each option with its default, for ``help`` and LightningCLI. A name that is neither an
+    argument nor an option raises a ``TypeError``.
+    """
+    *own, _ = inspect.signature(init).parameters.values()
+    [options] = get_args(get_type_hints(init)["options"])
+    types = get_type_hints(options)
+    common = [
+        Parameter(field.name, Parameter.KEYWORD_ONLY, default=field.default, annotation=types[field.name])
+        for field in fields(CommonOptions)
+        if field.name in types
+    ]
+    names = [parameter.name for parameter in (*own, *common)]
+
+    @wraps(init)
+    def checked(self: Any, *args: Any, **kwargs: Any) -> None:
+        for name in kwargs:
+            if name not in names and name not in OF_DDP:
+                hint = "".join(f". Did you mean {close!r}?" for close in get_close_matches(name, names, n=1))
+                raise TypeError(f"{type(self).__name__} got an unexpected keyword argument {name!r}{hint}")
+        init(self, *args, **kwargs)
+
+    ddp = [Parameter("ddp", Parameter.VAR_KEYWORD)] if "replica_size" in types else []
+    vars(checked)["__signature__"] = inspect.Signature([*own, *common, *ddp])
+    return cast(Init, checked)
