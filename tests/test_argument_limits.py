@@ -3,6 +3,7 @@
 import inspect
 import re
 from datetime import timedelta
+from typing import get_args
 
 import pytest
 from helpers.forked_fit import Linear, fit
@@ -18,13 +19,20 @@ LOOPS = ["Gossip", "LocalSGD", "DiLoCo"]
 TOO_LARGE = {"timedelta": timedelta.max, **dict.fromkeys(("float", "int", "Period", "ReplicaSize"), 10**400)}
 
 
+def kinds_in(annotation):
+    """Return the names of the types in a union. It is text, except for the strategies' common options."""
+    if isinstance(annotation, str):
+        return annotation.split(" | ")
+    return [getattr(kind, "__name__", "") for kind in get_args(annotation) or [annotation]]
+
+
 def numeric_arguments(name):
     """Yield each argument whose annotation admits a number or a time, with a value that is too large."""
     parameters = dict(inspect.signature(getattr(lightning_gossip, name).__init__).parameters)
     if name in LOOPS:
         parameters |= inspect.signature(Replicas.__init__).parameters
     for argument, parameter in parameters.items():
-        for kind in str(parameter.annotation).split(" | "):
+        for kind in kinds_in(parameter.annotation):
             if kind in TOO_LARGE:
                 yield pytest.param(name, argument, TOO_LARGE[kind], id=f"{name}-{argument}")
 

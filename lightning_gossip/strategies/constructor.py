@@ -24,7 +24,7 @@ def takes_options(init: Init) -> Init:
     """
     *own, _ = inspect.signature(init).parameters.values()
     [options] = get_args(get_type_hints(init)["options"])
-    types = get_type_hints(options)
+    types = get_type_hints(options)  # evaluated, because LightningCLI looks only among the function's own annotations
     common = [
         Parameter(field.name, Parameter.KEYWORD_ONLY, default=field.default, annotation=types[field.name])
         for field in fields(CommonOptions)

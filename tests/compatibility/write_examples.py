@@ -73,7 +73,7 @@ EXAMPLES = {
         lambda **launch: package.ElasticGossipStrategy(**ROUNDS, outer_lr=0.5, outer_momentum=0.5, **launch)
     ),
     "gossip": Example(
-        lambda **launch: package.GossipStrategy("push", 0.5, peers="uniform", seed=5, **ROUNDS, **launch)
+        lambda **launch: package.GossipStrategy("push", probability=0.5, peers="uniform", seed=5, **ROUNDS, **launch)
     ),
     "local_sgd": Example(lambda **launch: package.LocalSGDStrategy(period=4, overlap=True, **launch)),
     "diloco": Example(

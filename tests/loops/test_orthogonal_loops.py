@@ -118,17 +118,18 @@ def matrices(**to):
 MOVES = {
     "plain": (Gossip, {"alpha": 0.3}),
     "step first": (Gossip, {"alpha": 0.3, "overlap": False}),
-    "rounds, step first": (DiLoCo, {"overlap": False}),
     "int8": (Gossip, {"wire_dtype": "int8", "delay": 1}),
     "int4": (Gossip, {"wire_dtype": "int4", "delay": 3}),
     "outer step": (Gossip, {"outer_momentum": 0.5}),
     "rounds": (DiLoCo, {"delay": 1}),
 }
+BLOCKING = {"blocking rounds": (DiLoCo, {"overlap": False})}
+"""These set the weights to the global parameters, so the origins follow in passes of their own."""
 
 
 def check_moves(case, layout, where=lambda: "cpu"):
     """Compare θ − origin with the sum of Adam's updates, half of which are zero on each rank."""
-    store, (kind, options) = HashStore(), MOVES[case]
+    store, (kind, options) = HashStore(), (MOVES | BLOCKING)[case]
 
     def run(rank):
         model = matrices(device=where(), memory_format=layout)
@@ -159,9 +160,13 @@ def test_a_move_reaches_the_origins_without_another_pass(case, layout, monkeypat
     check_moves(case, layout)
 
 
+def test_a_blocking_round_reaches_the_origins():
+    check_moves("blocking rounds", torch.contiguous_format)
+
+
 @pytest.mark.long
 @pytest.mark.device
-@pytest.mark.parametrize("case", MOVES)
+@pytest.mark.parametrize("case", MOVES | BLOCKING)
 def test_a_move_reaches_the_origins_from_a_device(case):
     on_device(lambda: [check_moves(case, layout, device) for layout in (torch.contiguous_format, torch.channels_last)])
 

@@ -35,7 +35,7 @@ def metropolis(graph, without=()):
     return matrix + np.diag(1 - matrix.sum(1))
 
 
-def replay(matrix, steps, overlap=True):
+def replay(matrix, steps, overlap=False):
     weights = np.zeros((len(matrix), *SHAPE))
     for step in range(1, steps + 1):
         update = updates(weights, step)

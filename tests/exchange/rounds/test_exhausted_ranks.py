@@ -18,14 +18,14 @@ from lightning_gossip import DiLoCo, GossipMonitor, RankTensorBoardLogger
 EPOCHS, LR = 3, 0.1
 
 
-def replay(lengths, period, delay=0, overlap=True):
+def replay(lengths, period, delay=0, overlap=False):
     """Return the mean weight after each epoch of LocalSGD, in which replica r descends toward r + 1."""
     weights, moves, means = torch.zeros(len(lengths), dtype=torch.float64), {}, []
     for step in range(1, EPOCHS * max(lengths) + 1):
         trains = (step - 1) % max(lengths) < torch.tensor(lengths)
         before, weights = weights, weights + trains * (torch.arange(len(lengths)) + 1 - weights) * LR
         if step % period == 0:
-            sent = before if overlap else weights
+            sent = before if overlap or delay else weights
             moves[step + delay] = sent.mean() - sent
         weights = weights + moves.pop(step, 0)
         if step % max(lengths) == 0:
@@ -84,7 +84,7 @@ def train(folder, data, settings, module=None, **options):
 CASES = {
     "one round per epoch": (OwnData([5, 17, 9]), {"period": 17}, {}),
     "delay": (OwnData([7, 2, 4]), {"period": 3, "delay": 2}, {}),
-    "no overlap": (OwnData([2, 7]), {"period": 2, "overlap": False}, {}),
+    "overlap": (OwnData([2, 7]), {"period": 2, "overlap": True}, {}),
     "streams": (OwnData([2, 7], Stream), {"period": 2}, {}),
     "no data": (OwnData([7, 0]), {"period": 2}, {}),
     "min_replicas": (OwnData([2, 7, 4]), {"period": 2}, {"min_replicas": 1, "lost_after": LOST_AFTER}),
@@ -124,7 +124,7 @@ def test_rounds_are_skipped_while_a_waiting_rank_lacks_an_unfrozen_parameter(tmp
     assert [rank["exchanges"] for rank in ranks] == [4 * EPOCHS - 2] * 3
 
 
-@pytest.mark.parametrize("options", [{"delay": 3, "fragments": 2}, {"overlap": False}, {"wire_dtype": None}], ids=str)
+@pytest.mark.parametrize("options", [{"delay": 3, "fragments": 2}, {"overlap": True}, {"wire_dtype": None}], ids=str)
 def test_a_waiting_rank_of_a_loop_equals_one_that_takes_empty_steps(options):
     def run(rank, store, pads):
         model = nn.ModuleList(nn.ParameterList([torch.zeros(3)]) for _ in range(2))
