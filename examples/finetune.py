@@ -74,7 +74,7 @@ def main() -> None:
         end_with(error)
     warnings.filterwarnings("ignore", r"Found \d+ module\(s\) in eval mode")  # that keeps dropout off
     module = FineTuned(with_adapters(pretrained, args.lora), args.lr, args.momentum)
-    if (run := train_and_test(args, "finetune", module, data, metric="test_loss")) is None:
+    if (run := train_and_test(args, "finetune", module, data, metric="held_out_loss")) is None:
         return
     folder = run / "model"
     module.network.save_pretrained(folder)
@@ -83,7 +83,7 @@ def main() -> None:
         (f"{when}: {name}", f"{held_out_loss(load(name), data.test_dataloader()):.4f}")
         for when, name in (("before", args.model), ("after", str(folder)))
     ]
-    print_rows(("model", "test loss"), rows)
+    print_rows(("model", "held out loss"), rows)
 
 
 if __name__ == "__main__":

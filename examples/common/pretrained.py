@@ -42,3 +42,7 @@ class FineTuned(TokenPredictor):
 
     def logits(self, tokens: Tensor) -> Tensor:
         return logits(self.network, tokens)
+
+    def test_step(self, batch: tuple[Tensor, Tensor], batch_idx: int) -> None:
+        # not `test_loss`, because the validation uses the same text
+        self.log("held_out_loss", self._loss(batch), batch_size=len(batch[0]))

@@ -40,5 +40,17 @@ class EpochLines(Callback):
             sys.stdout.flush()
 
 
+class StepLines(Callback):
+    """Prints the training loss every ``every`` steps, for output that has no progress bar."""
+
+    def __init__(self, every: int) -> None:
+        self._every = every
+
+    @override
+    def on_train_batch_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule, outputs: Any, *args: Any) -> None:
+        if trainer.is_global_zero and outputs and trainer.global_step % self._every == 0:
+            print(f"step {trainer.global_step}: train_loss {outputs['loss']:.4f} (rank 0)", flush=True)
+
+
 def _epoch(trainer: pl.Trainer) -> str:
     return f"epoch {trainer.current_epoch + 1}/{trainer.max_epochs}"

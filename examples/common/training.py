@@ -21,7 +21,7 @@ from typing_extensions import override
 import lightning_gossip
 from common.command_line import NO_REPLICAS
 from common.image_data import DataNotFoundError
-from common.progress import CompactBar, EpochLines
+from common.progress import CompactBar, EpochLines, StepLines
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
@@ -195,15 +195,14 @@ def make_trainer(args: argparse.Namespace, logger: RankTensorBoardLogger, costs:
 def shared_options(args: argparse.Namespace, costs: Costs | None = None, epoch_lines: bool = False) -> dict[str, Any]:
     """Return the Trainer arguments for progress output, monitoring, data sharding and a checkpoint after each epoch.
 
-    A log file gets one line per epoch. A terminal gets a progress bar, and with ``epoch_lines`` those lines too.
+    A log file gets a line per epoch and per logged step. A terminal gets a bar, and with ``epoch_lines`` the former.
     """
     warnings.filterwarnings("ignore", message=".*isinstance\\(treespec, LeafSpec\\)")  # of Lightning's own calls
     warnings.filterwarnings("ignore", message=".*sync_dist=True")  # each replica's metrics are its own
     warnings.filterwarnings("ignore", message=".*does not have many workers")  # the data is in memory
     on_terminal = sys.stderr.isatty()
     callbacks: list[Callback] = [costs or Costs(args.strategy)]
-    if on_terminal:
-        callbacks.append(CompactBar(refresh_rate=args.log_every))
+    callbacks.append(CompactBar(refresh_rate=args.log_every) if on_terminal else StepLines(args.log_every))
     if epoch_lines or not on_terminal:
         callbacks.append(EpochLines())
     if args.strategy not in NO_REPLICAS:

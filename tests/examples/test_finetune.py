@@ -39,7 +39,7 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, pe
     printed = "\n".join(run_program(tmp_path, PROGRAM, options.split(), 2, HOME=str(tmp_path)))
     summary = json.loads((tmp_path / "summary.json").read_text())
     before, after = (float(loss) for loss in re.findall(r"(\d\.\d{4})", printed)[-2:])
-    assert after == pytest.approx(summary["consensus_test_loss"], abs=1e-4)
+    assert after == pytest.approx(summary["consensus_held_out_loss"], abs=1e-4)
     assert after < before - 0.2
 
     from peft import PeftModel
