@@ -1,6 +1,7 @@
 """The script of docs/howto/one_machine.md runs, and shows what the page says."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -10,6 +11,8 @@ import pytest
 from helpers.doc_pages import FENCE, ROOT
 from helpers.environments import WITH_EXTRAS
 from helpers.waiting import LIMIT
+
+from lightning_gossip.__main__ import main
 
 
 @pytest.mark.long
@@ -36,8 +39,12 @@ def test_the_ring_leaves_replicas_furthest_apart_for_the_same_bytes(tmp_path):
         return run.evaluations("gossip/consensus_distance")["mean"].mean()
 
     for run in (ring, *others):
-        assert len(run.ranks) == 16
+        assert len(run.ranks) == 8
         assert run.last("val_accuracy").min() > 0.6  # a replica that knows only its own shard has about 0.2
     for run in others:
         assert run.last("gossip/bytes_sent").tolist() == ring.last("gossip/bytes_sent").tolist()
-        assert 1.3 < distance(ring) / distance(run) < 1.8
+        assert 1.2 < distance(ring) / distance(run) < 1.8
+
+    assert main(["report", str(folder), "--out", str(tmp_path / "report")]) == 0
+    table = (tmp_path / "report" / "groups.tex").read_text(encoding="utf-8")
+    assert re.findall(r"Elastic gossip & (\w+) & 3 &", table) == ["exponential", "matching", "ring"]

@@ -70,8 +70,10 @@ def test_the_guide_for_one_machine_with_a_layer_of_100_000_weights(tmp_path):
     script = python_blocks("docs/howto/one_machine.md")[0]
     changes = {
         "nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10)": "nn.Linear(64, 1600), nn.ReLU(), nn.Linear(1600, 10)",
-        "replicas_per_node=16": "replicas_per_node=4",  # with two threads each
-        "chunk(16)": "chunk(4)",
+        "replicas_per_node=8": "replicas_per_node=4",  # with two threads each
+        "chunk(8)": "chunk(4)",
+        "batch_size=16": "batch_size=8",
+        "range(3)": "range(1)",
         "lr=0.2": "lr=0.02",
         "max_epochs=12": "max_epochs=2",
     }
