@@ -125,7 +125,7 @@ def test_without_the_argument_nothing_changes(with_gpus):
     with_gpus(2)
     strategy = connected(ElasticGossipStrategy(parallel_devices=gpus(0, 0, 1)))
     assert (strategy.parallel_devices, strategy._get_process_group_backend()) == (gpus(0, 0, 1), BESIDE_GLOO)
-    assert "replicas_per_node" not in strategy.hyperparameters
+    assert strategy.hyperparameters["replicas_per_node"] is None
     assert ElasticGossipStrategy(replicas_per_node=2).hyperparameters["replicas_per_node"] == 2
 
 

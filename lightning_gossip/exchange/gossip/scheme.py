@@ -106,8 +106,7 @@ class PairwiseGossip(Scheme):
             raise ValueError(f"`outer_lr` and `outer_momentum` are for elastic gossip; got `variant={variant!r}`")
         self.outer = None if outer.is_plain else outer
         own: dict[str, Any] = {"alpha": float(alpha)} | outer.as_json()
-        if mixing is not None:
-            own["mixing"] = describe_object(mixing)
+        own["mixing"] = None if mixing is None else describe_object(mixing)
         self._arguments = (own if variant == "elastic" else {"variant": variant}) | {
             "probability": self.schedule.probability,
             "period": self.schedule.period,
