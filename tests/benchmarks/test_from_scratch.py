@@ -51,7 +51,8 @@ def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
     def train(rank):
         module = copy.deepcopy(simulation.simulator.nodes[rank].model)
         optimizer = torch.optim.SGD(module.parameters())
-        with loop(module, store=store, rank=rank, world_size=2, min_replicas=2, orthogonalize=gain or False) as run:
+        place = {"store": store, "rank": rank, "world_size": 2, "min_replicas": 2}
+        with loop(module, overlap=True, orthogonalize=gain or False, **place) as run:
             for step, samples in enumerate(simulation.batches[:, rank], 1):
                 optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
                 with run.step():

@@ -60,7 +60,7 @@ def parsed(monkeypatch: pytest.MonkeyPatch, *options: str, fill_in: Callable[...
         ("--alpha 2", "`alpha` must be a number in (0, 1], got 2.0"),
         ("--strategy downpour --n-push 0", "`n_push` must be an integer of at least 1, got 0"),
         ("--strategy downpour --asynchronous", "--asynchronous needs --strategy gossip or elastic-gossip"),
-        ("--strategy downpour --orthogonalize", "or downpour with --reduction mean"),
+        ("--strategy downpour --reduction sum --orthogonalize", "or downpour with --reduction mean"),
         ("--asynchronous --period 4 --delay 2", "`delay` must be 0 with `asynchronous=True`, got 2"),
         ("--strategy ring", "invalid choice: 'ring'"),
         ("--data-shares even", "invalid choice: 'even'"),
@@ -106,6 +106,14 @@ def test_every_script_passes_the_flags_to_its_strategy(monkeypatch, script, stra
     assert {name: made.hyperparameters[name] for name in arguments} == arguments
 
 
+@pytest.mark.parametrize("strategy", ["elastic-gossip", "gossip", "local-sgd", "diloco", "downpour"])
+def test_without_flags_a_strategy_trains_with_its_own_defaults(monkeypatch, strategy):
+    made = parsed(monkeypatch, "--strategy", strategy).strategy_object
+    names = ("period", "overlap", "outer_lr", "outer_momentum", "outer_warmup", "n_push", "n_pull", "reduction")
+    found, expected = ({name: each.hyperparameters.get(name) for name in names} for each in (made, type(made)()))
+    assert found == expected
+
+
 @pytest.mark.parametrize("script", [iris, mnist, cifar10, command_line])
 def test_every_script_has_the_baselines(monkeypatch, script):
     assert script.make_strategy(parsed(monkeypatch, "--strategy=local")) == "auto"
@@ -144,9 +152,8 @@ def test_cifar10_takes_its_defaults_from_model_and_strategy(monkeypatch: pytest.
     alexnet, resnet = of(), of("--model", "preact_resnet18")
     assert (alexnet.lr, alexnet.momentum, alexnet.schedule, alexnet.augment) == (0.1, 0.0, "plateau", False)
     assert (resnet.lr, resnet.momentum, resnet.schedule, resnet.augment) == (0.01, 0.9, "milestones", True)
-    assert of("--strategy", "downpour", "--n-push", "4").lr == 0.025
+    assert of("--strategy", "downpour", "--n-push", "4").lr == 0.1
     assert of("--strategy", "downpour", "--n-push", "4", "--reduction", "sum").lr == 0.025
-    assert of("--strategy", "downpour", "--reduction", "mean").lr == 0.1
     assert of("--strategy", "downpour", "--lr", "0.3").lr == 0.3
 
 
@@ -164,8 +171,8 @@ def test_mnist_and_iris_take_their_defaults_from_the_strategy(
         args = parsed(monkeypatch, "--epochs", "1", *options, fill_in=fill_in)
         return args.lr, args.momentum
 
-    assert of() == of("--strategy", "all-reduce") == of("--strategy", "downpour", "--reduction", "mean") == usual
-    assert of("--strategy", "downpour") == of("--strategy", "downpour", "--reduction", "sum") == downpour
+    assert of() == of("--strategy", "all-reduce") == of("--strategy", "downpour") == usual
+    assert of("--strategy", "downpour", "--reduction", "sum") == downpour
     assert of("--strategy", "downpour", "--lr", "0.3", "--momentum", "0.5") == (0.3, 0.5)
 
 
@@ -174,7 +181,7 @@ def test_defaults_that_cannot_be_computed_end_with_status_2(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fill_in: Callable[..., None]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
-        parsed(monkeypatch, "--strategy", "downpour", "--n-push", "0", fill_in=fill_in)
+        parsed(monkeypatch, "--strategy", "downpour", "--reduction", "sum", "--n-push", "0", fill_in=fill_in)
     assert ended.value.code == 2
     assert "--n-push must be at least 1, got 0" in capsys.readouterr().err
 

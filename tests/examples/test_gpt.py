@@ -143,7 +143,7 @@ def test_orthogonalize_from_the_command_line(monkeypatch, capsys):
     assert strategy_of(monkeypatch=monkeypatch).options.orthogonalize is False
     assert strategy_of("--orthogonalize", monkeypatch=monkeypatch).options.orthogonalize is True
     assert strategy_of("--strategy=diloco", "--orthogonalize=1.5", monkeypatch=monkeypatch).options.orthogonalize == 1.5
-    for unsupported in ("--strategy=downpour", "--asynchronous"):
+    for unsupported in ("--strategy=all-reduce", "--asynchronous"):
         with pytest.raises(SystemExit):
             strategy_of(unsupported, "--orthogonalize", monkeypatch=monkeypatch)
         assert "synchronous gossip" in capsys.readouterr().err
@@ -153,7 +153,7 @@ def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> N
     rounds = ("--period", "32", "--delay", "5")
     diloco = strategy_of("--strategy", "diloco", "--fragments", "4", *rounds, monkeypatch=monkeypatch)
     assert (
-        diloco.hyperparameters.items() >= {"outer_lr": 0.7, "outer_momentum": 0.9, "fragments": 4, "period": 32}.items()
+        diloco.hyperparameters.items() >= {"outer_lr": 0.7, "outer_momentum": 0.5, "fragments": 4, "period": 32}.items()
     )
     local = strategy_of("--strategy", "local-sgd", *rounds, monkeypatch=monkeypatch)
     assert local.hyperparameters.items() >= {"period": 32, "delay": 5, "evaluate": "replica"}.items()

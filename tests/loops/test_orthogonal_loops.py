@@ -333,7 +333,7 @@ def test_downpour_applies_the_rule_to_each_push_within_limits(n_push, steps):
 
 def test_downpours_sum_raises():
     with pytest.raises(ValueError, match=r'`orthogonalize` must be False with .* Downpour with `reduction="mean"`'):
-        DownpourStrategy(orthogonalize=True)
+        DownpourStrategy(reduction="sum", orthogonalize=True)
 
 
 @pytest.mark.long

@@ -118,7 +118,11 @@ def test_a_resume_is_exact_during_a_round_and_a_transfer(tmp_path: Path, scheme:
 @pytest.mark.long
 def test_two_ranks_that_gossip_in_every_round_train_as_under_diloco(tmp_path: Path) -> None:
     """Two protocols give the same result: pairs over shared memory, and the all-reduce over links."""
-    diloco = run(tmp_path, DiLoCoStrategy(**ROUNDS, wire_dtype=None, outer_warmup=0, start_method="fork"), max_epochs=6)
+    diloco = run(
+        tmp_path,
+        DiLoCoStrategy(**ROUNDS, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, start_method="fork"),
+        max_epochs=6,
+    )
     outer: Any = {"outer_lr": 0.7, "outer_momentum": 0.9}
     gossip = run(tmp_path, ElasticGossipStrategy(alpha=0.5, **outer, **ROUNDS, start_method="fork"), max_epochs=6)
     plain = run(tmp_path, ElasticGossipStrategy(alpha=0.5, **ROUNDS, start_method="fork"), max_epochs=6)
