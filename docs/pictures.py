@@ -98,18 +98,17 @@ class Lanes:
 
 
 def exchange() -> Figure:
-    """Two ranks exchange within a step."""
+    """Two ranks exchange after a step."""
     lanes = Lanes(["rank 0", "rank 1"], 10, spacing=2.4)
     for lane in ("rank 0", "rank 1"):
-        lanes.box(lane, 0, 1.7, "step t − 1")
-        lanes.box(lane, 1.7, 2.5, "copy", COPY)
-        lanes.box(lane, 2.5, 6.6, "step t: forward, backward, update")
-        lanes.box(lane, 6.6, 7.4, "mix", MIX)
-        lanes.box(lane, 7.4, 10, "step t + 1")
-    lanes.arrow((2.6, "rank 0"), (5.4, "rank 1"), "snapshot of 0", side=-1.1)
-    lanes.arrow((2.6, "rank 1"), (5.4, "rank 0"), "snapshot of 1", side=1.1)
-    lanes.above("rank 0", 7.0, "− α (s₀ − s₁)")
-    lanes.below("rank 1", 7.0, "− α (s₁ − s₀)")
+        lanes.box(lane, 0, 4.1, "step t: forward, backward, update")
+        lanes.box(lane, 4.1, 4.9, "copy", COPY)
+        lanes.box(lane, 7.6, 8.4, "mix", MIX)
+        lanes.box(lane, 8.4, 10, "step t + 1")
+    lanes.arrow((4.8, "rank 0"), (7.7, "rank 1"), "snapshot of 0", side=-1.1)
+    lanes.arrow((4.8, "rank 1"), (7.7, "rank 0"), "snapshot of 1", side=1.1)
+    lanes.above("rank 0", 8.0, "− α (s₀ − s₁)")
+    lanes.below("rank 1", 8.0, "− α (s₁ − s₀)")
     return lanes.figure
 
 

@@ -55,7 +55,7 @@ def main() -> None:
             sampler.set_epoch(epoch)
             for batch in loader:
                 x, y = fabric.to_device(batch)
-                with gossip.step():  # the transfer of a round overlaps with this
+                with gossip.step():  # in a round, the replicas mix at the end of this block
                     optimizer.zero_grad()
                     fabric.backward(nn.functional.cross_entropy(model(x), y))
                     optimizer.step()

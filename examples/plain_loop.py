@@ -71,7 +71,7 @@ def main() -> None:
         for epoch in range(first, args.epochs):
             sampler.set_epoch(epoch)
             for x, y in loader:
-                with gossip.step():  # the transfer of a round overlaps with this
+                with gossip.step():  # in a round, the replicas mix at the end of this block
                     optimizer.zero_grad()
                     nn.functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
                     optimizer.step()

@@ -52,7 +52,7 @@ def train(task: FineTuning, case: dict[str, Any], out: Path) -> None:
     )
     batches, rows = task.batches(BATCH, rank, case["ranks"], case["seed"]), []
     period = "auto" if case["scheme"] == "auto" else PERIOD
-    with SCHEMES[case["scheme"]](network, period=period, wire_dtype="int4") as replicas:
+    with SCHEMES[case["scheme"]](network, period=period, wire_dtype="int4", overlap=True) as replicas:
         for step, batch in zip(range(1, steps + 1), batches, strict=False):
             with replicas.step():
                 optimizer.zero_grad()

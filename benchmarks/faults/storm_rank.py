@@ -137,6 +137,7 @@ def main() -> None:
     if args.scheme != "ddp":
         strategy = ElasticGossipStrategy(
             probability=1 / 8,
+            overlap=True,
             asynchronous=args.scheme == "asynchronous",
             min_replicas=1,
             lost_after=timedelta(seconds=args.lost_after),

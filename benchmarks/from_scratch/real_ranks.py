@@ -62,7 +62,7 @@ class RealRun:
         _, gossip, downpour = recommended(Case(task=self.task, nodes=self.nodes))
         options["orthogonalize"] = gossip.gain > 0
         if self.line == "gossip":
-            return ElasticGossipStrategy(**options), gossip.lr
+            return ElasticGossipStrategy(overlap=True, **options), gossip.lr
         return DownpourStrategy(downpour.period, downpour.period, reduction="mean", **options), downpour.lr
 
 

@@ -76,7 +76,7 @@ _outer = partial(LINES["gossip-outer"], **_INT4)
 _outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_INT4)
 _downpour = partial(LINES["downpour-between"], timeout=TIMEOUT)
 _ddp = partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)
-_alone = partial(ElasticGossipStrategy, period=8, timeout=TIMEOUT)
+_alone = partial(ElasticGossipStrategy, period=8, overlap=True, timeout=TIMEOUT)
 _alone_outer = partial(_alone, outer_momentum=_outer.keywords["outer_momentum"])
 METHODS = {
     "alone": TimedMethod("one node", lambda: "auto"),

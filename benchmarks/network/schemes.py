@@ -51,4 +51,6 @@ def make_strategy(name: str, seed: int = 0) -> Any:
     if name == "downpour":
         return DownpourStrategy(**DOWNPOUR, epoch_ends="first", evaluate="replica", timeout=TIMEOUT)
     arguments = {"peers": Nobody()} if name in ("none", "none again") else (GOSSIP | ASYNCHRONOUS)[name]
-    return ElasticGossipStrategy(**arguments, seed=seed, evaluate="replica", timeout=TIMEOUT, shared_memory=False)
+    return ElasticGossipStrategy(
+        **arguments, overlap=True, seed=seed, evaluate="replica", timeout=TIMEOUT, shared_memory=False
+    )

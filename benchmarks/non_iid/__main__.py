@@ -4,7 +4,7 @@ python -m benchmarks.non_iid --data-dir DIR --results-dir logs/results  # measur
 python -m benchmarks.non_iid --table
 
 The ranks train an MLP 784-64-10 for five epochs, with batches of 32, Nesterov momentum 0.9 and
-a one-cycle schedule. Exchanges use overlap=False and period=8 unless the name says otherwise. "+outer" adds an outer
+a one-cycle schedule. Exchanges use period=8 unless the name says otherwise. "+outer" adds an outer
 momentum of 0.5. "+recipe" has one of 0.8, with no momentum and twice the learning rate in the optimizer. "alone" never
 exchanges. The last step precedes an exchange, so replicas are not freshly averaged.
 """

@@ -26,7 +26,6 @@ def method_of(case: Case) -> Method:
         exchange="gossip" if "peers" in options else "rounds",
         nodes=case.ranks,
         period=options["period"],
-        overlap=False,
         codec=codec_for(options.get("wire_dtype")),
         outer=OuterStep(options.get("outer_lr", 1.0), options.get("outer_momentum", 0.0)),
         peers=options.get("peers", "all"),

@@ -77,7 +77,7 @@ def _rank(case: Case, train_set: Labelled, test_set: Labelled) -> dict[str, Any]
     with ExitStack() as closing:
         closing.callback(dist.destroy_process_group)
         make = SETUPS[case.setup]
-        replicas = None if make is None else closing.enter_context(make(model, overlap=False))
+        replicas = None if make is None else closing.enter_context(make(model))
         forward = nn.parallel.DistributedDataParallel(model) if case.setup == "ddp" else model
         for batch in batches_of(dist.get_rank(), case, train_set.labels):
             inputs, labels = train_set.part(batch)

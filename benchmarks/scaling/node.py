@@ -46,7 +46,7 @@ STRATEGIES: dict[str, Callable[..., Any]] = {
     "local-sgd": partial(LocalSGDStrategy, **_ROUNDS),
     "diloco": partial(DiLoCoStrategy, outer_momentum=0.9, fragments=1, **_ROUNDS),
     "downpour": partial(DownpourStrategy, n_push=8, n_pull=8, reduction="sum"),
-    "blocking": partial(ElasticGossipStrategy, shared_memory=False, period=8),
+    "blocking": partial(ElasticGossipStrategy, shared_memory=False, period=8, overlap=True),
 }
 MODELS = {"2.4MB": (9, 256), "17kB": (1, 64)}
 """The number and the width of the layers."""

@@ -20,7 +20,7 @@ SGD_LR, ADAM_LR = 2.0, 0.5
 
 LINES = {
     **WITHOUT_MOMENTUM,
-    "gossip-within": partial(ElasticGossipStrategy, period=4, overlap=False, orthogonalize=True),
+    "gossip-within": partial(ElasticGossipStrategy, period=4, orthogonalize=True),
     "gossip-between": partial(_gossip, orthogonalize=True),
     "downpour-within": _downpour,
     "downpour-between": partial(_downpour, wire_dtype="int4"),

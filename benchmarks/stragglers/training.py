@@ -56,7 +56,7 @@ class Clock(pl.Callback):
         self.end = time.monotonic()
 
 
-_gossip = partial(ElasticGossipStrategy, period=8, shared_memory=False)
+_gossip = partial(ElasticGossipStrategy, period=8, overlap=True, shared_memory=False)
 _asynchronous, _downpour = partial(_gossip, asynchronous=True), partial(DownpourStrategy, reduction="mean")
 SETUPS: dict[str, tuple[Callable[[], Any], type[Sleeper]]] = {
     "none": (partial(_gossip, peers=Nobody()), Sleeper),

@@ -70,6 +70,7 @@ class Row:
             options += ["--period", f"{self.period}", "--wire-dtype", "int8", "--outer-momentum", "0.8"]
         elif self.probability is not None:
             options += ["--probability", f"{self.probability}", "--period", f"{self.period}", "--peers", "uniform"]
+            options += ["--overlap"]  # the thesis mixes the weights from before a step
         if self.alpha is not None:
             options += ["--alpha", f"{self.alpha}"]
         if self.delay:

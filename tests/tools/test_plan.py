@@ -173,10 +173,10 @@ def test_an_all_reduce_step_is_limited_by_the_link() -> None:
     assert outlook.distance == 0
 
 
-def test_localsgd_waits_for_transfers_that_outlast_a_step() -> None:
+def test_localsgd_waits_for_the_whole_transfer() -> None:
     outlook = Outer("LocalSGD", 1, 32).outlook(SLOW_LINK)
     sent = 1.5 * 4 * 2.9e6
-    late = sent * 8 / (200e6 * TCP_SHARE) + 2e-4 - 0.0284
+    late = sent * 8 / (200e6 * TCP_SHARE) + 2e-4
     assert outlook.step == pytest.approx(0.0284 + (late + 1.8e-9 * sent) / 32)
     assert outlook.waited == pytest.approx(late / 32 / outlook.step)
     distances = [math.sqrt(step % 32 * 3 / 4) for step in range(32)]  # random walks of 4 ranks, from their mean
@@ -193,7 +193,7 @@ def test_a_slow_rank_delays_synchronous_schemes_but_not_asynchronous_ones() -> N
 
 
 def test_asynchronous_gossip_matches_synchronous_for_equally_fast_ranks() -> None:
-    synchronous, asynchronous = Gossip(8).outlook(LAN), Asynchronous(8).outlook(LAN)
+    synchronous, asynchronous = Gossip(8, overlap=True).outlook(LAN), Asynchronous(8).outlook(LAN)
     assert asynchronous.distance == pytest.approx(synchronous.distance, rel=0.15)
     assert asynchronous.sent == pytest.approx(synchronous.sent, rel=0.03)
 

@@ -48,7 +48,7 @@ def scheme_of(setup: str) -> Scheme:
         return Downpour(DOWNPOUR["n_push"])
     if setup in ASYNCHRONOUS:
         return Asynchronous(ASYNCHRONOUS[setup]["period"])
-    return Gossip(GOSSIP[setup]["period"], GOSSIP[setup].get("delay", 0))
+    return Gossip(GOSSIP[setup]["period"], GOSSIP[setup].get("delay", 0), overlap=True)
 
 
 def workload_of(row: Row, alone: Row) -> Workload:

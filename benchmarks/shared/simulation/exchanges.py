@@ -11,6 +11,7 @@ from torch import Tensor
 
 from benchmarks.shared.simulation.nodes import Node, Orthogonalization
 from lightning_gossip.compression.codec import Codec
+from lightning_gossip.exchange.interface import check_overlap
 from lightning_gossip.rules.mixing import ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.push_shares import PushShares
@@ -28,7 +29,7 @@ class Method:
         nodes: the number of nodes.
         period: steps between two exchanges, or Downpour's ``n_push`` and ``n_pull``.
         steps: the steps with an exchange, if they are not the multiples of ``period``.
-        overlap: whether an exchange is posted before its step, as on real ranks by default, or after it.
+        overlap: whether an exchange is posted before its step, or after it. None means True with a ``delay``.
         delay: further steps until its result is applied.
         codec: compresses rounds and gossip.
         outer: the outer step of rounds and gossip.
@@ -41,13 +42,16 @@ class Method:
     nodes: int
     period: int = 1
     steps: Container[int] | None = None
-    overlap: bool = True
+    overlap: bool | None = None
     delay: int = 0
     codec: Codec | None = None
     outer: OuterStep = field(default_factory=OuterStep)
     peers: str = "matching"
     seed: int = 0
     orthogonalization: Orthogonalization | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "overlap", check_overlap(self.overlap, in_background=self.delay > 0))
 
     def is_due(self, step: int) -> bool:
         """Return whether a step, counted from 1, has an exchange."""
@@ -147,7 +151,7 @@ class Gossip(Exchange):
 class Downpour(Exchange):
     """Workers of equal speed that push in random order. A pull arrives one step after its request.
 
-    It needs ``overlap=False``, because real workers push after their step. ``averages`` means ``reduction="mean"``.
+    It must not ``overlap``, because real workers push after their step. ``averages`` means ``reduction="mean"``.
     """
 
     def __init__(self, method: Method, nodes: list[Node], averages: bool) -> None:

@@ -69,45 +69,49 @@ def _steps(ranks: int, period: int, delay: int, steps: int) -> Iterator[tuple[Ch
         yield partners, step >= period and step % period == delay
 
 
-def gossip_distances(start: Tensor, noise: float, period: int, delay: int, steps: int) -> list[float]:
+def gossip_distances(start: Tensor, noise: float, period: int, delay: int, steps: int, overlap: bool) -> list[float]:
     """Return sqrt(mean over ranks of ‖θ_i − θ̄‖² / dimension) at the end of each step.
 
     Args:
         start: initial replicas; shape ``(ranks, dimension)``.
         noise: standard deviation of the independent noise that an optimizer adds to each element in a step.
-        period, delay: same as the arguments of ``ElasticGossipStrategy``.
+        period, delay, overlap: same as the arguments of ``ElasticGossipStrategy``.
         steps: number of steps.
     """
-    values = start.clone()
+    values = start
     generator = torch.Generator().manual_seed(0)
     distances = []
     for partners, is_due in _steps(len(values), period, delay, steps):
+        before = values
+        values = values + noise * torch.randn(values.shape, generator=generator)
         if partners is not None:
-            own = values.flatten().clone()
-            received = values[torch.from_numpy(partners)].flatten()
-        values += noise * torch.randn(values.shape, generator=generator)
+            snapshots = before if overlap else values
+            own = snapshots.flatten().clone()
+            received = snapshots[torch.from_numpy(partners)].flatten()
         if is_due:
             mix([values], own, [received], ALPHA)
         distances.append(values.var(dim=0, correction=0).mean().sqrt().item())
     return distances
 
 
-def gossip_times(hardware: Hardware, period: int, delay: int, steps: int) -> np.ndarray:
+def gossip_times(hardware: Hardware, period: int, delay: int, steps: int, overlap: bool) -> np.ndarray:
     """Return the time in seconds at which each rank ends each step; shape ``(steps, ranks)``.
 
-    A transfer starts when both ranks are ready, and a rank waits for it when it is due.
+    A transfer starts when both ranks are ready: before their step with ``overlap``, and else after it. A rank waits for
+    it when it is due.
     """
     ranks = len(hardware.speeds)
     now = np.zeros(ranks)
+    computing = hardware.compute * np.array(hardware.speeds)
     times = []
     for partners, is_due in _steps(ranks, period, delay, steps):
         if partners is not None:
             is_paired = partners != np.arange(ranks)
             own = hardware.exchange * is_paired
-            ready = now + SNAPSHOT_SHARE * own
+            ready = now + SNAPSHOT_SHARE * own + (0 if overlap else computing)
             arrival = (np.maximum(ready, ready[partners]) + hardware.latency + hardware.transfer) * is_paired
             now = now + own - MIXING_SHARE * own
-        now = now + hardware.compute * np.array(hardware.speeds)
+        now = now + computing
         if is_due:
             now = np.maximum(now, arrival) + MIXING_SHARE * own
         times.append(now)
