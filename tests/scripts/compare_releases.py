@@ -1,7 +1,8 @@
 """Run the drawn scripts under released commits and under the checkout, and report what differs: `make test-compat`.
 
-It fails on every difference that `intended_differences.py` does not list. Results are kept in `build/compat` for as
-long as the package and the scripts stay the same, so a release is observed only once.
+The checkout gets each script with the arguments that the changelog's upgrade steps ask for. The comparison fails on
+every difference that `intended_differences.py` does not list. Results are kept in `build/compat` for as long as the
+package and the scripts stay the same, so a release is observed only once.
 """
 
 import argparse
@@ -10,6 +11,7 @@ import io
 import json
 import math
 import os
+import runpy
 import subprocess
 import sys
 import zipfile
@@ -18,12 +20,13 @@ from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 
-from intended_differences import INTENDED, comparable, varies_between_runs
+from intended_differences import INTENDED, comparable, upgraded, varies_between_runs
 from script_options import ARGUMENTS, FOUND, draw
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 FOLDER = ROOT / "build" / "compat"
+OPTIONS = "tests/scripts/script_options.py"
 WORKERS = 4
 
 
@@ -32,10 +35,10 @@ def git(*arguments):
 
 
 def tree_of(commit):
-    """Return a folder with the package, the changelog and the interface of a commit, or of the checkout for None."""
+    """Return a folder with the package, the changelog and the options of a commit, or of the checkout for None."""
     if commit is None:
         return ROOT
-    paths = "lightning_gossip", "CHANGELOG.md", "tests/compatibility/interface.json"
+    paths = "lightning_gossip", "CHANGELOG.md", OPTIONS
     # not tar, whose `filter` is missing before Python 3.11.4, and expected since 3.12
     with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *paths))) as files:
         files.extractall(tree := FOLDER / git("rev-parse", "--short", commit).decode().strip())
@@ -44,10 +47,22 @@ def tree_of(commit):
 
 def for_release(script, tree):
     """Return the script without the arguments that came after this release."""
-    interface = (tree / "tests" / "compatibility" / "interface.json").read_text()
-    if script.kind == "DownpourStrategy" and "wire_dtype" not in json.loads(interface)["callables"][script.kind]:
-        script = script.without("wire_dtype")  # the other strategies had it earlier
-    return script.without(*(name for name in ARGUMENTS[script.kind] if name not in interface))
+    return script.without(*(ARGUMENTS[script.kind].keys() - arguments_of(tree)[script.kind].keys()))
+
+
+@cache
+def arguments_of(tree):
+    return runpy.run_path(tree / OPTIONS)["ARGUMENTS"]
+
+
+@cache
+def changelog(tree):
+    return (tree / "CHANGELOG.md").read_text(encoding="utf-8")
+
+
+def for_upgrade(script, old, new):
+    """Return a script of the tree ``old`` as its author runs it with the tree ``new``."""
+    return upgraded(script, changelog(old), changelog(new))
 
 
 @cache
@@ -88,12 +103,13 @@ def differences(script, old, new):
 
 def compare(old, new, named):
     """Print the unlisted differences between two trees, and return the number of scripts that have some."""
-    before, after = ((tree / "CHANGELOG.md").read_text(encoding="utf-8") for tree in (old, new))
+    before, after = changelog(old), changelog(new)
     between = [change for change in INTENDED if change.changelog in after and change.changelog not in before]
     between = [change for change in between if f"## [{change.since}]" in before]
     same = failed = 0
     for name, script in named.items():
-        observed = [json.loads(result_file(tree, script).read_text()) for tree in (old, new)]
+        files = result_file(old, script), result_file(new, for_upgrade(script, old, new))
+        observed = [json.loads(file.read_text()) for file in files]
         lines = [line for line in differences(script, *observed) if not varies_between_runs(script, line)]
         same += not lines
         if unlisted := [line for line in lines if not any(change.explains(script, line) for change in between)]:
@@ -116,7 +132,7 @@ def main():
     drawn = dict((name, FOUND[name]) if name in FOUND else (f"seed {name}", draw(int(name))) for name in names)
     new, olds = tree_of(args.new), [tree_of(release) for release in args.releases]
     named = {old: {name: for_release(script, old) for name, script in drawn.items()} for old in olds}
-    observe(new, [script for scripts in named.values() for script in scripts.values()])
+    observe(new, [for_upgrade(script, old, new) for old, scripts in named.items() for script in scripts.values()])
     failed = 0
     for old, scripts in named.items():
         observe(old, scripts.values())

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True)
@@ -20,6 +20,35 @@ class Change:
 
     def explains(self, script, line):
         return bool(self.affects(script) and re.match(self.lines, line))
+
+
+@dataclass(frozen=True)
+class Upgrade:
+    """An upgrade step for a changed default: scripts of these ``kinds`` now pass ``name=value`` unless they set it.
+
+    It applies between two releases if only the later one has the words ``changelog`` in its changelog. It excuses no
+    difference: the upgraded script must do what the original one did.
+    """
+
+    changelog: str
+    kinds: str
+    name: str
+    value: object
+
+
+UPGRADES = [
+    Upgrade("Pass `overlap=True` to gossip", "Gossip|LocalSGD|DiLoCo", "overlap", True),
+    Upgrade('Pass `reduction="sum"`', "Downpour", "reduction", "sum"),
+    Upgrade("Pass `period=32`", "LocalSGD", "period", 32),
+    Upgrade("Pass `outer_momentum=0.9`", "DiLoCo", "outer_momentum", 0.9),
+]
+
+
+def upgraded(script, before, after):
+    """Return ``script`` with the arguments that the changelog ``after`` asks for, and ``before`` does not."""
+    steps = [step for step in UPGRADES if step.changelog in after and step.changelog not in before]
+    arguments = {step.name: step.value for step in steps if re.search(step.kinds, script.kind)}
+    return replace(script, options=arguments | script.options)
 
 
 REWORDED = {
@@ -204,4 +233,6 @@ INTENDED = [
         is_stopped_at_validation,
         rf"{RESUME}|.last step|-error|-warning: (An earlier run has failed|No batch was left)",
     ),
+    # after 0.11.0
+    Change("Downpour averages its workers' updates", lambda s: not s["reduction"], "-warning: Downpour's server sums"),
 ]
