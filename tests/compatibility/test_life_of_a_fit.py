@@ -176,7 +176,7 @@ def test_other_threads_can_read_the_step_counter_at_any_time(tmp_path: Path, nam
 
 def test_members_step_and_distance_can_be_read_after_fit(tmp_path: Path) -> None:
     def script(rank: int) -> Any:
-        trainer = trainer_of(tmp_path)
+        trainer = trainer_of(tmp_path, alpha=0.3)  # two replicas that average would be equal
         trainer.fit(Linear(), loader())
         strategy = trainer.strategy
         return strategy.members, strategy.step, strategy.consensus_distance, strategy.exchange

@@ -13,20 +13,25 @@ from benchmarks.shared.mock_gpu import Findings
 pytestmark = pytest.mark.device
 
 NCCL = {"process_group_backend": "nccl"}
+OVERLAP = {"overlap": True}
 CASES = {
-    "shared memory": ("elastic", {}),
-    "links": ("elastic", {"shared_memory": False}),
-    "nccl": ("elastic", NCCL),
+    "shared memory": ("elastic", OVERLAP),
+    "links": ("elastic", {"shared_memory": False} | OVERLAP),
+    "nccl": ("elastic", NCCL | OVERLAP),
+    "shared memory, step first": ("elastic", {}),
+    "links, step first": ("elastic", {"shared_memory": False}),
+    "nccl, step first": ("elastic", NCCL),
     "nccl, 4 bits": ("elastic, 4 bits", NCCL),
     "4 bits": ("elastic, 4 bits", {}),
-    "outer step": ("outer step", {"probability": 0.5}),
+    "outer step": ("outer step", {"probability": 0.5} | OVERLAP),
     "push": ("push", {"probability": 0.5}),
     "local sgd": ("local sgd", {"period": 4}),
+    "local sgd, overlap": ("local sgd", {"period": 4} | OVERLAP),
     "diloco": ("diloco, fragments", {"outer_warmup": 0}),
 }
 
 
-@pytest.mark.cases("nccl")
+@pytest.mark.cases("nccl, step first")
 @pytest.mark.parametrize("case", [pytest.param(name, marks=[needs_nccl()] * ("nccl" in name)) for name in CASES])
 def test_a_training_has_no_race_and_equals_that_on_the_cpu(tmp_path, case):
     name, options = CASES[case]

@@ -109,7 +109,7 @@ def test_plain_resumed_and_fabric_loops_equal_the_strategys_training(tmp_path: P
             torch.testing.assert_close(whole[rank][key], value, rtol=0, atol=1e-12)
             torch.testing.assert_close(parts[rank][key], value, rtol=0, atol=1e-12)
             torch.testing.assert_close(of_fabric[key], value, rtol=0, atol=1e-12)
-    assert not torch.equal(whole[0]["layer.weight"], whole[1]["layer.weight"])
+    assert any(not torch.equal(whole[0]["layer.weight"], other["layer.weight"]) for other in whole[1:])
 
 
 def test_a_loop_sets_a_parameter_that_no_optimizer_owns(tmp_path: Path) -> None:

@@ -46,7 +46,7 @@ def test_training_without_lost_ranks_equals_its_replay(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("point", [*IN_A_STEP, *AT_A_CONSENSUS])
 def test_other_ranks_continue_without_a_killed_rank(monkeypatch: pytest.MonkeyPatch, point: str, rank: int) -> None:
     step = 2 * EVERY + (5 if point in IN_A_STEP else 0)
-    loops = Loops(monkeypatch, 4, {rank: [(step, point)]}, after(8 * EVERY)).go()
+    loops = Loops(monkeypatch, 4, {rank: [(step, point)]}, after(8 * EVERY), overlap=point == "posted").go()
     stays = check(loops)
     assert sorted(stay.rank for stay in stays) == sorted({0, 1, 2, 3} - {rank})
     assert {stay.members for stay in stays} == {tuple(k for k in range(4) if k != rank)}

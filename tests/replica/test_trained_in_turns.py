@@ -117,7 +117,8 @@ def test_a_layer_is_exchanged_after_its_turn_and_a_resume_is_exact(tmp_path: Pat
         pl.seed_everything(3, verbose=False)
         saves = ModelCheckpoint(folder, filename="last", enable_version_counter=False)
         options: dict[str, Any] = {"callbacks": [saves], "enable_checkpointing": True, "ckpt_path": path}
-        return fit(folder, Turns(), replicas(name), max_epochs=epochs, **options)
+        apart = {} if "downpour" in name else {"overlap": True}  # else the replicas would be equal after each round
+        return fit(folder, Turns(), replicas(name, **apart), max_epochs=epochs, **options)
 
     one, other = whole = train(tmp_path / "whole", 2)
     assert not torch.equal(one["epoch 0"], other["epoch 0"])

@@ -312,8 +312,9 @@ class Replicas(Recorder):
 @pytest.mark.cases("elastic", "local sgd")
 @pytest.mark.parametrize("kind", ["elastic", "push", "local sgd", "diloco"])
 def test_four_replicas_on_one_device_end_with_the_bits_of_four_devices(tmp_path, kind):
-    found = train(tmp_path, strategy_of(kind, replicas_per_node=4), devices=1)
-    expected = train(tmp_path / "four", strategy_of(kind), devices=4)
+    period = 5  # the last step has no round, so the replicas differ
+    found = train(tmp_path, strategy_of(kind, period=period, replicas_per_node=4), devices=1)
+    expected = train(tmp_path / "four", strategy_of(kind, period=period), devices=4)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert not torch.equal(found[0]["replica"], found[1]["replica"])
 

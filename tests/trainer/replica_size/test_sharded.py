@@ -67,8 +67,9 @@ def assert_alike(ours, theirs, atol=1e-12, keys=("steps", "state", "distances"))
 @pytest.mark.cases("pull, period")
 @pytest.mark.parametrize("scheme", SHARDED)
 def test_shards_equal_ddp_within_the_replica(tmp_path, scheme):
-    ranks = train(tmp_path, module := Network(), scheme)
-    assert_alike(ranks, train(tmp_path, Network(shards=False), scheme))
+    apart = {"overlap": True}  # else the two replicas would be equal after the last round
+    ranks = train(tmp_path, module := Network(), scheme, apart)
+    assert_alike(ranks, train(tmp_path, Network(shards=False), scheme, apart))
     assert len(ranks[0]["steps"]) == 13
     assert ranks[0]["distances"][-1] > 0
     torch.testing.assert_close(module.state_dict(), ranks[3]["state"], rtol=0, atol=0)
