@@ -7,29 +7,52 @@ Put the package that is to write them first on ``PYTHONPATH``.
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
-from write_examples import STORED
 
 import lightning_gossip as package
 
-if __name__ == "__main__":
-    fork: dict[str, Any] = {"start_method": "fork"}
+STORED = Path(__file__).with_name("stored")
+FORK: dict[str, Any] = {"start_method": "fork"}
+
+
+def of_version_0_1() -> dict[str, list[Any]]:
     strategies = [
-        package.ElasticGossipStrategy(period=2, outer_lr=0.5, peers=package.WeightedPeers(2.0), **fork),
-        package.GossipStrategy("push", peers="ring", **fork),
-        package.LocalSGDStrategy(period="auto", **fork),
-        package.DiLoCoStrategy(period=2, **fork),
-        package.DownpourStrategy(**fork),
-        package.ElasticGossipStrategy(asynchronous=True, **fork),
+        package.ElasticGossipStrategy(0.25, period=2, peers=package.WeightedPeers(2.0), **FORK),
+        package.GossipStrategy("push", peers="ring", **FORK),
+        package.DownpourStrategy(n_push=2, **FORK),
     ]
-    # a Trainer gives its strategy a launcher and plugins
+    connected = [package.GossipStrategy(period=2, **FORK)]  # with popen, it could not be pickled
+    return {"strategies": strategies, "connected": connected, "others": [package.GossipMonitor()]}
+
+
+def of_version_0_2() -> dict[str, list[Any]]:
+    strategies = [
+        package.ElasticGossipStrategy(period=2, outer_lr=0.5, peers=package.WeightedPeers(2.0), **FORK),
+        package.GossipStrategy("push", peers="ring", **FORK),
+        package.LocalSGDStrategy(period=3, **FORK),
+        package.DiLoCoStrategy(period=2, **FORK),
+        package.DownpourStrategy(**FORK),
+        package.ElasticGossipStrategy(asynchronous=True, **FORK),
+    ]
     connected = [package.LocalSGDStrategy(period=2, start_method=method) for method in ("popen", "fork")]
-    for strategy in connected:
+    others = [package.GossipMonitor(), package.ReplicaFabricStrategy(), package.Gossip]
+    return {"strategies": strategies, "connected": connected, "others": others}
+
+
+def of_later_versions() -> dict[str, list[Any]]:
+    stored = of_version_0_2()
+    stored["strategies"][2] = package.LocalSGDStrategy(period="auto", **FORK)
+    stored["others"][2:] = package.DiLoCo, package.scheduler_steps
+    return stored
+
+
+if __name__ == "__main__":
+    stored = {"0.1.0": of_version_0_1, "0.2.0": of_version_0_2}.get(package.__version__, of_later_versions)()
+    for strategy in stored["connected"]:  # a Trainer gives its strategy a launcher and plugins
         pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, logger=False)
         assert strategy.checkpoint_io is not None
-    others = [package.GossipMonitor(), package.ReplicaFabricStrategy(), package.DiLoCo, package.scheduler_steps]
-    stored = {"strategies": strategies, "connected": connected, "others": others}
     torch.save({"hyper_parameters": stored}, STORED / f"strategies_{sys.argv[1]}.ckpt")
