@@ -25,6 +25,7 @@ from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
 from lightning_gossip.checkpointing.trees import arrays
+from lightning_gossip.formats.checkpoints import migrated
 from lightning_gossip.host import systems
 from lightning_gossip.host.helper_thread import HelperThread
 from lightning_gossip.host.plain_data import REFUSED
@@ -62,6 +63,9 @@ class Disk:
     writes_later = False
     """Whether :meth:`write_checkpoint` returns before the file is written."""
 
+    may_convert = False
+    """Whether a file may contain other values than those that were written, as a user's plugin can arrange."""
+
     def maps(self, path: str) -> bool:
         """Whether :meth:`read` can map this file."""
         return systems.replaces_mapped_files()
@@ -87,6 +91,36 @@ class Disk:
     def remove(self, path: str) -> None:
         """Remove a folder."""
         shutil.rmtree(path)
+
+
+def read_checkpoint(disk: Disk, path: str, mapped: bool = False) -> dict[str, Any]:
+    """Return the contents of a checkpoint, with this package's entry in today's format.
+
+    Raises:
+        ValueError: if the file is empty or cut off, contains no dictionary, or has the format of a later release.
+    """
+    try:
+        contents = disk.read(path, mapped)
+    except (EOFError, OSError, RuntimeError) as error:
+        if not _is_cut_off(path):
+            raise
+        raise ValueError(f"{path} is not a checkpoint: the file is empty or incomplete.") from error
+    if not isinstance(contents, Mapping):
+        raise ValueError(f"{path} is not a checkpoint: it contains a {type(contents).__name__}, not a dictionary.")
+    return _in_todays_format(contents, path)
+
+
+def _is_cut_off(path: str) -> bool:
+    """Whether a local file is empty, or begins as torch's archives do and lacks their end."""
+    file = local_path(path)
+    if file is None or not file.is_file():
+        return False
+    with file.open("rb") as opened:
+        return b"PK".startswith(opened.read(2)) and not zipfile.is_zipfile(opened)
+
+
+def _in_todays_format(contents: Mapping[str, Any], path: str) -> dict[str, Any]:
+    return {**contents, KEY: migrated(contents[KEY], path)} if KEY in contents else dict(contents)
 
 
 def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool = False) -> dict[str, Any]:
@@ -118,7 +152,7 @@ def read_replica(disk: Disk, folder: str, save_id: str, rank: int, mapped: bool 
             f"replica file {file} belongs to save {entry.get('save_id')!r} and rank {entry.get('rank')!r},"
             f" not to save {save_id!r} and rank {rank}"
         )
-    return dict(loaded)
+    return _in_todays_format(loaded, file)
 
 
 def write_atomically(contents: dict[str, Any], target: Path, wait: Callable[[], None] = lambda: None) -> None:

@@ -11,12 +11,22 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_gossip.checkpointing.disk import KEY, Disk, ReplicaFileError, find_save, read_replica
+from lightning_gossip.checkpointing.content import CONTENT, Record, first_change, hash_of, record_of
+from lightning_gossip.checkpointing.disk import (
+    KEY,
+    Disk,
+    ReplicaFileError,
+    find_save,
+    local_path,
+    read_checkpoint,
+    read_replica,
+)
 from lightning_gossip.checkpointing.emergency import OUTER
-from lightning_gossip.checkpointing.references import CHECKPOINT, Reference, fingerprint, references_in
+from lightning_gossip.checkpointing.references import CHECKPOINT, Reference, references_in
 from lightning_gossip.checkpointing.transfer import broadcast_tree
 from lightning_gossip.checkpointing.trees import Keys, at, replaced
 from lightning_gossip.coordination.collectives import gathered
+from lightning_gossip.formats.checkpoints import change_without_record
 
 
 @dataclass(frozen=True)
@@ -76,11 +86,12 @@ class Loading:
         self._files: dict[int, dict[str, Any] | None] = {}  # None if this disk lacks it
         self._errors: dict[int, str] = {}
         self._save_id = self._folder = ""
+        self._content: Record = {}  # of the checkpoint on this disk
         self.decided_by = -1
         """The rank whose checkpoint counts."""
 
     def load(self, refusal: Callable[[Mapping[str, Any]], str] | None, mapped: bool) -> Loaded:
-        """See :meth:`Saves.load`; without ``refusal``, no replica files are read."""
+        """See :meth:`CheckpointWriter.load`; without ``refusal``, no replica files are read."""
         entry, paths = self._agree()
         problem = ""
         if entry is not None and refusal is not None:
@@ -90,7 +101,7 @@ class Loading:
             if not problem:
                 return Loaded(replica, {})
         if not mapped and self._disk.maps(self._path) and self._files[CHECKPOINT] is not None:
-            self._files[CHECKPOINT] = self._disk.read(self._path)  # optimizers would keep tensors that are in the file
+            self._files[CHECKPOINT] = read_checkpoint(self._disk, self._path)  # else optimizers keep it mapped
         whole = Reference(CHECKPOINT, ())
         found = self._fetch([whole])
         if whole not in found:
@@ -103,10 +114,12 @@ class Loading:
         failure: Exception | None = None
         state: dict[str, Any] | None = None
         try:
-            own = self._disk.read(self._path, mapped=True)
+            own = read_checkpoint(self._disk, self._path, mapped=True)
+            self._content = record_of(own)
             # all ranks gather the entry, and the outer state is twice the size of the model
-            entry = own.get(KEY) and {name: value for name, value in own[KEY].items() if name != OUTER}
-            state = {"entry": entry, "path": self._path, "id": (entry or {}).get("save_id") or fingerprint(own)}
+            entry = own.get(KEY) and {name: value for name, value in own[KEY].items() if name not in (OUTER, CONTENT)}
+            save_id = (entry or {}).get("save_id")
+            state = {"entry": entry, "path": self._path, "id": f"{save_id} {hash_of(self._content)}"}
         except Exception as error:  # noqa: BLE001 - raised below, unless another rank's checkpoint decides
             failure = error
             if not isinstance(error, FileNotFoundError):
@@ -134,7 +147,7 @@ class Loading:
     ) -> tuple[dict[str, Any], str]:
         """Return this rank's complete replica, and why any rank has none."""
         members = self._ranks.members()
-        ranks = list(entry.get("ranks", range(len(members))))  # version 0.1 saved all ranks
+        ranks = list(entry["ranks"])
         if self._by_rank and set(ranks) == set(members):  # a rank that had rejoined was the last member
             ranks = list(members)
         self._folder = find_save(entry["save_id"], *paths)
@@ -143,7 +156,7 @@ class Loading:
         self._open(own.file, mapped=False)
         replica = self._fetch([own]).get(own)
         problem = self._errors[own.file] if replica is None else refusal({**entry, **replica[KEY]})
-        if problem := self._problems(problem):  # before large parts are sent
+        if problem := self._problems(self._change() or problem):  # before large parts are sent
             return {}, problem
         references = references_in((replica or {})[KEY])
         found = self._fetch(references.values())
@@ -154,6 +167,17 @@ class Loading:
             return {}, problem
         whole = replaced(replica, {keys: _own_copy(found[where], where) for keys, where in references.items()})
         return whole | {KEY: whole[KEY] | {"ranks": ranks}}, ""
+
+    def _change(self) -> str:
+        """On the rank whose checkpoint decides, return how it has changed since the replica files were saved."""
+        checkpoint = self._files[CHECKPOINT]
+        if checkpoint is None or self._ranks.rank() != self.decided_by:
+            return ""
+        if (saved := checkpoint[KEY][CONTENT]) is None:
+            first = self._open(checkpoint[KEY]["ranks"][0]) or {}
+            return change_without_record(checkpoint, first, None if self._disk.may_convert else local_path(self._path))
+        place = first_change(saved, self._content, self._disk.may_convert)
+        return "" if place is None else f"its `{place}` has changed since they were saved"
 
     def _problems(self, own: str) -> str:
         problems = self._ranks.gather("the replica files", own).values()
@@ -172,7 +196,7 @@ class Loading:
         found = {}
         for where in wanted:
             if (contents := self._open(where.file)) is not None:
-                with contextlib.suppress(KeyError, IndexError):  # somebody has edited the checkpoint
+                with contextlib.suppress(KeyError, IndexError):  # a plugin may have left it out
                     found[where] = at(contents, where.keys)
         return found
 

@@ -98,18 +98,8 @@ class Duplicates:
 
 
 def references_in(entry: Mapping[str, Any]) -> dict[Keys, Reference]:
-    """Return the references in this package's entry of a replica file, also in the forms of versions up to 0.3."""
-    found = {keys: Reference(*where) for keys, where in entry.get("references", {}).items()}
-    for file, names in ((CHECKPOINT, entry.get("shared", ())), (entry.get("first", 0), entry.get("copies", ()))):
-        found |= {keys: Reference(file, keys) for keys in (tuple(name.split("/", 1)) for name in names)}
-    if "first" in entry:
-        found["optimizer_states",] = Reference(entry["first"], ("optimizer_states",))
-    return found
-
-
-def fingerprint(checkpoint: Mapping[str, Any]) -> bytes:
-    """Return a hash of samples of the tensors in a checkpoint, to tell apart those that have no save id."""
-    return _hashed(b"".join(map(_sampled, arrays(checkpoint).values())))
+    """Return the references in this package's entry of a replica file."""
+    return {keys: Reference(*where) for keys, where in entry["references"].items()}
 
 
 def _large(tree: Mapping[str, Any]) -> dict[Keys, Tensor]:

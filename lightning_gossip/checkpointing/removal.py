@@ -30,6 +30,7 @@ from lightning_gossip.checkpointing.disk import (
     save_ids_in,
     temporary_of,
 )
+from lightning_gossip.formats.checkpoints import first_rank
 
 Users = dict[str, set[str]]
 """Paths of the checkpoints that refer to a replica set, by its id; none if they are known to be gone."""
@@ -186,7 +187,7 @@ def was_led_here(folder: str) -> bool:
     names = names_in(folder)
     if (complete := next((name for name in names if name.endswith(".pt")), None)) is None:
         return True
-    first = number_in(f"{folder}/{complete}", FIRST_RANK) or 0  # earlier versions did not record it
+    first = first_rank(number_in(f"{folder}/{complete}", FIRST_RANK))
     file = Path(replica_path(folder, first))
     return file.name in names or temporary_of(file).name in names
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from lightning_gossip.checkpointing.content import CONTENT, record_of
 from lightning_gossip.checkpointing.disk import KEY, Disk, local_path, names_in, replica_folder, replica_path, resolved
 from lightning_gossip.checkpointing.loading import Loaded, Loading, Ranks
 from lightning_gossip.checkpointing.references import Duplicates, Reference
@@ -16,6 +17,7 @@ from lightning_gossip.checkpointing.removal import FIRST_RANK, Removal, Users
 from lightning_gossip.checkpointing.trees import Keys, replaced
 from lightning_gossip.coordination.collectives import gathered_json
 from lightning_gossip.coordination.stop import RunStopped
+from lightning_gossip.formats import NUMBERED
 
 _TORCH_FILES = Disk()
 _COMPLETE = "replica files are complete"
@@ -51,7 +53,8 @@ class CheckpointWriter:
 
         Args:
             path: the path of the checkpoint; the first rank's counts.
-            checkpoint: its contents, on the first rank. Its entry under :data:`KEY` gets the save id and the ranks.
+            checkpoint: its contents, on the first rank. Its entry under :data:`KEY` gets the save id, the ranks,
+                and a record of the other contents.
             replica: returns the contents of this rank's file; None, on all ranks, to write ``checkpoint`` as it is.
             disk: writes the files.
             known: tensors of the replica that are parts of the checkpoint's.
@@ -121,9 +124,10 @@ class CheckpointWriter:
                 stored = replaced(own, dict.fromkeys(references))
                 entry = stored.get(KEY, {}) | {"save_id": save_id, "rank": ranks.rank(), "references": plain}
                 entry[FIRST_RANK] = members[0]
-                disk.write(stored | {KEY: entry}, replica_path(folder, ranks.rank()))
+                disk.write(stored | {KEY: entry | NUMBERED}, replica_path(folder, ranks.rank()))
                 saved = {"save_id": save_id, "world_size": len(members), "ranks": list(members), "path": resolved(path)}
-                checkpoint = checkpoint | {KEY: checkpoint.get(KEY, {}) | saved}
+                saved[CONTENT] = record_of(checkpoint) if is_first else None
+                checkpoint = checkpoint | {KEY: checkpoint.get(KEY, {}) | saved | NUMBERED}
             if is_first:  # it writes while the others, whose replica files are larger, still do
                 disk.write_checkpoint(checkpoint, path, wait, partial(self._written, disk, path, save_id))
                 handed_over = True

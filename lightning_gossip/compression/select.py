@@ -109,11 +109,6 @@ def level_of(codec: Codec | None) -> int:
     return codec.m if isinstance(codec, SparseSign) else 0
 
 
-def saved_level(level: int) -> int:
-    """Return the level for one in a checkpoint. Earlier versions had groups of 1, 8, 16 and 32 values."""
-    return {1: 3, 8: 7, 16: 15, 32: 31}.get(level, level)
-
-
 def bits_sent(level: int, ranks: int) -> float:
     """Return the bits that each of ``ranks`` replicas sends for one weight, in an all-gather or an all-reduce."""
     codec = codec_at(level)

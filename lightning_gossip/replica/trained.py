@@ -75,9 +75,9 @@ class Trained:
         return {"trained": sorted(self.names), "owned": sorted(self.owned)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue with the parameters that were trained in another process; earlier versions saved fewer entries."""
-        self.names = set(state.get("trained", ()))
-        self.owned = set(state.get("owned", ()))
+        """Continue with the parameters that were trained in another process."""
+        self.names = set(state["trained"])
+        self.owned = set(state["owned"])
 
     def close(self) -> None:
         """Stop watching the updates of optimizers, until the next :meth:`among`."""

@@ -35,7 +35,7 @@ from typing import Any
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_gossip.compression.select import codec_at, codec_for, saved_level
+from lightning_gossip.compression.select import codec_at, codec_for
 from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.coordination.round_start import Arrival, Rendezvous, Reports, Silent
 from lightning_gossip.coordination.stop import POLL
@@ -231,11 +231,11 @@ class AdaptiveRounds(Rounds):
         self.step = int(state["step"])
         self._timer = Timer(self.world_size, chooses_code=self._timer.chooses_code, votes=self._timer.votes)
         if self._timer.chooses_code and state.get("code") is not None:
-            self._timer.request = saved_level(state["code"])
+            self._timer.request = state["code"]
         self._entry = state.get("entry")
         self._adopted_at = 0
         self._final_code = None
-        self._unsent = list(state.get("unsent", [int(state.get("samples", 0))] * PARTS))
+        self._unsent = list(state.get("unsent", [0] * PARTS))  # a fixed period has none
         if self._entry is not None:
             self._entry = self._entry | {"posted": None}  # by another process
         if "rendezvous" in state:
@@ -381,9 +381,9 @@ class AdaptiveRounds(Rounds):
         self._timer.own += (self.stats.mix_seconds - before) * self._scale
         if (entry := self._entry) is not None:
             self.record.append(entry | {"applied": self._made})
-            sent = self.record[-1].pop("own_samples")  # one number in the checkpoints of earlier versions
+            sent = self.record[-1].pop("own_samples")
             for eighth in range(*entry.get("range", WHOLE)):
-                self._unsent[eighth] -= sent if isinstance(sent, int) else sent[eighth]
+                self._unsent[eighth] -= sent[eighth]
         self._entry = None
 
 

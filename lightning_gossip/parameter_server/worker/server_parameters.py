@@ -47,8 +47,8 @@ class ServerParameters:
         trainable = {name for name, p in parameters.items() if p.requires_grad}
         names = trainable & self._owned(parameters)
         if loaded is not None:
-            names = set(loaded.get("names", names))
-            averaged = loaded.get("averaged", ())
+            names = set(loaded["names"])
+            averaged = loaded["averaged"]
         self.averaged = frozenset(trainable - names if averaged is None else averaged)
         order = sorted(parameters, key=self.averaged.__contains__)
         self.layout = FlatLayout({name: parameters[name] for name in order if name in names or name in self.averaged})
@@ -57,7 +57,7 @@ class ServerParameters:
         if not self.layout.shapes:
             raise ValueError("`parameters` must have at least one that requires a gradient")
         self.trained = Trained()
-        self.trained.load_state_dict({"trained": self.layout.shapes})
+        self.trained.load_state_dict({"trained": self.layout.shapes, "owned": ()})
         self._warned: set[str] = set()
 
     def state_dict(self) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.formats.exchanges import migrated
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.rules.fragments import strided
 from lightning_gossip.rules.outer import OuterStep
@@ -298,7 +299,8 @@ def test_training_continues_from_a_state_of_version_0_2() -> None:
             "drift": pseudo_gradient,
             "mean": pseudo_gradient,
         }
-        old.load_state_dict(state | {"rounds": state["rounds"] | {"outer": before, "in_flight": [older]}})
+        stored = state["rounds"] | {"outer": before, "in_flight": [older]}
+        old.load_state_dict(state | {"rounds": migrated(stored, nn.Module(), OUTER_STEPS["DiLoCo"].as_json())})
         new.rounds.finish()
         old.rounds.finish()
         for name, value in new.model.items():

@@ -1,0 +1,107 @@
+"""This package's entry in the checkpoints and replica files of earlier releases, and their files for Hugging Face."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from lightning_gossip.formats import NUMBERED, format_of
+
+Entry = dict[str, Any]
+
+_CHECKPOINT = -1  # as the file of a reference
+_IN_BOTH = ("epoch", "global_step", "optimizer_states", "lr_schedulers", "callbacks", "loops", "state")
+
+
+def migrated(entry: Mapping[str, Any], path: str) -> Entry:
+    """Return the ``entry`` of the file at ``path`` in today's format. :mod:`.exchanges` migrates the state in it.
+
+    Raises:
+        NewerFormat: if a later release has written the file.
+    """
+    result = dict(entry)
+    if format_of(entry, path) < 1:
+        result = _of_replica_file(result) if "rank" in entry else _of_checkpoint(result)
+        result = _with_positions(result)
+    return result | NUMBERED
+
+
+def _of_checkpoint(entry: Entry) -> Entry:
+    ranks = list(range(entry.get("world_size", 0)))  # 0.1 saved all ranks
+    return {"ranks": ranks, "replica_size": 1, "content": None} | entry
+
+
+def _of_replica_file(entry: Entry) -> Entry:
+    """Up to 0.3, a file listed by name what the checkpoint has, and what the first rank of its replica has."""
+    references = dict(entry.get("references", {}))
+    first = entry.pop("first", None)
+    for file, names in ((_CHECKPOINT, entry.pop("shared", ())), (first, entry.pop("copies", ()))):
+        for name in names:
+            keys = tuple(name.split("/", 1))
+            references[keys] = (file, keys, None)
+    if first is not None:
+        references["optimizer_states",] = (first, ("optimizer_states",), None)
+    return entry | {"references": references}
+
+
+def _with_positions(entry: Entry) -> Entry:
+    if entry.get("dealing"):  # up to 0.4, the queue numbered the batches of the undivided dataset
+        entry["dealing"] = {"shards": 1} | entry["dealing"]
+    if entry.get("rows"):
+        entry["rows"] = {"samples": None} | entry["rows"]
+    return entry
+
+
+def change_without_record(checkpoint: Mapping[str, Any], replica: Mapping[str, Any], file: Path | None) -> str:
+    """Return how a checkpoint of 0.11 or earlier has changed since it was saved; empty if nothing shows a change.
+
+    The ``replica`` file of its first rank has the same numbers and strings, but other weights. For those, the local
+    ``file`` has to be the one that this package wrote: ``torch.save`` to a path gives the archive the path's name.
+    """
+    for name in filter(replica.__contains__, _IN_BOTH):
+        for place in _differences(checkpoint.get(name), replica[name], name):
+            return f"its `{place}` has changed since they were saved"
+    if file is not None and zipfile.is_zipfile(file):
+        with zipfile.ZipFile(file) as archive:
+            if not archive.namelist()[0].startswith("archive/"):
+                return "it was written again, and has no record of the weights with which they were saved"
+    return ""
+
+
+def _differences(one: Any, other: Any, place: str) -> Iterator[str]:
+    if isinstance(one, dict) and isinstance(other, dict):
+        for key in one | other:
+            if key in one and key in other:
+                yield from _differences(one[key], other[key], f"{place}/{key}")
+            else:
+                yield f"{place}/{key}"
+    elif isinstance(one, list | tuple) and isinstance(other, list | tuple) and len(one) == len(other):
+        for index, pair in enumerate(zip(one, other, strict=True)):
+            yield from _differences(*pair, f"{place}/{index}")
+    elif isinstance(one, str | int | float) and repr(one) != repr(other):
+        yield place
+
+
+def first_rank(recorded: int | None) -> int:
+    """Return the rank that wrote the checkpoint of a replica file. Up to 0.4, the file did not record it."""
+    return recorded or 0
+
+
+def is_hugging_face_replica(name: str) -> bool:
+    """Whether a file in a checkpoint of Hugging Face's Trainer is a replica file of 0.3.0."""
+    return name.startswith("replica_")
+
+
+def hugging_face_replica(folder: Path, rank: int, world_size: int) -> dict[str, Any] | None:
+    """Return a rank's replica from a checkpoint of Hugging Face's Trainer without an index, as 0.3.0 wrote it."""
+    file = folder / f"replica_{rank}_of_{world_size}.pt"
+    return torch.load(file, map_location="cpu", weights_only=True) if file.exists() else None
+
+
+def hugging_face_emergency() -> Entry:
+    """Return the entry of an emergency checkpoint of Hugging Face's Trainer that has no file for it, as in 0.5."""
+    return {"emergency": True}

@@ -1,0 +1,79 @@
+"""Replica files count only for the content with which they were saved."""
+
+import argparse
+import copy
+from collections import defaultdict
+
+import numpy as np
+import pytest
+import torch
+
+from lightning_gossip.checkpointing.content import first_change, hash_of, record_of
+from lightning_gossip.checkpointing.disk import KEY, Disk, read_checkpoint
+from lightning_gossip.checkpointing.trees import at, replaced
+from lightning_gossip.formats import FORMAT
+
+
+def checkpoint():
+    flat = torch.arange(2**18 + 1, dtype=torch.float32)
+    return {
+        "state_dict": {"large": flat[1:].view(512, -1), "turned": flat[:6].view(2, 3).T, "half": flat[:3].bfloat16()},
+        "optimizer_states": [
+            {"state": {0: {"step": torch.tensor(3.0)}}, "groups": [{"lr": 0.1, "betas": (0.9, 0.99)}]}
+        ],
+        "callbacks": {"best": float("nan"), "history": np.arange(3), "counts": defaultdict(int, {torch.float32: 1})},
+        "others": [argparse.Namespace(), {object()}, torch.eye(2).to_sparse(), torch.empty(0), np.float32(2)],
+        KEY: {"step": 3},
+    }
+
+
+def test_the_record_survives_saving_and_copying(tmp_path):
+    torch.save(saved := checkpoint(), tmp_path / "file")
+    loaded = torch.load(tmp_path / "file", weights_only=False, mmap=True)
+    loaded["state_dict"]["large"] = loaded["state_dict"]["large"].clone()
+    assert record_of(loaded) == record_of(saved) == record_of(saved | {KEY: {"step": 4}})
+
+
+def one_value(tensor):
+    tensor[300, 7] += 1
+    return tensor
+
+
+@pytest.mark.parametrize(
+    ("keys", "edit", "is_conversion"),
+    [
+        (("state_dict", "large"), one_value, False),
+        (("state_dict", "large"), lambda tensor: tensor.flip(0), False),
+        (("state_dict", "large"), torch.neg, False),
+        (("state_dict", "large"), lambda tensor: tensor[:-1], False),
+        (("state_dict", "large"), torch.Tensor.half, True),
+        (("state_dict", "large"), lambda _: None, True),
+        (("optimizer_states", 0, "groups", 0, "lr"), lambda _: 0.01, False),
+        (("optimizer_states", 0, "groups", 0, "betas"), lambda _: (0.9, 0.9), False),
+        (("callbacks", "history"), np.flip, False),
+    ],
+)
+def test_an_edit_is_found_with_its_place(keys, edit, is_conversion):
+    saved = checkpoint()
+    found = record_of(replaced(saved, {keys: edit(copy.deepcopy(at(saved, keys)))}))
+    place = "/".join(map(str, keys))
+    assert first_change(record_of(saved), found, may_convert=False) == place
+    assert first_change(record_of(saved), found, may_convert=True) == (None if is_conversion else place)
+    assert hash_of(found) != hash_of(record_of(saved))
+
+
+def test_added_and_removed_values_are_changes():
+    small, large = record_of({"a": 1}), record_of({"a": 1, "b": 2})
+    assert first_change(small, large, False) == first_change(large, small, False) == "b"
+
+
+def test_the_hashes_stay_those_of_stored_checkpoints():
+    """With other hashes, each of them would count as edited."""
+    assert hash_of(record_of(checkpoint())) == "7509471697022786425"
+
+
+@pytest.mark.parametrize("number", [FORMAT + 1, "2.0"])
+def test_a_newer_format_is_refused_with_the_path(tmp_path, number):
+    torch.save({KEY: {"format": number}}, tmp_path / "a.ckpt")
+    with pytest.raises(ValueError, match=rf"a\.ckpt has format {number!r}, .* up to {FORMAT}\. Upgrade"):
+        read_checkpoint(Disk(), str(tmp_path / "a.ckpt"))
