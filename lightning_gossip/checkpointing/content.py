@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from lightning_gossip.checkpointing.disk import KEY
-from lightning_gossip.replica.tensors import digests, is_plain, sample
+from lightning_gossip.replica.tensors import is_plain, sample
 
 CONTENT = "content"
 """Key of the record in this package's entry. It is None if the checkpoint has none."""
@@ -18,7 +19,7 @@ CONTENT = "content"
 Record = dict[str, tuple[str, int]]
 """The kind and a hash of each value, by the keys that lead to it, joined by slashes."""
 
-_LARGE = 2**18  # bytes
+_WORDS = 1021  # of 8 bytes; a prime, so that the rows of a matrix do not fall on each other
 _SCALARS = (str, bytes, bool, int, float, complex, type(None))
 
 
@@ -28,18 +29,8 @@ def record_of(checkpoint: Mapping[str, Any]) -> Record:
     It leaves out this package's entry. Objects other than dense tensors, arrays, numbers, strings and their containers
     count only by being there.
     """
-    values = dict(_values({name: value for name, value in checkpoint.items() if name != KEY}, ""))
-    tensors = {place: value for place, value in values.items() if isinstance(value, Tensor) and is_plain(value)}
-    hashes = digests({place: _aligned(tensor) for place, tensor in tensors.items()})
-    # the digest of a large tensor consists of sums, in which the changes of all its signs can cancel
-    samples = digests({place: sample(tensor) for place, tensor in tensors.items() if tensor.nbytes >= _LARGE})
-    record = {}
-    for place, value in values.items():
-        is_tensor = place in tensors
-        record[place] = (
-            (str(value.dtype), _hashed(hashes[place] + samples.get(place, b""))) if is_tensor else _described(value)
-        )
-    return record
+    others = {name: value for name, value in checkpoint.items() if name != KEY}
+    return {place: _described(value) for place, value in _values(others, "")}
 
 
 def first_change(saved: Record, found: Record, may_convert: bool) -> str | None:
@@ -60,7 +51,7 @@ def first_change(saved: Record, found: Record, may_convert: bool) -> str | None:
 
 def hash_of(record: Record) -> str:
     """Return a short text that is equal for equal records."""
-    return str(_hashed(repr(sorted(record.items())).encode()))
+    return str(zlib.crc32(repr(sorted(record.items())).encode()))
 
 
 def _values(tree: Any, place: str) -> Iterator[tuple[str, Any]]:
@@ -76,20 +67,37 @@ def _values(tree: Any, place: str) -> Iterator[tuple[str, Any]]:
         yield place, tree
 
 
-def _aligned(tensor: Tensor) -> Tensor:
-    """Return a tensor whose digest does not depend on where a view begins in its storage, which a copy changes."""
-    return tensor.clone() if tensor.storage_offset() * tensor.itemsize % 8 else tensor
-
-
 def _described(value: Any) -> tuple[str, int]:
-    if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
-        return str(value.dtype), _hashed(value.tobytes())
-    if isinstance(value, list | tuple):
-        return "list", _hashed(repr(list(value)).encode())
     if type(value) in _SCALARS:
-        return "scalar", _hashed(repr(value).encode())
+        return "scalar", zlib.crc32(repr(value).encode())
+    if isinstance(value, Tensor) and is_plain(value):
+        return str(value.dtype), _checksum(value.detach())
+    if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
+        return str(value.dtype), zlib.crc32(value.tobytes())
+    if isinstance(value, list | tuple):
+        return "list", zlib.crc32(repr(list(value)).encode())
     return "object", 0
 
 
-def _hashed(data: bytes) -> int:
-    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest())
+def _checksum(tensor: Tensor) -> int:
+    """Return a checksum of the shape and the bits, at the speed of memory: a hash would slow a save by a fifth.
+
+    The blocks of a large tensor are added up as integers. A sample shows the changes that cancel in this sum.
+    """
+    data = _bytes(tensor)
+    checksum = zlib.crc32(repr(tuple(tensor.shape)).encode())
+    parts = [data]
+    if len(data) > 4 * 8 * _WORDS:
+        whole = len(data) - len(data) % (8 * _WORDS)
+        aligned = data.clone() if data.storage_offset() % 8 else data
+        sums = aligned[:whole].view(torch.int64).view(-1, _WORDS).sum(dim=0)
+        parts = [sums, data[whole:], _bytes(sample(tensor))]
+    for part in parts:
+        checksum = zlib.crc32(np.from_dlpack(part.cpu()).data, checksum)  # `numpy()` would prevent a later resize
+    return checksum
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    if not tensor.numel():
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)

@@ -45,6 +45,7 @@ def one_value(tensor):
         (("state_dict", "large"), one_value, False),
         (("state_dict", "large"), lambda tensor: tensor.flip(0), False),
         (("state_dict", "large"), torch.neg, False),
+        (("state_dict", "large"), lambda tensor: tensor[:, [1, 0, *range(2, 512)]], False),
         (("state_dict", "large"), lambda tensor: tensor[:-1], False),
         (("state_dict", "large"), torch.Tensor.half, True),
         (("state_dict", "large"), lambda _: None, True),

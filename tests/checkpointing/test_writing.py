@@ -39,7 +39,8 @@ def test_a_path_in_a_checkpoint_leads_to_no_other_file_system(tmp_path):
 
         save_id, read = "0" * 16, []
         fsspec.filesystem("memory").pipe(f"/far.ckpt.replicas/{save_id}/rank_0.pt", b"code")
-        torch.save({KEY: {"save_id": save_id, "world_size": 1, "path": "memory://far.ckpt"}}, tmp_path / "a.ckpt")
+        with (tmp_path / "a.ckpt").open("wb") as file:
+            torch.save({KEY: {"save_id": save_id, "world_size": 1, "path": "memory://far.ckpt"}}, file)
 
         class Watched(Disk):
             def read(self, path, mapped=False):
