@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 import os
 from contextlib import ExitStack
 from pathlib import Path
@@ -23,8 +22,6 @@ from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.checkpointing.emergency import EmergencyCheckpoints
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.hugging_face.settings import ALONE, changed_process_state
-
-log = logging.getLogger(__name__)
 
 ENTRY_NAME = "replica_emergency.pt"
 """The file with this package's entry, which includes the state of the outer optimizer."""
@@ -42,13 +39,6 @@ def emergency_checkpoints(trainer: Trainer, world_size: int) -> EmergencyCheckpo
         prefers_regular=os.environ.get("LOCAL_WORLD_SIZE") == str(world_size),
         step_in=step_in,
     )
-
-
-def warn_of_uploads(trainer: Trainer) -> None:
-    """Warn of folders from version 0.5, whose names lack the prefix. Scripts may refer to them, so they stay."""
-    for pattern in ("emergency-*", "last-emergency-*", "kept-checkpoint-*"):
-        for path in Path(str(trainer.args.output_dir)).glob(pattern):
-            log.warning("`push_to_hub` would upload %s. To prevent that, rename it to %s.", path, PRIVATE + path.name)
 
 
 def step_in(folder: str) -> int | None:
