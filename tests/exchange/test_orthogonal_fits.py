@@ -34,7 +34,7 @@ class Quadratic(pl.LightningModule):
         self.distance = Distance()
 
     def training_step(self, batch, batch_idx):
-        replica = self.global_rank // self.trainer.strategy.replica_size
+        replica = self.global_rank // self.trainer.strategy.options.replica_size
         return self.distance(torch.tensor(target(replica, self.global_step + 1)))
 
     def validation_step(self, batch, batch_idx):

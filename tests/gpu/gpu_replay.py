@@ -107,7 +107,7 @@ class Replicas:
         exchanges: Exchanges
         if isinstance(strategy, (DiLoCoStrategy, LocalSGDStrategy)):
             exchanges = AllReducedExchanges(nets, strategy)
-        elif strategy.outer is not None and isinstance(alpha, float):
+        elif strategy.scheme.outer is not None and isinstance(alpha, float):
             exchanges = OuterExchanges(nets, strategy, alpha, steps)
         else:
             exchanges = PairwiseExchanges(nets, strategy, alpha)
@@ -150,12 +150,12 @@ class PairwiseExchanges:
 
     def begin(self, step: int) -> None:
         """Compute the corrections from the snapshots."""
-        if self.strategy.schedule.is_round(step):
-            choices = self.strategy.schedule.choices(step, len(self.nets))
+        if self.strategy.scheme.schedule.is_round(step):
+            choices = self.strategy.scheme.schedule.choices(step, len(self.nets))
             sent = [flat(net) for net in self.nets]
-            if self.strategy.wire_dtype is not None:
-                sent = [snapshot.to(self.strategy.wire_dtype).to(snapshot.dtype) for snapshot in sent]
-            self.under_way[step + self.strategy.delay] = corrections(sent, choices, self.alpha)
+            if self.strategy.scheme.wire_dtype is not None:
+                sent = [snapshot.to(self.strategy.scheme.wire_dtype).to(snapshot.dtype) for snapshot in sent]
+            self.under_way[step + self.strategy.scheme.delay] = corrections(sent, choices, self.alpha)
 
     def end(self, step: int) -> None:
         """Subtract the corrections that are due."""
@@ -204,18 +204,18 @@ class OuterExchanges(ReplayedExchanges):
     """Elastic gossip with an outer step, which is made on the host."""
 
     def __init__(self, nets: Sequence[nn.Module], strategy: ReplicaStrategy, alpha: float, steps: int) -> None:
-        assert strategy.outer is not None
-        schedule = strategy.schedule
+        assert strategy.scheme.outer is not None
+        schedule = strategy.scheme.schedule
         rounds = [step for step in range(1, steps + 1) if schedule.is_round(step)]
         self.nets = nets
         self.replay = Gossip(
             list(self._theta()),
             {step: schedule.choices(step, len(nets)).copy() for step in rounds},
             alpha=alpha,
-            lr=strategy.outer.lr,
-            momentum=strategy.outer.momentum,
-            delay=strategy.delay,
-            rounding=_rounding(strategy.wire_dtype),
+            lr=strategy.scheme.outer.lr,
+            momentum=strategy.scheme.outer.momentum,
+            delay=strategy.scheme.delay,
+            rounding=_rounding(strategy.scheme.wire_dtype),
         )
 
     def _theta(self) -> np.ndarray:
@@ -233,17 +233,17 @@ class AllReducedExchanges(ReplayedExchanges):
     def __init__(self, nets: Sequence[nn.Module], strategy: ReplicaStrategy) -> None:
         self.nets = nets
         initial = self._theta()[0]
-        fragments = strided({name: value.size for name, value in initial.items()}, strategy.fragments)
+        fragments = strided({name: value.size for name, value in initial.items()}, strategy.scheme.fragments)
         self.replay = AllReduced(
             initial,
             len(nets),
-            period=strategy.period,
-            lr=strategy.outer.lr,
-            momentum=strategy.outer.momentum,
-            delay=strategy.delay,
+            period=strategy.scheme.period,
+            lr=strategy.scheme.outer.lr,
+            momentum=strategy.scheme.outer.momentum,
+            delay=strategy.scheme.delay,
             parts={name: part for part, names in enumerate(fragments) for name in names},
-            fragments=strategy.fragments,
-            rounding=_rounding(strategy.wire_dtype),
+            fragments=strategy.scheme.fragments,
+            rounding=_rounding(strategy.scheme.wire_dtype),
         )
 
     def _theta(self) -> list[Model]:
