@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from lightning_gossip.exchange.followed_buffers import follow_buffers
 from lightning_gossip.exchange.run import Attach
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer.data.shards import BatchDistribution
@@ -69,6 +70,8 @@ def select_features(strategy: RunStrategy) -> Features:
 
         features.layout = SeveralRanks(strategy)
         features.attachments.append(share_replica)
+    if options.ddp.get("broadcast_buffers", True):
+        features.attachments.append(follow_buffers)
     if is_sharded:
         from lightning_gossip.trainer.replica_size.checkpoints import ShardedTensors
 

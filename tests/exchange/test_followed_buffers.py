@@ -1,0 +1,386 @@
+"""Buffers that training changes follow rank 0 during training, as under DDP."""
+
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+from threading import Event
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from helpers.forked_fit import fit, recorded
+from helpers.forked_ranks import run_processes
+from helpers.schemes import SCHEMES, strategy_of
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import DDPStrategy
+from torch import nn
+from torch.distributed import HashStore
+from torch.nn.utils import parametrizations
+from torch.utils.data import DataLoader
+
+from lightning_gossip import Gossip, LocalSGD
+from lightning_gossip.coordination.bulletin import Bulletin
+
+INTERVAL = 8
+
+
+class Standardize(nn.Module):
+    """Standardizes its input with running statistics, also in training."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(1))
+        self.register_buffer("running_var", torch.ones(1))
+
+    def forward(self, x):
+        standardized = (x - self.mean) / self.running_var.sqrt()
+        if self.training:
+            self.mean.data.lerp_(x.mean(), 0.1)  # leaves the tensor's version as it is
+            self.running_var = self.running_var.lerp(x.var(), 0.1)
+        return standardized
+
+
+def batch_of(rank, step):
+    """Return inputs with a mean of -1 on rank 0 and of 1 on the others."""
+    generator = torch.Generator().manual_seed(1000 * rank + step)
+    return torch.randn(64, 1, generator=generator) + (1 if rank else -1)
+
+
+class Identity(pl.LightningModule):
+    """Learns to undo the standardization, which needs the same statistics on all ranks."""
+
+    has_own_data = True
+
+    def __init__(self, batches=(60, 60)):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(Standardize(), nn.Linear(1, 1))
+        self.batches = batches
+
+    def train_dataloader(self):
+        rank = self.global_rank
+        return DataLoader([batch_of(rank, step) for step in range(self.batches[rank])], batch_size=None)
+
+    def training_step(self, x):
+        return (self.net(x) - x).square().mean()
+
+    def on_train_batch_end(self, *_):
+        recorded(self).setdefault("means", []).append(self.net[0].mean.item())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.03)
+
+
+def train(folder, strategy, module=None, max_epochs=2, **arguments):
+    folder.mkdir(exist_ok=True)
+    module = module or Identity()
+    ranks = fit(folder, module, strategy, max_epochs=max_epochs, use_distributed_sampler=False, **arguments)
+    x = torch.cat([batch_of(0, 999), batch_of(1, 999)])
+    return (module.net.eval()(x) - x).square().mean().item(), ranks
+
+
+@pytest.mark.forks
+@pytest.mark.cases("elastic", "downpour")
+@pytest.mark.parametrize(
+    "name", ["ddp", "elastic", "pull", "asynchronous", "local sgd", "local sgd, auto", "diloco", "downpour"]
+)
+def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name):
+    options = {"load_balancing": False} | ({"reduction": "mean"} if name == "downpour" else {})
+    options |= {"outer_momentum": 0.5} if name == "diloco" else {}
+    strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name, **options)
+    loss, _ = train(tmp_path, strategy, max_epochs=4)
+    assert loss < 0.03
+
+
+@pytest.mark.forks
+@pytest.mark.cases("elastic-batches0")
+@pytest.mark.parametrize("batches", [(20, 50), (50, 20)])
+@pytest.mark.parametrize("name", ["elastic", "local sgd"])
+def test_a_rank_may_run_out_of_data(tmp_path, name, batches):
+    _, ranks = train(tmp_path, strategy_of(name), Identity(batches))
+    assert [len(rank["means"]) for rank in ranks] == [2 * count for count in batches]
+    assert max(ranks[1]["means"][INTERVAL:]) < 0
+
+
+@pytest.mark.forks
+@pytest.mark.cases("elastic-1")
+@pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize("name", ["elastic", "diloco, delay"])
+def test_a_resumed_fit_has_the_same_bits(tmp_path, name, accumulation):
+    def run(folder, epochs, path=None):
+        saves = ModelCheckpoint(folder, filename="last", enable_version_counter=False)
+        options = {"callbacks": [saves], "enable_checkpointing": True, "accumulate_grad_batches": accumulation}
+        return train(folder, strategy_of(name), Identity((26, 26)), epochs, ckpt_path=path, **options)[1]
+
+    whole = run(tmp_path / "whole", 2)
+    run(tmp_path / "parts", 1)
+    for unbroken, resumed in zip(whole, run(tmp_path / "parts", 2, tmp_path / "parts/last.ckpt"), strict=True):
+        assert resumed["means"] == unbroken["means"][26:]
+        torch.testing.assert_close(resumed["state"], unbroken["state"], rtol=0, atol=0)
+    assert max(whole[1]["means"][26:]) < 0
+
+
+class Loop:
+    """A custom loop, in which ``change(module, rank, step)`` changes buffers.
+
+    Attributes:
+        seen: by step, the buffers with which it began.
+    """
+
+    def __init__(self, rank, create, buffers, change):
+        self.rank, self.change, self.seen = rank, change, {}
+        self.module = nn.Linear(1, 1)
+        for name, value in deepcopy(buffers).items():
+            (self.module.add_module if isinstance(value, nn.Module) else self.module.register_buffer)(name, value)
+        self.optimizer = torch.optim.SGD(self.module.parameters(), 0.1)
+        self.replicas = create(self.module)
+
+    def train(self, steps):
+        for _ in range(steps):
+            with self.replicas.step():
+                step = self.replicas.steps
+                self.seen[step] = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
+                self.optimizer.zero_grad()
+                self.module(torch.ones(1)).backward()
+                self.optimizer.step()
+                if step > 1:  # all ranks copy what the first step changes
+                    self.change(self.module, self.rank, step)
+        return self.seen
+
+
+def in_threads(buffers, change, body, kind=Gossip, size=2, **options):
+    store = HashStore()
+    options |= {"world_size": size, "store": store, "min_replicas": 1, "timeout": TIMEOUT, "lost_after": LOST_AFTER}
+
+    def run(rank):
+        loop = Loop(rank, lambda module: kind(module, rank=rank, **options), buffers, change)
+        try:
+            with loop.replicas:
+                return body(loop)
+        except Leaves:
+            return loop.seen
+
+    with ThreadPoolExecutor(size) as pool:
+        return list(pool.map(run, range(size), timeout=LIMIT))
+
+
+class Leaves(Exception):
+    pass
+
+
+def drift(module, rank, step):
+    module.value += (rank + 1) / 64
+
+
+VALUE = {"value": torch.full((3,), 1 / 128)}
+
+
+def values(seen, name="value"):
+    return {step: buffers[name].tolist() for step, buffers in seen.items() if name in buffers}
+
+
+@pytest.mark.parametrize(
+    ("kind", "period", "interval"), [(Gossip, 1, 8), (Gossip, 3, 9), (LocalSGD, 2, 8), (LocalSGD, 20, 20)]
+)
+def test_each_step_begins_with_rank_0s_values_of_the_last_interval(kind, period, interval):
+    first, *others = map(values, in_threads(VALUE, drift, lambda loop: loop.train(45), kind, 3, period=period))
+    assert first[45] == [1 / 128 + 43 / 64] * 3
+    for other in others:
+        for step in range(interval + 1, 46):
+            assert other[step] == first[step - (step - 1) % interval], step
+
+
+@pytest.mark.parametrize("options", [{}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])
+def test_counters_count_every_step(options):
+    def count(module, rank, step):
+        module.whole += 1
+        module.real += 1
+
+    buffers = {"whole": torch.tensor(0), "real": torch.tensor(0.0)}
+    for seen in in_threads(buffers, count, lambda loop: loop.train(40), **options):
+        assert list(values(seen, "whole").values()) == list(values(seen, "real").values()) == [0, *range(39)]
+
+
+def test_a_schedule_that_all_ranks_compute_is_not_delayed():
+    def anneal(module, rank, step):
+        module.value *= 0.9
+
+    first, second = in_threads(VALUE, anneal, lambda loop: loop.train(30))
+    assert values(first) == values(second)
+
+
+def test_counts_of_data_are_copied():
+    def count(module, rank, step):
+        module.value += rank + 1
+
+    first, second = map(values, in_threads({"value": torch.tensor(0)}, count, lambda loop: loop.train(18)))
+    assert (second[17], second[18]) == (first[17], first[17] + 2)
+
+
+def test_buffers_may_appear_change_their_size_and_vanish():
+    def change(module, rank, step):
+        module.late = None if step < 10 or step > 43 else torch.full((2,), rank + step / 64)
+        module.grows = torch.full((step // 20 + 1,), rank + step / 64)
+        module.uneven = torch.full((rank + 1,), rank + step / 64)
+
+    buffers = {"late": None, "grows": torch.zeros(1), "uneven": torch.zeros(1)}
+    first, second = in_threads(buffers, change, lambda loop: loop.train(50))
+    assert values(second, "late")[20] == values(first, "late")[17]
+    assert "late" not in second[46]
+    assert values(second, "grows")[22] == [1 + 21 / 64] * 2, "rank 0's last value has another size"
+    assert values(second, "grows")[27] == values(first, "grows")[25]
+    assert values(second, "uneven")[33] == [1.5, 1.5]
+
+
+def test_a_buffer_that_was_constant_for_long_is_found():
+    def late(module, rank, step):
+        if step > 70:
+            drift(module, rank, step)
+
+    first, second = map(values, in_threads(VALUE, late, lambda loop: loop.train(140), LocalSGD, period=8))
+    assert second[140] == first[137]
+
+
+@pytest.mark.parametrize("changing", [0, 1])
+def test_no_rank_hangs_if_one_rank_alone_changes_a_buffer(changing):
+    def change(module, rank, step):
+        if rank == changing:
+            drift(module, rank, step)
+
+    assert [len(seen) for seen in in_threads(VALUE, change, lambda loop: loop.train(30))] == [30, 30]
+
+
+def test_a_large_buffer_arrives_in_chunks():
+    def body(loop):
+        return loop.train(9)[9]["value"]
+
+    first, second = in_threads({"value": torch.rand(1_100_000)}, drift, body)
+    assert torch.equal(first, second)
+
+
+def test_nan_does_not_spread():
+    def spoil(module, rank, step):
+        drift(module, rank, step)
+        if rank == 0 and step in (16, 17):
+            module.value.fill_(torch.nan if step == 16 else 0.5)
+
+    first, second = map(values, in_threads(VALUE, spoil, lambda loop: loop.train(20)))
+    assert second[18] == first[9]
+
+
+def test_the_next_rank_leads_when_rank_0_is_lost():
+    def body(loop):
+        loop.train(12)
+        if loop.rank == 0:
+            raise Leaves
+        loop.train(20)
+        loop.replicas.wait_for_all()
+        return loop.train(20)
+
+    _, second, third = map(values, in_threads(VALUE, drift, body, size=3))
+    assert second[52] > second[49] > second[41], "it no longer holds rank 0's values"
+    assert third[52] == second[49]
+
+
+def test_asynchronous_ranks_do_not_wait_for_rank_0():
+    ended = Event()
+
+    def body(loop):
+        loop.train(2)
+        if loop.rank == 0:
+            assert ended.wait(LIMIT)
+        seen = loop.train(40)
+        ended.set()
+        return seen
+
+    assert len(in_threads(VALUE, drift, body, size=3, asynchronous=True)[1]) == 42
+
+
+def test_a_loop_that_returns_to_an_earlier_state_repeats_its_steps():
+    def body(loop):
+        loop.train(11)
+        saved = deepcopy((loop.module.state_dict(), loop.replicas.state_dict()))
+        before = values(loop.train(20))
+        loop.replicas.wait_for_all()
+        loop.module.load_state_dict(saved[0])
+        loop.replicas.load_state_dict(saved[1])
+        return before, values(loop.train(20))
+
+    for before, after in in_threads(VALUE, drift, body):
+        assert before == after
+
+
+def test_an_evaluation_brings_newer_values():
+    def body(loop):
+        loop.train(11)
+        with loop.replicas.consensus():
+            pass
+        return values(loop.train(3))
+
+    first, second = in_threads(VALUE, drift, body)
+    assert second[12] == second[14] == first[12]
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_scripted_layer_follows():
+    def change(module, rank, step):
+        module.scripted.center += (rank + 1) / 64
+
+    layer = nn.Identity()
+    layer.register_buffer("center", torch.zeros(1))
+    scripted = torch.jit.script(layer)
+    first, second = in_threads({"scripted": scripted}, change, lambda loop: loop.train(10))
+    assert values(second, "scripted.center")[10] == values(first, "scripted.center")[9]
+
+
+class Declares(nn.Module):
+    averaged_buffers = ("center",)
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(1))
+
+
+def test_statistics_of_the_replica_and_constants_are_not_sent(monkeypatch):
+    def change(module, rank, step):
+        x = torch.rand(4, 2) + rank
+        module.norm(x), module.spectral(x), module.hooked(x)
+        module.declares.center += rank + 0.1
+        module.own += rank + 0.1
+
+    def body(loop):
+        loop.module._ddp_params_and_buffers_to_ignore = ["own"]
+        return loop.train(20)
+
+    posts, reads = [], []
+    monkeypatch.setattr(Bulletin, "post", lambda self, step, values: posts.append(values))
+    monkeypatch.setattr(Bulletin, "read", lambda *arguments: reads.append(arguments))
+    buffers = {
+        "norm": nn.BatchNorm1d(2),
+        "spectral": parametrizations.spectral_norm(nn.Linear(2, 2)),
+        "hooked": nn.utils.spectral_norm(nn.Linear(2, 2)),
+        "declares": Declares(),
+        "own": torch.zeros(1),
+        "mask": torch.ones(4, 4).tril(),
+    }
+    in_threads(buffers, change, body)
+    assert posts == [{}, {}], "rank 0 only says that it has nothing"
+    assert not reads
+
+
+@pytest.mark.forks
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["elastic", "local sgd"])
+@pytest.mark.parametrize("steps", [(12, 40), (40, 12)])
+def test_a_loop_with_unequal_steps_in_processes(tmp_path, name, steps):
+    def body(rank):
+        loop = Loop(rank, SCHEMES[name].loop, VALUE, drift)
+        with loop.replicas:
+            for _ in range(2):
+                loop.train(steps[rank])
+                loop.replicas.wait_for_all()
+        return values(loop.seen)
+
+    first, second = run_processes(tmp_path, 2, body)
+    assert second[12] == first[9]
+    assert second[52] == first[49]
