@@ -38,9 +38,24 @@ class PostedRounds:
         self._first = 0
         self._looks = 0
         self._has_found = False
+        self._last = 0, 0  # the next barrier and the step of this rank's last round
+
+    def note(self, step: int) -> None:
+        """Note that this rank posts a round at ``step``, of gossip or among all ranks."""
+        self._last = self._next_barrier(), step
+
+    @property
+    def last_step(self) -> int:
+        """The step of the last round that this rank has posted since the previous barrier; 0 for none.
+
+        The step counter cannot tell: a rank may wait within a step, before it posts the round of that step.
+        """
+        barrier, step = self._last
+        return step if barrier == self._next_barrier() else 0
 
     def announce(self, step: int, content: int) -> None:
-        """Publish that this rank posts a round at ``step``."""
+        """Publish that this rank posts a round among all ranks at ``step``."""
+        self.note(step)
         self._first = min(self._first, step) if self._announced else step
         self._announced = f"{self._next_barrier()}:{self._first}:{step}:{content}"
         self._has_found = False

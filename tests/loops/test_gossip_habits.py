@@ -1,10 +1,10 @@
-"""Healthy custom gossip loops that must neither warn nor wait."""
+"""Healthy custom loops that must neither warn nor wait."""
 
 import pytest
 import torch
 from helpers.thread_replicas import run_loops
 
-from lightning_gossip import Gossip
+from lightning_gossip import Gossip, LocalSGD
 
 
 def test_quantization_noise_in_a_warm_up_is_no_huge_update(caplog, monkeypatch):
@@ -22,7 +22,23 @@ def test_quantization_noise_in_a_warm_up_is_no_huge_update(caplog, monkeypatch):
 
 
 @pytest.mark.slow
-def test_ranks_that_wait_within_a_step_release_their_partners_buffers():
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("kind", [Gossip, LocalSGD])
+def test_no_rank_waits_for_the_round_of_a_step_in_which_its_partner_has_reached_a_collective(kind, overlap):
+    def body(loop):
+        loop.train([3, 1][loop.rank])
+        with loop.replicas.step():
+            ranks = loop.replicas.gather(loop.rank)
+        before = loop.replicas.stats.exchanges
+        loop.train(2)
+        return ranks, loop.replicas.steps, loop.replicas.stats.exchanges - before
+
+    assert run_loops(2, body, kind, period=1, overlap=overlap) == [([0, 1], 6, 2)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", [False, True])
+def test_ranks_that_wait_within_a_step_release_their_partners_buffers(overlap):
     def body(loop):
         loop.train([8, 2, 3][loop.rank])
         with loop.replicas.step():
@@ -35,4 +51,4 @@ def test_ranks_that_wait_within_a_step_release_their_partners_buffers():
         def __repr__(self):
             return "Star"
 
-    assert run_loops(3, body, Gossip, peers=Star()) == [[0, 1, 2]] * 3
+    assert run_loops(3, body, Gossip, peers=Star(), overlap=overlap) == [[0, 1, 2]] * 3
