@@ -244,6 +244,18 @@ def outer_to_ddp(recipe: str, task: str, nodes: int = 4) -> float:
     return outer(recipe, task, nodes) / outer("tuned-ddp", task, nodes)
 
 
+def by_default(strategy: str, task: str, column: str = "loss", pick: Any = fmean) -> float:
+    """Return a result of a strategy with its default arguments, by default the mean over seeds."""
+    return middle("defaults", column, pick, strategy=strategy, task=task)
+
+
+def above_ddp(strategy: str, task: str, pick: Any = fmean) -> float:
+    """Return the percentage by which that strategy's loss exceeds DDP's with the same seed."""
+    runs = _rows("defaults", {"strategy": strategy, "task": task})
+    of_ddp = partial(value, "defaults", "loss", strategy="ddp", task=task)
+    return pick([100 * (float(run["loss"]) / of_ddp(seed=run["seed"]) - 1) for run in runs])
+
+
 def by_class(recipe: str) -> float:
     """Return the small ResNet's accuracy in percent, if each of four nodes has its own classes."""
     return outer(recipe, "resnet", column="accuracy", split="classes")
@@ -271,7 +283,7 @@ FUNCTIONS = {
     for function in (
         value, middle, min, max, len, scaling, one_machine, popen_on_64, non_iid, stalls, straggler, slow_epoch, storm,
         thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet, rounded_consensus,
-        timed, timed_speedup, timed_node, step_cost, real_loss, outer, outer_to_ddp, by_class,
+        timed, timed_speedup, timed_node, step_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
     )
 }  # fmt: skip
 

@@ -10,6 +10,7 @@ from helpers.waiting import LIMIT
 from torch import nn
 from torch.distributed import HashStore
 
+from benchmarks import RESULTS
 from benchmarks.defaults import __main__ as benchmark
 from benchmarks.defaults import simulated
 from benchmarks.from_scratch.simulation import Case, Simulation
@@ -72,3 +73,9 @@ def test_only_a_strategy_with_a_changed_default_is_measured_again(tmp_path, monk
     benchmark.main(arguments)
     measured = [row["strategy"] for row in read(tmp_path / "defaults.csv")]
     assert measured == ["ddp", "elastic-gossip", "local-sgd", "diloco", "downpour", "local-sgd"]
+
+
+def test_the_stored_rows_have_the_current_defaults():
+    """The manual's table would be out of date. Delete the rows of the strategy, and run the benchmark again."""
+    stored = {(row["strategy"], row["settings"]) for row in read(RESULTS / "defaults.csv")}
+    assert stored == {(name, benchmark.Run("digits", name, 0).key()["settings"]) for name in benchmark.STRATEGIES}
