@@ -26,7 +26,7 @@ from helpers.environments import ENVIRONMENT, LEAN
 from helpers.ports import free_port
 from helpers.process_list import kill, members
 from helpers.waiting import LIMIT, SOON
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 
@@ -191,7 +191,7 @@ def assert_nothing_is_left(session: int, out: Path, tmp: Path, linger: float, pr
     assert not temporary, f"temporary files left: {temporary}"
     assert not list(out.rglob("*.tmp")), "a save was left half done"
     for path in out.rglob("*.ckpt"):
-        entry = torch.load(path, weights_only=True)[files.KEY]
+        entry = torch.load(path, weights_only=True)[KEY]
         if not entry.get("emergency"):  # which has no replica files
             for rank in entry["ranks"]:
                 replica_of(path, rank)

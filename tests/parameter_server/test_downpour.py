@@ -29,9 +29,9 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, GossipMonitor
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.parameter_server.server import process
 from lightning_gossip.parameter_server.server.process import ShardProcess
-from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = pytest.mark.forks
 
@@ -365,8 +365,8 @@ def train(
 @pytest.mark.long
 def test_a_resume_loses_no_update_and_another_world_size_starts_from_the_server(tmp_path: Path) -> None:
     _, path = train(tmp_path / "first", 2, n_push=5, n_pull=3)
-    server = replica_of(path, 0)[files.KEY]["state"]["server"]
-    assert "server" not in replica_of(path, 1)[files.KEY]["state"]
+    server = replica_of(path, 0)[KEY]["state"]["server"]
+    assert "server" not in replica_of(path, 1)[KEY]["state"]
     saved = torch.load(path, weights_only=True)["state_dict"]
     assert torch.equal(server["parameters"][0], torch.cat([saved["layer.weight"].flatten(), saved["layer.bias"]]))
     replicas = [replica_of(path, rank)["state_dict"] for rank in range(2)]
@@ -411,7 +411,7 @@ def test_a_resume_restores_the_servers_optimizer(tmp_path: Path) -> None:
         "server_optimizer": partial(torch.optim.Adagrad, lr=0.05),
     }
     _, path = train(tmp_path, 1, **arguments)
-    saved = replica_of(path, 0)[files.KEY]["state"]["server"]
+    saved = replica_of(path, 0)[KEY]["state"]["server"]
     [[rank], _] = train(tmp_path, 2, path, **arguments)
     [before], [now] = saved["optimizer"], rank["server"]["optimizer"]
     assert before["sum"].abs().max() > 0

@@ -26,7 +26,7 @@ from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 from torch.utils.data import DataLoader
 
-from lightning_gossip.checkpointing.disk import resolved
+from lightning_gossip.checkpointing.disk import KEY, resolved
 from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = pytest.mark.forks
@@ -255,7 +255,7 @@ def test_a_truncated_replica_file_is_named(tmp_path: Path, saved: Path, monkeypa
 def test_a_replica_file_of_another_save_is_named(tmp_path: Path, saved: Path, monkeypatch: Any) -> None:
     def swap(file: Path) -> None:
         checkpoint = torch.load(file, weights_only=True)
-        checkpoint[files.KEY]["save_id"] = "another"
+        checkpoint[KEY]["save_id"] = "another"
         torch.save(checkpoint, file)
 
     assert "rank_1.pt belongs to save 'another' and rank 1, not to save" in damaged(tmp_path, saved, swap, monkeypatch)

@@ -21,6 +21,7 @@ from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from lightning_gossip import ElasticGossipStrategy
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.trainer.checkpoints import files
 from lightning_gossip.trainer.internals import ranks
 
@@ -143,7 +144,7 @@ def assert_all_load(folder: Path) -> int:
     loaded = 0
     for path in (folder / "saved").glob("*.ckpt"):
         checkpoint = torch.load(path, weights_only=True)
-        entry = checkpoint[files.KEY]
+        entry = checkpoint[KEY]
         for rank in range(entry["world_size"]):
             replica = replica_of(path, rank)
             assert replica["global_step"] == checkpoint["global_step"]

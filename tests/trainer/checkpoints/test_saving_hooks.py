@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import Precision
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 pytestmark = pytest.mark.forks
 
@@ -121,7 +121,7 @@ class HalfPrecision(Linear):
 def test_a_hook_that_replaces_entries_on_some_ranks_does_not_block_others(tmp_path: Path, on: tuple[int, ...]) -> None:
     _, saved, replicas = train(tmp_path, HalfPrecision(on))
     assert saved["state_dict"]["layer.weight"].dtype == (torch.float16 if 0 in on else torch.float64)
-    exact = [r[files.KEY].get("replaced", r["state_dict"])["layer.weight"] for r in replicas]
+    exact = [r[KEY].get("replaced", r["state_dict"])["layer.weight"] for r in replicas]
     assert all(value.dtype == torch.float64 for value in exact)
     mean = torch.stack(exact).mean(0)
     torch.testing.assert_close(saved["state_dict"]["layer.weight"].double(), mean, rtol=2e-3, atol=2e-3)
@@ -147,8 +147,8 @@ def test_a_resume_from_a_checkpoint_of_half_precision_is_exact(tmp_path: Path) -
     resumed = run("second", 2, tmp_path / "first" / "saved" / "last.ckpt")
     unbroken = run("unbroken", 2)
     for ours, theirs in zip(resumed, unbroken, strict=True):
-        for name, value in theirs[files.KEY]["replaced"].items():
-            assert torch.equal(ours[files.KEY]["replaced"][name], value)
+        for name, value in theirs[KEY]["replaced"].items():
+            assert torch.equal(ours[KEY]["replaced"][name], value)
 
 
 class Moves(Linear):

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 LR = 0.01
 
@@ -26,7 +26,15 @@ LR = 0.01
 def downpour(
     min_replicas: int | None = 1, lost_after: float = LOST_AFTER.total_seconds(), **options: Any
 ) -> DownpourStrategy:
-    options = {"n_push": 1, "n_pull": 2, "shards": 2, "reduction": "sum", "start_method": "fork", "load_balancing": False, **options}
+    options = {
+        "n_push": 1,
+        "n_pull": 2,
+        "shards": 2,
+        "reduction": "sum",
+        "start_method": "fork",
+        "load_balancing": False,
+        **options,
+    }
     return DownpourStrategy(
         min_replicas=min_replicas,
         lost_after=timedelta(seconds=lost_after),
@@ -105,7 +113,7 @@ def train(folder: Path, *callbacks: Callback, lost: tuple[int, ...], **options: 
 def check_resume(path: Path, folder: Path, strategy: Any, ranks: tuple[int, ...], rows: int) -> dict[str, Any]:
     """Check that the saved ``ranks`` and the server begin one more epoch as they were; return the server's state."""
     saved = [replica(path, rank) for rank in ranks]
-    states = [each[files.KEY]["state"] for each in saved]
+    states = [each[KEY]["state"] for each in saved]
     assert ["server" in state for state in states] == [rank == ranks[0] for rank in ranks]
     options = {"train": DataLoader(regression(rows), 4), "max_epochs": saved[0]["epoch"] + 2, "ckpt_path": str(path)}
     fit(folder, constant(folder), strategy, devices=len(ranks), callbacks=[Resumed()], **options)

@@ -20,10 +20,10 @@ from helpers.waiting import until
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.parameter_server.exchange import DownpourExchange
 from lightning_gossip.parameter_server.server.process import ShardProcess
 from lightning_gossip.parameter_server.shard_links import ShardLost
-from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -72,7 +72,7 @@ def test_a_killed_rank_rejoins_and_the_checkpoint_resumes_on_all_ranks(
     assert began["strategy_step"] > 30, "it continues from the donor's step counter"
 
     path = first / "epoch=3.ckpt"
-    entry = torch.load(path, weights_only=True)[files.KEY]
+    entry = torch.load(path, weights_only=True)[KEY]
     assert entry["ranks"] == list(order)
     server = check_resume(path, resumed, downpour(None), order, rows=480)
     assert sorted(server["pushes"]) == ["0", "1", "2", "3"]

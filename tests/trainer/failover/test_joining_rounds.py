@@ -17,7 +17,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -160,5 +160,5 @@ def test_a_killed_rank_rejoins_with_the_global_parameters(tmp_path: Path, rank: 
     assert all(torch.equal(value, donor["tensors"][name]) for name, value in joiner["tensors"].items())
     assert min(seen[rank]["kept"]) == joiner["strategy_step"] + 1, "its first step is the one after the snapshot"
     assert len(seen[rank]["kept"]) == last - joiner["strategy_step"], "it makes all steps after the snapshot"
-    entry = torch.load(tmp_path / "epoch=3.ckpt", weights_only=True)[files.KEY]
+    entry = torch.load(tmp_path / "epoch=3.ckpt", weights_only=True)[KEY]
     assert sorted(entry["ranks"]) == [0, 1, 2, 3]

@@ -20,10 +20,10 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.monitoring import run_folder
 from lightning_gossip.tools.event_files import read_run
 from lightning_gossip.tools.report import curves as report_plots
-from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -62,7 +62,7 @@ def test_the_remaining_ranks_continue_if_one_is_killed_at(tmp_path: Path, point:
     names = {path.name for path in tmp_path.glob("*.ckpt")}
     assert names == {"epoch=2.ckpt", "epoch=3.ckpt", "last.ckpt"}
     for name in names:
-        entry = torch.load(tmp_path / name, weights_only=True)[files.KEY]
+        entry = torch.load(tmp_path / name, weights_only=True)[KEY]
         replicas = tmp_path / f"{name}.replicas" / entry["save_id"]
         assert (
             {path.name for path in replicas.iterdir()}
@@ -77,7 +77,7 @@ def test_the_next_rank_repeats_a_save_if_the_writing_rank_is_killed(tmp_path: Pa
     strategy = surviving(checkpoint_io=KilledWhileItWrites())
     survivors = run(tmp_path, saving, lost=(0,), strategy=strategy, enable_checkpointing=True)
     check(survivors, (1, 2, 3), at_once=False)
-    entry = torch.load(tmp_path / "epoch=1.ckpt", weights_only=True)[files.KEY]
+    entry = torch.load(tmp_path / "epoch=1.ckpt", weights_only=True)[KEY]
     assert entry["ranks"] == [1, 2, 3]
     assert len(list(tmp_path.glob("*.ckpt"))) == 4
 

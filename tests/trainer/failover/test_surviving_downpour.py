@@ -30,9 +30,9 @@ from helpers.waiting import SOON, until
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch import Tensor
 
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.parameter_server.exchange import DownpourExchange
 from lightning_gossip.parameter_server.server.process import ShardProcess
-from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -72,9 +72,9 @@ def test_the_remaining_ranks_continue_if_one_is_killed_at(tmp_path: Path, point:
     saving = ModelCheckpoint(tmp_path, filename="{epoch}", save_top_k=-1)
     survivors = train(tmp_path, fault, saving, lost=(rank,), enable_checkpointing=True)
     check(tmp_path, survivors, left)
-    entry = torch.load(tmp_path / "epoch=1.ckpt", weights_only=True)[files.KEY]
+    entry = torch.load(tmp_path / "epoch=1.ckpt", weights_only=True)[KEY]
     assert entry["ranks"] == list(left)
-    states = [replica(tmp_path / "epoch=1.ckpt", k)[files.KEY]["state"] for k in left]
+    states = [replica(tmp_path / "epoch=1.ckpt", k)[KEY]["state"] for k in left]
     assert ["server" in state for state in states] == [True, False, False]
 
 

@@ -19,9 +19,9 @@ from helpers.printed_changes import without_steps
 from helpers.process_list import members
 from helpers.waiting import LIMIT
 
+from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.checkpointing.emergency import is_emergency
 from lightning_gossip.coordination.store.server import VARIABLE
-from lightning_gossip.trainer.checkpoints import files
 
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
@@ -42,7 +42,7 @@ def check(ended: Ended, left: tuple[int, ...], emergencies: int = 0) -> None:
     of_leaving_ranks = set(filter(is_emergency, ended.out.rglob("*")))
     assert len(of_leaving_ranks) == emergencies
     [checkpoint] = set(ended.out.rglob("*.ckpt")) - of_leaving_ranks
-    entry = torch.load(checkpoint, weights_only=True)[files.KEY]
+    entry = torch.load(checkpoint, weights_only=True)[KEY]
     assert entry["ranks"] == list(left)
 
 
@@ -98,7 +98,7 @@ def test_the_process_that_spawns_is_killed(tmp_path: Path, start_method: str) ->
     assert ended.code == -signal.SIGKILL
     [checkpoint] = tmp_path.rglob("*.ckpt")
     assert checkpoint.name == "epoch=2-step=24.ckpt", "the ranks finished the training"
-    assert torch.load(checkpoint, weights_only=True)[files.KEY]["ranks"] == [0, 1, 2, 3]
+    assert torch.load(checkpoint, weights_only=True)[KEY]["ranks"] == [0, 1, 2, 3]
 
 
 @pytest.mark.long
@@ -217,7 +217,7 @@ def test_the_launcher_starts_a_killed_rank_again(tmp_path: Path, start_method: s
     assert "rank 1 lost at step" in printed
     assert "rank 1 joined at step" in printed
     [checkpoint] = tmp_path.rglob("*.ckpt")
-    assert sorted(torch.load(checkpoint, weights_only=True)[files.KEY]["ranks"]) == [0, 1]
+    assert sorted(torch.load(checkpoint, weights_only=True)[KEY]["ranks"]) == [0, 1]
     if start_method == "popen":
         assert len(ended.results()) == 2
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, LocalSGDStrategy
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -93,7 +93,7 @@ def test_diloco_continues_without_a_lost_rank_and_resumes_on_the_remaining_ranks
     assert survivors[0]["step"] == 6 + 6 + 8 + 8
     assert survivors[0]["exchanges"] >= 4, "rounds 4, 8, 12 … 28, except those in which the rank was lost"
     for after in (2, 3):
-        entry = torch.load(tmp_path / "first" / f"epoch={after}.ckpt", weights_only=True)[files.KEY]
+        entry = torch.load(tmp_path / "first" / f"epoch={after}.ckpt", weights_only=True)[KEY]
         assert entry["ranks"] == list(left)
     again = run(tmp_path / "again", diloco(), devices=3, ckpt_path=str(tmp_path / "first" / "epoch=2.ckpt"))
     for seen, other in zip(survivors, again, strict=True):
