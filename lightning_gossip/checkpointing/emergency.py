@@ -2,8 +2,7 @@
 
 The name contains the run and the host, so an emergency checkpoint never replaces a regular one or that of another run.
 Any rank of a node may be the one that died, so all of them try to save. They take turns, and a rank writes only if it
-has trained further than the checkpoint that is already there. If the next run would skip the batches that slower ranks
-have not trained, the earliest checkpoint is kept instead.
+has trained further than the checkpoint that is already there.
 
 The prefix ``last-`` marks one that a script may get when it asks for its last checkpoint. The writer decides on the
 prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:func:`last_of`).
@@ -12,7 +11,6 @@ prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the 
 from __future__ import annotations
 
 import logging
-import math
 import os
 import re
 import socket
@@ -36,11 +34,17 @@ EMERGENCY, OUTER = "emergency", "outer"
 
 _ANCESTORS = "ancestors"
 _FILE_NAME_PATTERN = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
+_STOP_NAME_PATTERN = re.compile(r"last-signal-(?P<run>[0-9a-f]{8})\..*")
 
 
 def is_emergency(path: str | os.PathLike[str]) -> bool:
     """Whether ``path`` has the name of an emergency checkpoint."""
     return _FILE_NAME_PATTERN.fullmatch(os.path.basename(path)) is not None
+
+
+def stop_name(run_id: str, suffix: str) -> str:
+    """Return the name of the regular checkpoint that the ranks of a run save together after a signal."""
+    return f"last-signal-{run_id}{suffix}"
 
 
 def global_step_in(path: str) -> int | None:
@@ -56,9 +60,10 @@ class EmergencyCheckpoints:
         directory: returns where they are; None if this run saves none.
         how_to_resume: returns the code that resumes from a path, for the log.
         prefix, suffix: the start and the end of the file name.
-        prefers_regular: whether restarts use the regular checkpoints, from which they continue bit for bit. That suits
-            a single node, which cannot lose them, unless the script has asked for emergency checkpoints.
+        prefers_regular: whether restarts use a regular checkpoint, from which they continue bit for bit. That suits
+            a single node, which cannot lose it, unless the script has asked for emergency checkpoints.
         step_in: returns the step of the checkpoint at a path; None if it is unknown.
+        remove_regular: deletes a regular checkpoint with its replica files.
     """
 
     directory: Callable[[], str | None]
@@ -67,8 +72,10 @@ class EmergencyCheckpoints:
     suffix: str = ""
     prefers_regular: bool = False
     step_in: Callable[[str], int | None] = global_step_in
+    remove_regular: Callable[[str], None] = lambda path: None
+    _provisional: str = ""  # the path that this rank has saved to in advance
     _regular: str = ""  # the path of the last regular checkpoint that was loaded or saved
-    _ancestors: list[str] = field(default_factory=list)  # the emergency checkpoints resumed from since then, by name
+    _ancestors: list[str] = field(default_factory=list)  # the checkpoints of interruptions resumed from, by name
     _resumed_at: int = 0
 
     def note_resumed(self, path: str, entry: Mapping[str, Any], step: int) -> None:
@@ -78,10 +85,12 @@ class EmergencyCheckpoints:
             self._ancestors = [*entry.get(_ANCESTORS, ()), os.path.basename(path)]
             self.prefers_regular = False
         else:
-            self._ancestors, self._regular = [], path
+            name = os.path.basename(path)
+            self._ancestors = [name] if _STOP_NAME_PATTERN.fullmatch(name) else []
+            self._regular = path
 
     def note_regular(self, path: str, step: int) -> None:
-        """Note a complete regular checkpoint, and delete the emergency checkpoints that have led to it."""
+        """Note a complete regular checkpoint, and delete the checkpoints of the interruptions that have led to it."""
         self._regular = path
         if not self._ancestors or step <= self._resumed_at:
             return
@@ -89,7 +98,11 @@ class EmergencyCheckpoints:
         if directory is None:
             return
         ancestors, self._ancestors = self._ancestors, []
-        runs = {match["run"] for match in map(_FILE_NAME_PATTERN.fullmatch, ancestors) if match}
+        stops = list(filter(None, map(_STOP_NAME_PATTERN.fullmatch, ancestors)))
+        for stop in stops:
+            if stop[0] != os.path.basename(path) and stop[0] in names_in(directory):
+                self.remove_regular(os.path.join(directory, stop[0]))
+        runs = {match["run"] for match in (*stops, *map(_FILE_NAME_PATTERN.fullmatch, ancestors)) if match}
         for file, name in _emergencies_in(directory).items():
             # each node has saved its own file when that run stopped
             is_counterpart = name["last"] and name["run"] in runs and (self.step_in(file) or step) < step
@@ -97,12 +110,7 @@ class EmergencyCheckpoints:
                 _remove(file)
 
     def save(
-        self,
-        salvage: Salvage,
-        step: int,
-        write: Callable[[str, dict[str, Any]], None],
-        keeps_earliest: bool = False,
-        wins_tie: bool = False,
+        self, salvage: Salvage, step: int, write: Callable[[str, dict[str, Any]], None], provisional: bool = False
     ) -> None:
         """Save a checkpoint, unless another rank of this run has saved one that is as good.
 
@@ -110,23 +118,27 @@ class EmergencyCheckpoints:
             salvage: what is known about the replica.
             step: the step that ``step_in`` will find in it.
             write: called with the path, and with values to add to this package's entry.
-            keeps_earliest: whether a checkpoint with fewer steps is the better one.
-            wins_tie: whether this rank's checkpoint is better than another one of the same step.
+            provisional: whether a regular checkpoint follows. :meth:`withdraw` or the next call then replaces this one.
         """
         if (directory := self.directory()) is None:
             return
-        has_better = self.prefers_regular or (salvage.lacks_server_state and os.path.exists(self._regular))
+        has_better = (self.prefers_regular or salvage.lacks_server_state) and _exists(self._regular)
         is_last = not (salvage.doubt or has_better)
         with _locked(directory) as is_exclusive:
             saved = self._saved_steps(directory, salvage.run_id, is_last)
-            lead = min(saved, default=math.inf) - step if keeps_earliest else step - max(saved, default=0)
-            if lead < 0 or (lead == 0 and not (wins_tie or salvage.leads_replica)):
+            lead = step - max(saved, default=0)
+            if lead < 0 or (lead == 0 and not salvage.leads_replica):
                 return
             host = re.sub(r"[^\w-]", "-", socket.gethostname())
             writer = host if is_exclusive else f"{host}-{os.getpid()}"
             name = f"{self.prefix}{'last-' if is_last else ''}emergency-{salvage.run_id}-{writer}{self.suffix}"
             path = os.path.join(directory, name)
             write(path, {EMERGENCY: True, OUTER: salvage.outer, _ANCESTORS: self._ancestors})
+        if path != self._provisional:
+            self.withdraw()
+        if provisional:
+            self._provisional = path
+            return
         log.warning(
             "Saved an emergency checkpoint of this node's replica at step %d.%s To resume from it, start a new run that"
             " includes this node, with `%s`.",
@@ -135,10 +147,16 @@ class EmergencyCheckpoints:
             self.how_to_resume(path),
         )
 
+    def withdraw(self) -> None:
+        """Delete the provisional checkpoint, if this rank has saved one."""
+        if self._provisional:
+            _remove(self._provisional)
+            self._provisional = ""
+
     def _saved_steps(self, directory: str, run_id: str, only_last: bool) -> list[int]:
         found = _emergencies_in(directory).items()
         paths = [path for path, name in found if name["run"] == run_id and (name["last"] or not only_last)]
-        return [self.step_in(path) or 0 for path in paths]
+        return [self.step_in(path) or 0 for path in paths if path != self._provisional]
 
 
 def last_of(
@@ -163,6 +181,10 @@ def last_of(
 def _emergencies_in(directory: str) -> dict[str, re.Match[str]]:
     matches = filter(None, map(_FILE_NAME_PATTERN.fullmatch, names_in(directory)))
     return {os.path.join(directory, match[0]): match for match in matches}
+
+
+def _exists(path: str) -> bool:
+    return bool(path) and (local_path(path) is None or os.path.exists(path))  # a bucket may not be reachable now
 
 
 def _remove(path: str) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,11 +16,8 @@ from lightning_gossip.membership.fixed import Membership
 
 log = logging.getLogger(__name__)
 
-GRACE = 5.0
-"""Seconds after SIGTERM in which a rank may finish its batch, with the validation and the checkpoints that follow.
-
-That leaves time to save within Docker's 10.
-"""
+COMMON_STOPS = {"SIGTERM": "a checkpoint after SIGTERM", "SIGINT": "a checkpoint after Ctrl-C"}
+"""The names of the actions with which all ranks stop at one step, by signal."""
 
 _UPDATING = (
     "torch.optim.",
@@ -31,70 +26,55 @@ _UPDATING = (
 """Modules that change weights or optimizer state, one tensor after another."""
 
 _KNOWN = ("torch.optim.", "lightning_gossip.", "lightning.", "pytorch_lightning.")
+_HANDLERS = (".signal_connector", ".host.signals", ".hung_thread", ".blocked_ranks")
 
 
 class Failure:
     """The first stages of :meth:`~lightning_gossip.exchange.run.Run.abort`, which work even if the device has failed.
 
     Attributes:
-        signals: handles SIGTERM.
-        finishes_batch: whether SIGTERM lets this rank's waits go on until :meth:`stop_after_sigterm`, because the
-            training loop stops by itself after the current batch.
-        precedes_metrics: whether SIGTERM has arrived outside the hook in which a validation computes its metrics.
+        signals: handles SIGTERM and Ctrl-C.
+        stops_together: called with the name of a signal. It may ask all ranks for one of :data:`COMMON_STOPS`, and
+            returns whether it has. If not, the next check or wait of this rank raises.
         others_continue: whether the run continues without this rank.
     """
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self.signals = Signals(self._on_sigterm)
-        self.finishes_batch = False
-        self.precedes_metrics = False
-        self._computes_metrics: Callable[[], bool] = lambda: False
-        self._validation_seconds = 0.0  # of the last one
-        self._validation_end = -math.inf  # as expected, while one runs
+        self.stops_together: Callable[[str], bool] = lambda name: False
         self.others_continue = self._is_reported = False
         self._own_doubt = ""
         self._saved_changes = 0  # the length of the members' log at the last regular checkpoint
 
     def _on_sigterm(self) -> None:
-        self.precedes_metrics |= not self._computes_metrics()
-        has_time = self._validation_end <= time.monotonic() + GRACE
-        if not (self.finishes_batch and has_time):
-            self.stop_after_sigterm()
-
-    @contextmanager
-    def validating(self, is_scheduled: bool, computes_metrics: Callable[[], bool]) -> Iterator[None]:
-        """Return the context of a validation. SIGTERM lets it finish if it is expected to end within ``GRACE``.
-
-        The previous validation gives the duration. One that is not scheduled is never finished, because callbacks
-        would count it. ``computes_metrics`` returns whether the validation is in that hook now.
-        """
-        began = time.monotonic()
-        self._validation_end = began + self._validation_seconds if is_scheduled else math.inf
-        self._computes_metrics = computes_metrics
-        try:
-            if self.signals.received_sigterm:
-                self._on_sigterm()
-            yield
-            self._validation_seconds = time.monotonic() - began
-        finally:
-            self._validation_end = -math.inf
-            self._computes_metrics = lambda: False
-
-    def stop_after_sigterm(self) -> None:
-        """If this process has received SIGTERM, make its next check or wait raise."""
-        if self.signals.received_sigterm:
+        if not self.stops_together("SIGTERM"):
             self._membership.coordinator.stop_locally("SIGTERM", f"{RECEIVED} SIGTERM")
 
     @property
-    def is_terminated(self) -> bool:
-        """Whether this process has received SIGTERM, or has heard that the signal has stopped the run."""
+    def signal(self) -> str:
+        """The name of the signal that is ending the run, on whichever rank; else empty. Not for signal handlers."""
         stop = self._membership.coordinator.stopped
-        return self.signals.received_sigterm or (stop is not None and stop.kind == "SIGTERM")
+        if self.signals.received:
+            return self.signals.received
+        if stop is not None and stop.kind in COMMON_STOPS:
+            return stop.kind
+        called = self._membership.actions.called
+        return "" if called is None else next((name for name, what in COMMON_STOPS.items() if what == called), "")
+
+    def stop_alone(self) -> None:
+        """If a signal is ending the run, give up the common step: the next check or wait of this rank raises."""
+        if name := self.signal:
+            self._membership.coordinator.stop_locally(name, f"{RECEIVED} {name}")
 
     def follows_sigterm(self, error: BaseException) -> bool:
         """Whether ``error`` comes from a DataLoader after SIGTERM, which has then killed its workers too."""
-        return self.signals.received_sigterm and any(name.startswith("torch.utils.data.") for name in _modules(error))
+        loading = ("torch.utils.data.", "torchdata.")
+        return self.signals.received_sigterm and any(name.startswith(loading) for name in _modules(error))
+
+    def shield(self) -> None:
+        """Keep further signals from interrupting this rank, which saves and exits now."""
+        self.signals.shield(max(SHUTDOWN_TIMEOUT, self._membership.timeout.total_seconds()))
 
     def report(self, error: BaseException, spreads_signals: bool = False, launches: bool = False) -> None:
         """Shield this process from signals, and tell the other ranks why it stops. Only the first call counts.
@@ -107,7 +87,7 @@ class Failure:
         if self._is_reported:
             return
         is_requested = self._is_requested(error)  # before the shield replaces the script's handler
-        self.signals.shield(max(SHUTDOWN_TIMEOUT, self._membership.timeout.total_seconds()))
+        self.shield()
         if self.follows_sigterm(error):
             error = SystemExit(TERMINATED)
         elif is_requested:
@@ -158,7 +138,7 @@ def _doubt_after(error: BaseException) -> str:
     if not (is_external(error) or isinstance(error, RunStopped)):
         return f"this rank raised {type(error).__name__}"
     # A signal raises at any line. The innermost frame decides, since optimizers call the forward pass as a closure.
-    known = [name for name in _modules(error) if name.startswith(_KNOWN) and not name.endswith(".signal_connector")]
+    known = [name for name in _modules(error) if name.startswith(_KNOWN) and not name.endswith(_HANDLERS)]
     is_torn = isinstance(error, KeyboardInterrupt | SystemExit) and known and known[-1].startswith(_UPDATING)
     return "the signal interrupted an update of the weights" if is_torn else ""
 

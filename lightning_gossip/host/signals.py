@@ -1,4 +1,4 @@
-"""The signals that arrive while a rank stops and saves its emergency checkpoint."""
+"""The signals that stop a rank, and those that arrive while it saves its last checkpoint."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import math
 import os
 import signal
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import wait
@@ -28,18 +29,22 @@ _SAME_SIGNAL = 1.0
 
 
 class Signals:
-    """The SIGTERM handler of one run. Python handles signals in the main thread, so other threads install nothing.
+    """The signal handlers of one run. Python handles signals in the main thread, so other threads install nothing.
 
     Args:
         on_sigterm: asks the training loop to stop at its next check.
 
     Attributes:
+        received: the name of the first signal that has asked this rank to stop; else empty.
         received_sigterm: whether :meth:`handle_sigterm` has been called.
+        is_shielded: whether :meth:`shield` has been called.
     """
 
     def __init__(self, on_sigterm: Callable[[], None]) -> None:
         self.on_sigterm = on_sigterm
-        self.received_sigterm = self._is_deferred = self._is_closed = False
+        self.received = ""
+        self.received_sigterm = self.is_shielded = self._is_deferred = self._is_closed = False
+        self._interrupted_at = math.inf
         self._pid = os.getpid()
         self._interrupts = 0
         self._installed = ExitStack()
@@ -49,6 +54,7 @@ class Signals:
         if os.getpid() != self._pid:  # a forked worker has inherited the handler
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
+        self.received = self.received or "SIGTERM"
         self.received_sigterm = True
         self._ignore_workers()
         self.on_sigterm()
@@ -58,11 +64,27 @@ class Signals:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             self._install(signal.SIGTERM, self._defer)
 
+    def defer_sigint(self, defers: Callable[[], bool]) -> None:
+        """Let a first Ctrl-C raise nothing if ``defers()`` says so, unless the training script handles it."""
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            self._install(signal.SIGINT, partial(self._handle_sigint, defers))
+
+    def _handle_sigint(self, defers: Callable[[], bool], *_: object) -> None:
+        now = time.monotonic()
+        self._interrupted_at = min(self._interrupted_at, now)
+        if os.getpid() != self._pid or now >= self._interrupted_at + _SAME_SIGNAL or not defers():
+            raise KeyboardInterrupt
+        self.received = self.received or "SIGINT"
+        self._ignore_workers()
+
     def shield(self, seconds: float = SHUTDOWN_TIMEOUT) -> None:
         """Keep signals from interrupting this process until :meth:`close`.
 
         Saving may hang, so the process exits after ``seconds``, or after Ctrl-C is pressed twice.
         """
+        if self.is_shielded:
+            return
+        self.is_shielded = True
         self._ignore_workers()
         self._install(signal.SIGTERM, self._defer)
         self._install(signal.SIGINT, self._count_interrupt)

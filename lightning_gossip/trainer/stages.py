@@ -27,7 +27,7 @@ from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.updates import followed_by
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation, SinglePass
-from lightning_gossip.trainer.internals import counters, hooks, interruptions, loaders, methods
+from lightning_gossip.trainer.internals import counters, interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.run_strategy import RunStrategy
 from lightning_gossip.trainer.timing import CHECKPOINTS, VALIDATIONS
@@ -87,18 +87,14 @@ class FitStages:
         trainer, closing = self._context.trainer, self._run.closing
         validate = partial(self.validate, validated, swap_back)
         methods.wrap_fit(trainer, closing, validate=validate, save=self.save, end=self.end_training)
-        # the next validation step checks whether the time for that is over
-        interruptions.finish_validations(trainer, closing, lambda: self._run.failure.finishes_batch)
+        interruptions.finish_validations(trainer, closing)
 
     def validate(self, validated: Callable[[], None], swap_back: Callable[[], None], run: Callable[[], Any]) -> Any:
         """Run a validation. The hooks within ``run`` swap the consensus model in and out."""
         run = followed_by(run, validated)
         self._decisions.settle_logged_values()
         self._context.is_validated = True
-        # Lightning adds a validation if `should_stop` is set, as by a script's SIGTERM handler
-        is_scheduled = not self._context.trainer.should_stop
-        computes_metrics = partial(hooks.ends_validation_epoch, self._context.trainer)
-        with self._run.failure.validating(is_scheduled, computes_metrics), self._timing(VALIDATIONS):
+        with self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
                 return self._passes.run(run)
@@ -117,8 +113,7 @@ class FitStages:
 
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
-        self._run.failure.finishes_batch = False
-        self._run.failure.stop_after_sigterm()
+        self._decisions.stop.end_training()
         self._decisions.end_training()
         self._finish()
         call_hooks()

@@ -223,7 +223,7 @@ class Launcher:
         if state.notice and state.notice != self._state.notice:
             tell(state.notice)
         self._state = state
-        self._end(state.cause)
+        self._end(state.cause, state.patience)
 
     async def _connect(self, kind: str, node: int) -> Stream:
         """Return a further connection that the relay has accepted."""
@@ -318,6 +318,8 @@ class Launcher:
         elif not self.signal:
             is_training = any(rank.trainings for rank in self._ranks.running)
             cause = f"node {node} was ended by {number.name}"
+            if is_training:
+                self._control.say("saving")
             if node == 0 or (number == signal.SIGINT and is_training):
                 self._control.say("interrupted", cause)
             else:
@@ -341,11 +343,11 @@ class Launcher:
         for rank in self._ranks.running:
             rank.send(number, to_children=False)
 
-    def _end(self, cause: str) -> None:
+    def _end(self, cause: str, patience: float = PATIENCE) -> None:
         """Shut down the ranks, unless they exit by themselves soon. The first cause counts."""
         if cause and not self.cause:
             self.cause = cause
-            asyncio.get_running_loop().call_later(PATIENCE, self._shut_down)
+            asyncio.get_running_loop().call_later(patience, self._shut_down)
 
     def _shut_down(self) -> None:
         self._has_failed = True

@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 PATIENCE = 5
 """Seconds that ranks get to notice a failure by themselves before a launcher acts. They know the cause better."""
 
+PATIENCE_AFTER_SIGNAL = 30
+"""The same after a signal to a launcher whose ranks train. All ranks then go on to a common step, and save there."""
+
 
 class RankStatus(NamedTuple):
     """How far a rank has come. Its launcher sends this to the relay after each change.
@@ -48,6 +51,7 @@ class State(NamedTuple):
         restart_count, max_restarts: how often all ranks have been restarted, and ``--max-restarts``.
         restarts_all: whether all nodes start again after a failure.
         cause: why the run has ended early; else empty.
+        patience: seconds from then until the launchers act.
         listeners: pairs of a node and its launcher's name and addresses for ``--direct``; likewise only changes.
         departures: pairs of a node and how many launchers have left its place; likewise only changes.
     """
@@ -68,6 +72,7 @@ class State(NamedTuple):
     max_restarts: int = 0
     restarts_all: bool = False
     cause: str = ""
+    patience: float = PATIENCE
     listeners: Sequence[tuple[int, list[Any]]] = ()
     departures: Sequence[tuple[int, int]] = ()
 

@@ -4,8 +4,9 @@ A launcher begins each connection with one of these messages:
 
 * ``join``: its control connection. The relay sends the ``state`` of the run every second and after each change, which
   the launcher confirms as ``seen``. The launcher sends its ``ports``, which are ``opened`` when all have seen them; the
-  status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; and that
-  it has ``left``. It may also send its addresses for ``direct`` connections. The relay's last word is ``end``.
+  status of its ``ranks``; that the node or a rank has ``failed``; that the user has ``interrupted`` the run; that its
+  ranks are ``saving`` after a signal; and that it has ``left``. It may also send its addresses for ``direct``
+  connections. The relay's last word is ``end``.
   Launchers of other nodes send all this within a session, for which ``join`` has an opening in place of the token.
 * ``call``: a connection on which it will name a node, and then say what the relay passes on to that node.
 * ``offer``: a connection on which the relay will pass on a call.
@@ -28,7 +29,7 @@ from ssl import SSLContext
 from typing import Any
 
 from lightning_gossip.coordination.store.server import listen
-from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, ranks_of, tell
+from lightning_gossip.tools.run.messages import PATIENCE, PATIENCE_AFTER_SIGNAL, RankStatus, State, ranks_of, tell
 from lightning_gossip.tools.run.sessions import Opening, Session, Sessions
 from lightning_gossip.tools.run.startup import StartBarrier, StartFailed
 from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, admit, dial_within, spawn, splice, until
@@ -81,7 +82,7 @@ class Relay:
         self._tickets: dict[str, asyncio.Future[Stream]] = {}
         self.sessions = Sessions(job.timeout)
         self._leaving: list[Session] = []
-        self._has_begun = self._has_own_left = False
+        self._has_begun = self._has_own_left = self._is_saving = False
         self._cause, self._lost_after = "", 0.0  # the strategy's, once a rank has said that it has `min_replicas`
         self._admitting: asyncio.Task[None] | None = None
         self._statuses: dict[int, RankStatus] = {}
@@ -200,6 +201,8 @@ class Relay:
                     self._update()
                 case ["failed", cause, was_training]:
                     self._lose(cause, was_training)
+                case ["saving"]:
+                    self._is_saving = not self._spares_nodes()
                 case ["interrupted", cause]:
                     self._stop(cause)
                 case ["left"] if number:
@@ -260,6 +263,7 @@ class Relay:
             max_restarts=self._job.max_restarts,
             restarts_all=self._restarts_all,
             cause=self._cause,
+            patience=PATIENCE_AFTER_SIGNAL if self._is_saving else PATIENCE,
         )
         for number, node in self._nodes.items():
             ports = node.news("ports", self._ports)

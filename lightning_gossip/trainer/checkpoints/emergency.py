@@ -1,22 +1,25 @@
-"""The emergency checkpoint of a ``fit`` (:mod:`lightning_gossip.checkpointing.emergency`), as a ``.ckpt`` file."""
+"""The checkpoints of an interrupted ``fit``: a regular one after a signal, and each node's emergency checkpoint."""
 
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from lightning_gossip.checkpointing.disk import KEY
-from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints
+from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints, stop_name
 from lightning_gossip.coordination.faults import TERMINATED
 from lightning_gossip.exchange.failure import logging_errors
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.host.shutdown import announcing_save
 from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer.checkpoints.directory import NodeDirectory, saving_callback
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
+from lightning_gossip.trainer.epochs.stopping import CommonStop
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.missed_validation import (
     find_missed,
@@ -26,11 +29,15 @@ from lightning_gossip.trainer.internals.missed_validation import (
 )
 from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, get_filesystem, pl
 from lightning_gossip.trainer.internals.swapped_weights import SwappedWeights
+from lightning_gossip.trainer.launch.blocked_ranks import terminated
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
 log = logging.getLogger(__name__)
 
 _MISSED, _STOPS = "missed", "stops"
+
+_SIGNAL = "after_signal"
+"""Key, in the state of Lightning's epoch loop, that marks the checkpoint of a common step after a signal."""
 
 
 class EmergencySaver:
@@ -48,6 +55,7 @@ class EmergencySaver:
         self._strategy = strategy
         self._directory = directory
         self._entry = entry
+        self._has_regular = False  # whether this node has the checkpoint of the common step
         self._files: EmergencyCheckpoints | None = None
         self._swapped: SwappedWeights | None = None
         self._make_up: Callable[[], None] | None = None  # from loading an emergency checkpoint until training starts
@@ -65,14 +73,22 @@ class EmergencySaver:
                 how_to_resume="trainer.fit(..., ckpt_path={!r})".format,
                 suffix=callback.FILE_EXTENSION,
                 prefers_regular=trainer.num_nodes == 1,
+                remove_regular=strategy.remove_checkpoint,
             )
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
-        if EMERGENCY in entry and strategy.batches is not None:
-            strategy.batches.skip_trained_batches()
+        after_signal = interruptions.loaded_entry(trainer, _SIGNAL)
+        if after_signal:
+            interruptions.begin_with_batch(trainer, strategy.running.closing)
+        if after_signal or EMERGENCY in entry:
             interruptions.step_plateaus_in_resumed_epoch(trainer, strategy.running.closing)
-            trainer.should_stop |= entry.get(_STOPS, False)
+            trainer.should_stop |= (after_signal or entry).get(_STOPS, False)
             complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer))
             self._make_up = partial(self._unless_failed, complete, path)
+
+    def connect(self, stop: CommonStop) -> None:
+        """Let ``stop`` save its checkpoint."""
+        stop.save = self._save_together
+        stop.ends_run = self._is_for_all
 
     def note_training(self) -> None:
         """Note that Lightning runs its training loop, so that there is nothing to make up for."""
@@ -128,6 +144,7 @@ class EmergencySaver:
 
     def _end_fit(self) -> None:
         self._files = self._swapped = self._make_up = None
+        self._has_regular = False
 
     def note_regular(self, path: str, disk: PluginDisk) -> None:
         """Note a regular checkpoint of the current step, from which training can resume."""
@@ -136,6 +153,43 @@ class EmergencySaver:
         # only the writer learns when an asynchronous plugin has finished
         if self._files is not None and (strategy.is_global_zero or not disk.writes_later):
             disk.after_writing(partial(self._files.note_regular, path, strategy.module.global_step))
+
+    def _save_together(self, signal: str) -> None:
+        """Save a regular checkpoint at the common step after a ``signal``; a collective.
+
+        That needs the network and all ranks, and may take longer than a scheduler waits. So each node first saves its
+        emergency checkpoint, and keeps it unless the regular one has reached its disk.
+        """
+        strategy, run, trainer = self._strategy, self._strategy.running, self._strategy.module.trainer
+        run.failure.shield()
+        run.closing.enter_context(announcing_save())
+        files, callback = self._files, saving_callback(trainer)
+        if files is not None and not (run.replica.sharded or run.damaged_tensors()):
+            with changed(run, serves=True):
+                lacks = run.exchange.has_server_optimizer
+                salvage = Salvage(run_id=run.id, doubt=run.failure.doubt(), lacks_server_state=lacks)
+                self._save(files, salvage, provisional=True)
+        with interruptions.between_batches(trainer, {_SIGNAL: {_STOPS: self._has_stopped_early()}}):
+            interruptions.save_as_on_exception(trainer, KeyboardInterrupt() if signal == "SIGINT" else terminated())
+            interruptions.skip_saves_on_exception(trainer, run.closing)
+            if files is None or callback is None:
+                return
+            path = os.path.join(str(callback.dirpath), stop_name(run.id, callback.FILE_EXTENSION))
+            trainer.save_checkpoint(path)
+        if PluginDisk(strategy.checkpoint_io).writes_later:
+            strategy.checkpoint_io.teardown()  # waits for the write
+        strategy.wait("the checkpoint after a signal")
+        self._has_regular = get_filesystem(path).exists(path)
+        if self._has_regular:
+            files.withdraw()
+        if strategy.is_global_zero:
+            how = files.how_to_resume(path)
+            log.warning("Saved a checkpoint at step %d after %s. Resume with `%s`.", trainer.global_step, signal, how)
+
+    def _has_stopped_early(self) -> bool:
+        batches = self._strategy.batches
+        is_validated = batches is not None and batches.context is not None and batches.context.is_validated
+        return is_validated and is_out_of_patience(self._strategy.module.trainer)
 
     def before_hooks(self, error: BaseException) -> None:
         """Notify the other ranks, and prepare the module for ``on_exception`` hooks that save it."""
@@ -152,24 +206,26 @@ class EmergencySaver:
     def abort(self, error: BaseException, end_evaluation: Callable[[], None]) -> None:
         """Run the rest of the failure path, after the ``on_exception`` hooks."""
         self._report(error)
-        write = None if self._files is None else partial(self._save, self._files)
-        # a rank without a step must save too, because another one may be ahead of it
-        self._strategy.running.abort(error, write, partial(self._restore, end_evaluation), self._stops_at_one_batch)
+        write = None if self._files is None or self._has_regular else partial(self._save, self._files)
+        self._strategy.running.abort(error, write, partial(self._restore, end_evaluation))
 
     @property
-    def _stops_at_one_batch(self) -> bool:
-        batches = self._strategy.batches
-        return batches is not None and batches.context is not None and batches.context.stops_at_one_batch
+    def _has_children(self) -> bool:
+        launcher = self._strategy.launcher
+        return isinstance(launcher, _SubprocessScriptLauncher) and bool(launcher.procs)
+
+    def _is_for_all(self) -> bool:
+        """Whether SIGTERM has reached the process that has started the ranks, and so is meant for the whole run."""
+        launcher: Any = self._strategy.launcher
+        return self._has_children or (hasattr(launcher, "termination") and launcher.termination.is_requested())
 
     def _report(self, error: BaseException) -> None:
         if isinstance(error, SIGTERMException) and not error.code:  # Lightning's exception has the exit code 0
             error.code = TERMINATED
         launcher: Any = self._strategy.launcher
-        launches = isinstance(launcher, _SubprocessScriptLauncher) and bool(launcher.procs)
-        is_passed_on = hasattr(launcher, "termination") and launcher.termination.is_requested()
         failure = self._strategy.running.failure
-        failure.report(error, spreads_signals=True, launches=launches or is_passed_on)
-        if launches and failure.others_continue:
+        failure.report(error, spreads_signals=True, launches=self._is_for_all())
+        if self._has_children and failure.others_continue:
             launcher.left = True
 
     def _restore(self, end_evaluation: Callable[[], None]) -> str:
@@ -181,7 +237,7 @@ class EmergencySaver:
         swapped.leave_eval_mode()
         return "" if swapped.are_restored() else "a hook has replaced the weights for the interrupted validation"
 
-    def _save(self, files: EmergencyCheckpoints, salvage: Salvage) -> None:
+    def _save(self, files: EmergencyCheckpoints, salvage: Salvage, provisional: bool = False) -> None:
         strategy, trainer = self._strategy, self._strategy.module.trainer
         checkpoint = interruptions.dump_interrupted(trainer)
         progress = trainer.fit_loop.epoch_loop.batch_progress
@@ -191,15 +247,9 @@ class EmergencySaver:
             context = strategy.batches.context
             if context is not None:
                 position[_MISSED] = find_missed(trainer, context.is_validated)
-                position[_STOPS] = context.is_validated and is_out_of_patience(trainer)
+                position[_STOPS] = self._has_stopped_early()
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)
 
-        keeps_earliest = self._stops_at_one_batch and not salvage.doubt
-        stop = strategy.coordinator.stopped
-        # The rank that has stopped the run has finished its batch, and the others may be within their next one.
-        # With `replica_size`, it matters more that only a replica's first rank has the outer state.
-        has_stopped_run = stop is not None and stop.rank == strategy.global_rank
-        wins_tie = keeps_earliest and has_stopped_run and strategy.ranks_per_replica == 1
-        files.save(salvage, trainer.global_step, write, keeps_earliest, wins_tie)
+        files.save(salvage, trainer.global_step, write, provisional)

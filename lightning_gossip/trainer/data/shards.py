@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.trainer.data.resumed_epoch import KEY, EpochOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
 from lightning_gossip.trainer.internals import interruptions, loaders, methods
@@ -51,14 +53,30 @@ class BatchDistribution:
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
         self._is_first_loader = True
         self._skips_batches = False
-        self.loading = loaders.TrainingDataSetup(trainer, run.closing, self.is_stale, self._after_loading)
+        self._order = EpochOrder(trainer, run.closing)
+        self.loading = loaders.TrainingDataSetup(
+            trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
+        )
 
     def begin_fit(self) -> EpochDecisions:
         """Wrap Lightning's epoch loop, once the optimizers and the exchange exist."""
         context = EpochContext(self._trainer, self._run, self._options.epoch_ends == "first")
+        context.begin_data = self._order.begin_epoch
+        context.data_state = lambda: {KEY: self._order.state()}
+        self._continue_epoch()
         self.decisions = self._install(context)
+        self.decisions.stop.is_balanced = lambda: self.is_balanced
+        methods.wrap_epoch_end(self._trainer, self._run.closing, partial(self._end_epoch_or_stop, self.decisions))
         self.context = context
         return self.decisions
+
+    def _continue_epoch(self) -> None:
+        """Prepare to continue after the batches of the checkpoint. A joining rank continues where its donor is."""
+        entry = self._entry()
+        if entry is not None and not self._membership.joining:
+            self._skips_batches = True
+            self._order.resume(interruptions.loaded_entry(self._trainer, KEY) or {}, is_own="rng" in entry)
+            self.loading.reload()  # sets the epoch of the samplers
 
     def _install(self, context: EpochContext) -> EpochDecisions:
         if self._meter is not None:
@@ -75,19 +93,26 @@ class BatchDistribution:
             self._is_first_loader = False
         return loader
 
+    def _before_iterator(self) -> None:
+        self._order.before_iterator(self.is_balanced or self._is_positioned())
+
+    def _is_positioned(self) -> bool:
+        """Whether the training loader already yields only what a resumed epoch has left."""
+        return False
+
     def _after_loading(self) -> None:
+        self._order.after_iterator()
         self._is_first_loader = True
         if self.decisions is not None:
             self.decisions.after_loading(self.may_balance)
 
-    def skip_trained_batches(self) -> None:
-        """Continue the resumed epoch after the batches that it has trained. Call this before :meth:`begin_fit`."""
-        self._skips_batches = True
-        self.loading.reload()  # sets the epoch of the samplers
-
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         start(fetcher)
-        interruptions.skip_trained_batches(self._trainer)
+        self._order.before_first_batch()
+
+    def _end_epoch_or_stop(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
+        interruptions.despite_sigterm(call_hooks)
+        decisions.stop.after_epoch()
 
     def reduce(self, tensor: Tensor, reduce_op: Any, over_ranks: Callable[[Tensor], Tensor]) -> Tensor:
         """Reduce a value, such as one logged with ``sync_dist=True``; ``over_ranks`` does so with all ranks."""

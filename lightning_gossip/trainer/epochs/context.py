@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.epochs.schedule_state import ScheduleState
 from lightning_gossip.trainer.internals import counters as counts
-from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.names import pl
 
@@ -48,12 +47,15 @@ class EpochContext:
         mode, mode_closing: the current epoch mode, and the stack that removes its patches.
         acts: functions that run a validation or save an ``every_n_train_steps`` checkpoint, by name.
         save: saves a checkpoint; all ranks must call it.
+        begin_data, data_state: note that an epoch begins, and return what a checkpoint needs to repeat its order.
         saved_steps: the step of the last checkpoint that a rank has requested, by path.
         is_validated: whether this rank has trained no batch since the last validation.
         syncs_before_consensus: whether a blocking sync builds the consensus model.
     """
 
     save: Callable[..., Any]
+    begin_data: Callable[[], None]
+    data_state: Callable[[], dict[str, Any]]
 
     def __init__(self, trainer: pl.Trainer, run: Run, ends_first: bool) -> None:
         self.trainer = trainer
@@ -75,19 +77,6 @@ class EpochContext:
     def is_even(self) -> bool:
         """Whether all ranks have the same number of batches, or an unknown one."""
         return len(set(self.lengths)) == 1
-
-    @property
-    def stops_at_one_batch(self) -> bool:
-        """Whether SIGTERM is ending an epoch that all ranks will resume at the batch of one emergency checkpoint."""
-        failure = self.run.failure
-        return failure.is_terminated and failure.finishes_batch and self.mode.has_equal_steps
-
-    def check_after_fetch(self) -> None:
-        """Raise if SIGTERM has stopped another rank, unless this one has a reason to train on its batch."""
-        # hooks may look for this rank's own signal, and a stateful loader would not return the batch again
-        has_signal = self.run.failure.signals.received_sigterm
-        if self.stops_at_one_batch and not has_signal and not loaders.saves_position(self.trainer):
-            self.run.membership.check()
 
 
 class EpochMode:

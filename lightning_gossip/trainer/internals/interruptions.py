@@ -1,11 +1,11 @@
-"""Access to Lightning's internals for a ``fit`` that an exception has interrupted, and for resuming it.
+"""Access to Lightning's internals for a ``fit`` that a signal or an exception has interrupted, and for resuming it.
 
 Written for, and tested with, lightning 2.6.6.
 """
 
 from __future__ import annotations
 
-import math
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
@@ -14,7 +14,7 @@ from typing import Any
 
 from lightning_gossip.trainer.internals import counters, loaders
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, SIGTERMException, get_filesystem, pl
-from lightning_gossip.trainer.internals.patches import after, around, patch
+from lightning_gossip.trainer.internals.patches import after, around, assign, patch
 
 _KNOWN_OF_FILES = (
     "best_k_models",
@@ -50,19 +50,77 @@ def skip_saves_on_exception(trainer: pl.Trainer, closing: ExitStack) -> None:
         patch(closing, callback, "on_exception", lambda *args: None)
 
 
-def finish_validations(trainer: pl.Trainer, closing: ExitStack, may_go_on: Callable[[], bool]) -> None:
-    """Keep Lightning from ending a validation of ``fit`` between two batches after SIGTERM, while ``may_go_on()``."""
-    loop = trainer.fit_loop.epoch_loop.val_loop
+def save_as_on_exception(trainer: pl.Trainer, error: BaseException) -> None:
+    """Write the files that Lightning's checkpoint callbacks would write in ``on_exception``; a collective."""
+    for saver in counters.callbacks_of(trainer, ModelCheckpoint):
+        ModelCheckpoint.on_exception(saver, trainer, trainer.lightning_module, error)
+    for callback in counters.callbacks_of(trainer, pl.callbacks.OnExceptionCheckpoint):
+        callback.on_exception(trainer, trainer.lightning_module, error)
 
-    def step(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        completed = loop.batch_progress.total.completed
-        try:
-            method(*args, **kwargs)
-        except SIGTERMException:
-            if loop.batch_progress.total.completed == completed or not may_go_on():
-                raise
 
-    around(closing, loop, "_evaluation_step", step)
+def despite_sigterm(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Call a method of Lightning's loops whose last line raises if ``trainer.received_sigterm``, and ignore that."""
+    try:
+        method(*args, **kwargs)
+    except SIGTERMException as error:
+        *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+        if not frame.f_globals.get("__name__", "").startswith(f"{pl.__name__}.loops."):
+            raise
+
+
+def finish_validations(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Keep Lightning from ending a validation of ``fit`` between two batches after SIGTERM."""
+    around(closing, trainer.fit_loop.epoch_loop.val_loop, "_evaluation_step", despite_sigterm)
+
+
+def ends_epoch(trainer: pl.Trainer) -> bool:
+    """Whether the hooks at the end of an epoch follow the current batch."""
+    return trainer.fit_loop.epoch_loop._is_training_done
+
+
+@contextmanager
+def between_batches(trainer: pl.Trainer, entries: dict[str, Any]) -> Iterator[None]:
+    """Let checkpoints say that the current batch is complete, or its epoch. :func:`begin_with_batch` resumes them.
+
+    The ``entries`` are added to the state of the epoch loop.
+    """
+
+    def state_dict(own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        loop = own()
+        loop["epoch_loop.state_dict"] |= entries
+        _complete_batches(loop)
+        epochs = loop["epoch_progress"]["current"]
+        if epochs["started"] == epochs["completed"]:
+            _set_all(loop["epoch_loop.batch_progress"]["current"], 0)
+            if all(
+                map(loaders.is_indexed, loaders.training_loaders(trainer))
+            ):  # their state is that of an exhausted epoch
+                loop["state_dict"].pop("combined_loader", None)
+        return loop
+
+    with ExitStack() as patches:
+        around(patches, trainer.fit_loop, "state_dict", state_dict)
+        yield
+
+
+def trained_batches(trainer: pl.Trainer) -> int:
+    """Return how many batches of the current or the resumed epoch are trained; 0 if it has none left."""
+    epochs: Any = trainer.fit_loop.epoch_progress.current
+    batches: Any = trainer.fit_loop.epoch_loop.batch_progress
+    has_ended = epochs.started == epochs.processed or (batches.is_last_batch and not loaders.is_in_step(trainer))
+    return 0 if has_ended else batches.current.processed
+
+
+def loaded_entry(trainer: pl.Trainer, key: str) -> Any:
+    """Return an entry of the epoch loop in the checkpoint that is being loaded; None if there is none."""
+    loops = trainer._checkpoint_connector._loaded_checkpoint.get("loops", {})
+    return loops.get("fit_loop", {}).get("epoch_loop.state_dict", {}).get(key)
+
+
+def begin_with_batch(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Resume with the next batch. Lightning would first repeat the end of the last one, if it had a validation."""
+    loop = trainer.fit_loop.epoch_loop
+    after(closing, loop, "reset", partial(assign, loop, restarting=False))
 
 
 def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:
@@ -118,31 +176,36 @@ def dump_interrupted(trainer: pl.Trainer) -> dict[str, Any]:
     loop = checkpoint["loops"]["fit_loop"]
     epochs = loop["epoch_progress"]
     batches = loop["epoch_loop.batch_progress"]
-    validation = loop["epoch_loop.val_loop.batch_progress"]
     logged = loop["epoch_loop.state_dict"]
     trained = batches["current"]["processed"]
     in_step = loaders.is_in_step(trainer)
     in_epoch = epochs["current"]["started"] > epochs["current"]["processed"]
-    ends_epoch = in_epoch and not in_step and trained > 0 and counters.is_last_batch(trainer)
+    is_last = in_epoch and not in_step and trained > 0 and counters.is_last_batch(trainer)
     # Lightning increments the loggers' step only after a batch's hooks and its validation
     is_logged = in_step or not (loaders.is_in_batch(trainer) or trainer.validating)
 
-    for tracker in (batches["total"], batches["current"], validation["total"]):
-        _set_all(tracker, tracker["processed"])
-    _set_all(validation["current"], 0)
-    batches["is_last_batch"] = validation["is_last_batch"] = False
-    if in_epoch and trained and not ends_epoch:
+    _complete_batches(loop)
+    if in_epoch and trained and not is_last:
         batches["total"]["completed"] -= 1
         batches["current"]["completed"] -= 1
         if is_logged and trained % trainer.accumulate_grad_batches == 0:
             logged["_batches_that_stepped"] -= 1
     else:
         for tracker in (epochs["total"], epochs["current"]):
-            _set_all(tracker, tracker["processed"] + int(ends_epoch))
+            _set_all(tracker, tracker["processed"] + int(is_last))
         _set_all(batches["current"], 0)
         if not is_logged:
             logged["_batches_that_stepped"] += 1
     return checkpoint
+
+
+def _complete_batches(loop: dict[str, Any]) -> None:
+    batches = loop["epoch_loop.batch_progress"]
+    validation = loop["epoch_loop.val_loop.batch_progress"]
+    for tracker in (batches["total"], batches["current"], validation["total"]):
+        _set_all(tracker, tracker["processed"])
+    _set_all(validation["current"], 0)
+    batches["is_last_batch"] = validation["is_last_batch"] = False
 
 
 def _set_all(tracker: dict[str, int], value: int) -> None:
@@ -169,16 +232,3 @@ def step_plateaus_in_resumed_epoch(trainer: pl.Trainer, closing: ExitStack) -> N
             loop.epoch_loop.update_lr_schedulers("epoch", update_plateau_schedulers=True)
 
     after(closing, trainer._logger_connector, "on_epoch_end", step)
-
-
-def skip_trained_batches(trainer: pl.Trainer) -> None:
-    """Continue a resumed epoch after the batches that it has trained; Lightning would train the first ones again.
-
-    The skipped batches are loaded, so an epoch without a length, which may be endless, is not skipped into.
-    """
-    loop = trainer.fit_loop
-    if not loop.restarting or loop._combined_loader is None or trainer.num_training_batches == math.inf:
-        return
-    if not loaders.saves_position(trainer):
-        for _ in range(counters.counts_of(trainer).batches):
-            next(loaders.fetcher_of(trainer).iterator, None)  # not `islice`: `iter` would restart the loader

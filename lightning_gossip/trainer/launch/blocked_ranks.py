@@ -1,4 +1,4 @@
-"""Limits the time that a rank takes to stop after SIGTERM, so that it saves instead of being killed."""
+"""Limits the time that a rank takes to stop after a signal, so that it saves instead of being killed."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from contextlib import contextmanager
 from types import FrameType
 
 from lightning_gossip.coordination.faults import TERMINATED
-from lightning_gossip.exchange import failure
-from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.helper_thread import HelperThread, end_threads
 from lightning_gossip.host.hung_thread import module_of, on_wake
 from lightning_gossip.trainer.internals import hooks, loaders
@@ -21,6 +19,9 @@ from lightning_gossip.trainer.internals.names import SIGTERMException
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
 log = logging.getLogger(__name__)
+
+DEADLINE = 15.0
+"""Seconds after a signal in which the ranks must reach a common step. Most schedulers kill them after 30."""
 
 _LOOK = 0.4
 """Seconds between two looks at the rank. It waits for data if both find it in the request for the same batch."""
@@ -35,43 +36,60 @@ def terminated() -> SystemExit:
 
 @contextmanager
 def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
-    """Raise :func:`terminated` in this thread if it is blocked after SIGTERM; not on Windows, nor in native code.
+    """Let this rank stop alone at the deadline, and raise in this thread if it is blocked then.
+
+    Ranks are not interrupted on Windows, nor in native code.
 
     Args:
-        patience: seconds that the rank has to finish its step. A wait for data may end sooner.
+        patience: seconds after SIGTERM that a step or a hook has to finish, because it may be saving.
     """
+    timeout = strategy.options.timeout.total_seconds()
     closing = threading.Event()
+    name = ""
     began = math.inf
     request: FrameType | None = None
 
+    def is_over(seconds: float) -> bool:
+        return time.monotonic() >= began + seconds
+
+    def deadline() -> float:
+        return min(DEADLINE, timeout / 4)  # before a launcher loses patience
+
     def watch() -> None:
-        nonlocal began
+        nonlocal began, name
         while not closing.wait(_LOOK):
             run = strategy.current_run
-            if run is not None and run.failure.is_terminated:
-                began = min(began, time.monotonic())
-                if time.monotonic() >= began + failure.GRACE:
-                    run.failure.stop_after_sigterm()
+            if run is None or not run.failure.signal or run.failure.signals.is_shielded:
+                continue
+            if not name:
+                began, name = time.monotonic(), run.failure.signal
+                if name == "SIGINT" and strategy.local_rank == 0 and run.membership.coordinator.stopped is None:
+                    log.warning("The ranks go on to a common step and save. Press Ctrl-C again to stop at once.")
+            if is_over(deadline()):
+                run.failure.stop_alone()
+            if run.membership.coordinator.stopped is not None:
                 wake()
 
     def look(frame: FrameType | None) -> None:
         nonlocal request
         run = strategy.current_run
-        if closing.is_set() or run is None or began == math.inf:
+        if closing.is_set() or run is None or not name or run.failure.signals.is_shielded:
+            return
+        if run.membership.coordinator.stopped is None:
             return
         earlier = request
         request = _request_for_data(frame)
-        waits_for_data = request is not None and request is earlier
-        limit = patience
-        if waits_for_data:
-            limit = min(patience, _time_for_data(strategy, run))
-        elif run.failure.precedes_metrics and hooks.ends_validation_epoch(strategy.module.trainer):
-            limit = min(patience, failure.GRACE)  # a slow metric must not cost the emergency checkpoint
-        if time.monotonic() >= began + limit:
+        limit = deadline() if name == "SIGINT" else patience
+        if request is not None and request is earlier:
+            # a stateful loader may have counted the batch already, so this is the last resort
+            limit = min(limit, timeout if _trains_on_stateful_loader(strategy) else 0.0)
+        elif _has_begun_metrics(strategy):
+            limit = min(limit, deadline())  # a slow metric must not cost the emergency checkpoint
+        if is_over(limit):
             closing.set()
             if _trains_on_stateful_loader(strategy):
                 log.warning("This rank is interrupted. If its loader has counted the batch, a resume skips that.")
-            raise terminated()
+            raise KeyboardInterrupt if name == "SIGINT" else terminated()
 
     with on_wake(look) as wake:
         thread = HelperThread(watch, "blocked-rank", closing.set)
@@ -82,12 +100,11 @@ def interrupting(strategy: RunStrategy, patience: float) -> Iterator[None]:
             request = None
 
 
-def _time_for_data(strategy: RunStrategy, run: Run) -> float:
-    """Return the seconds after which a wait for a batch is interrupted."""
-    if _trains_on_stateful_loader(strategy):  # it may have counted the batch already, so this is the last resort
-        return strategy.options.timeout.total_seconds()
-    # Hooks may look for the signal after the batch. Without a signal of its own, this rank has nothing to wait for.
-    return failure.GRACE if run.failure.signals.received_sigterm else 0.0
+def _has_begun_metrics(strategy: RunStrategy) -> bool:
+    """Whether a ``fit`` is in an ``on_validation_epoch_end`` that has begun after this rank's signal."""
+    decisions = None if strategy.batches is None else strategy.batches.decisions
+    precedes_metrics = decisions is not None and decisions.stop.precedes_metrics
+    return precedes_metrics and hooks.ends_validation_epoch(strategy.module.trainer)
 
 
 def _trains_on_stateful_loader(strategy: RunStrategy) -> bool:

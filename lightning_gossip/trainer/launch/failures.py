@@ -84,13 +84,15 @@ def _rerun_after_loss(function: Callable[[], Any], trainer: Any) -> Any:
 
 
 def _raising_cause(function: Callable[[], Any], trainer: Any) -> Any:
-    """Replace an exception that only follows from SIGTERM, or from the loss of a rank of this replica."""
+    """Replace an exception that only follows from a signal, or from the loss of a rank of this replica."""
     try:
         return function()
     except Exception as error:
         run = trainer.strategy.current_run
         if run is not None and run.failure.follows_sigterm(error):
             raise SIGTERMException from error
+        if run is not None and run.failure.signals.received == "SIGINT":  # it may have ended the script's subprocesses
+            raise KeyboardInterrupt from error
         if is_fitting(trainer) and not isinstance(error, RunStopped):
             trainer.strategy.check_replica(error)
         raise

@@ -1,10 +1,8 @@
-"""After `kill PID` at any point and a resume, a run has done all that an uninterrupted run does."""
+"""After SIGTERM or Ctrl-C at any point, the same command again ends as an uninterrupted run does, bit for bit."""
 
 import json
-from pathlib import Path
 
 import pytest
-import torch
 from helpers.environments import LEAN
 from helpers.launched_programs import PROGRAMS, Forked
 from helpers.ports import free_port
@@ -14,16 +12,44 @@ from helpers.waiting import LIMIT
 pytestmark = [pytest.mark.launches, pytest.mark.faults]
 
 POINTS = {
-    "first fetch": {"point": "fetch", "step": 6},
-    "fetch": {"point": "fetch", "step": 8},
-    "last fetch": {"point": "fetch", "step": 11},
-    "step": {"point": "step", "step": 8},
-    "last step": {"point": "step", "step": 11},
-    "validation": {"point": "validation", "step": 12},
-    "save": {"point": "save", "step": 12},
-    "final validation": {"point": "validation", "step": 18},
+    "first step": {"point": "step", "batches": 0},
+    "first fetch": {"point": "fetch", "batches": 6},
+    "fetch": {"point": "fetch", "batches": 8},
+    "last fetch": {"point": "fetch", "batches": 11},
+    "step": {"point": "step", "batches": 8},
+    "last step": {"point": "step", "batches": 11},
+    "validation": {"point": "validation", "batches": 12},
+    "save": {"point": "save", "batches": 12},
+    "epoch end": {"point": "epoch end", "batches": 6},
+    "final validation": {"point": "validation", "batches": 18},
 }
-"""An epoch has six steps, and the second one has the best score."""
+"""An epoch has six batches, and the second one has the best score."""
+
+ACCUMULATION = {"trainer": {"accumulate_grad_batches": 4}}
+OWN_SHARDS = {"trainer": {"use_distributed_sampler": False}}
+RUNS = {
+    "kill": {},
+    "Ctrl-C": {"signal": "SIGINT", "to": "group", "scheme": "local sgd, delay"},
+    "accumulation": {"to": "group", "scheme": "diloco"} | ACCUMULATION,
+    "accumulation, Ctrl-C": {"signal": "SIGINT", "to": "group", "scheme": "elastic, delay"} | ACCUMULATION,
+    "torchdata": {"loader": "stateful", "scheme": "local sgd"},
+    "max_steps": {"loader": "stateful", "trainer": {"max_epochs": -1, "max_steps": 18, "val_check_interval": 3}},
+}
+IN_A_STEP = {
+    "workers": {"workers": 1, "to": "group"},
+    "workers, Ctrl-C": {"workers": 1, "to": "group", "signal": "SIGINT", "start_method": "fork"},
+    "torchdata's workers": {"workers": 2, "to": "group", "loader": "stateful"},
+    "one rank": {"to": "rank", "start_method": "fork", "scheme": "outer step, delay"},
+    "min_replicas": {"options": {"min_replicas": 1}},
+    "min_replicas, Ctrl-C": {"options": {"min_replicas": 1}, "signal": "SIGINT", "to": "group"},
+    "random sampler": {"loader": "weighted"},
+    "random sampler, first epoch": {"loader": "weighted", "batches": 2},
+    "random sampler, workers": {"loader": "weighted", "workers": 1},
+    "own shards": OWN_SHARDS,
+    "own generator": {"loader": "generator"} | OWN_SHARDS,
+    "uneven shards": {"loader": "uneven", "batches": 10},
+    "a finished shard": {"loader": "uneven", "batches": 13},
+}
 
 
 def run(folder, **settings):
@@ -44,64 +70,63 @@ def events(folder, what, rank=None):
     return [event for event in everything if event["what"] == what and rank in (None, event["rank"])]
 
 
-def stop(folder, **settings):
-    """Run until the signal, and return the path of the emergency checkpoint."""
+def stop_and_resume(folder, **settings):
+    """Run until the signal and then to the end; return the names of the files that the first run has left."""
     code, printed = run(folder, **settings)
-    assert code == 143, printed
-    [path] = folder.glob("saved/emergency-*")
-    return path
-
-
-def check_resume(folder, path, **settings):
-    code, printed = run(folder, ckpt_path=str(path), **settings | {"point": ""})
+    assert code == (1 if settings.get("signal") == "SIGINT" else 143), printed
+    names = [path.name for path in folder.glob("saved/*.ckpt")]
+    code, printed = run(folder, **settings | {"point": "", "hangs": False})
     assert code == 0, printed
-    batches = events(folder, "batch")
-    for epoch in range(3):
-        seen = {sample for batch in batches if batch["epoch"] == epoch for sample in batch["samples"]}
-        assert len(seen) == 48, f"epoch {epoch} has missed samples"
+    return names
+
+
+def check_same_bits(folder, **settings):
+    (unbroken := folder / "unbroken").mkdir()
+    code, printed = run(unbroken, **settings | {"point": ""})
+    assert code == 0, printed
+    names = stop_and_resume(folder, **settings)
+    assert [name[:12] for name in names if not name.startswith("epoch")] == ["last-signal-"]
     for rank in range(2):
-        assert [event["step"] for event in events(folder, "validation", rank)] == [6, 12, 18]
-        [end] = events(folder, "end", rank)
-        assert (end["step"], end["schedulers"]) == (18, [3, 3])
-        assert Path(end["best"]).name == "epoch=1-step=12.ckpt"
-        assert torch.load(end["best"], weights_only=True)["global_step"] == 12
+        for what in ("batch", "validation", "end"):
+            assert events(folder, what, rank) == events(unbroken, what, rank)
 
 
-@pytest.mark.cases("popen-save-plain", "fork-validation-stateful", "popen-last fetch-stateful")
-@pytest.mark.parametrize("loader", ["plain", "stateful"])
+@pytest.mark.cases(
+    "popen-save-kill",
+    "fork-validation-torchdata",
+    "popen-fetch-torchdata",
+    "fork-step-accumulation",
+    "popen-first step-accumulation, Ctrl-C",
+)
+@pytest.mark.parametrize("kind", RUNS)
 @pytest.mark.parametrize("point", POINTS)
 @pytest.mark.parametrize("start_method", ["popen", "fork"])
-def test_a_run_resumes_whole_after_a_signal_at_each_point(tmp_path, start_method, point, loader):
-    settings = POINTS[point] | {"start_method": start_method, "stateful": loader == "stateful"}
-    check_resume(tmp_path, stop(tmp_path, **settings), **settings)
+def test_a_run_resumes_whole_after_a_signal_at_each_point(tmp_path, start_method, point, kind):
+    check_same_bits(tmp_path, start_method=start_method, **POINTS[point] | RUNS[kind])
 
 
-@pytest.mark.cases("fork-stateful")
-@pytest.mark.parametrize("loader", ["plain", "stateful"])
+@pytest.mark.cases("workers", "random sampler")
+@pytest.mark.parametrize("kind", IN_A_STEP)
+def test_other_scripts_resume_whole_after_a_signal(tmp_path, kind):
+    check_same_bits(tmp_path, **POINTS["step"] | IN_A_STEP[kind])
+
+
+@pytest.mark.cases("SIGTERM-4-False")
+@pytest.mark.parametrize("load_balancing", [False, True])
+@pytest.mark.parametrize("window", [1, 4])
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
+def test_every_sample_counts_once_under_downpour(tmp_path, name, window, load_balancing):
+    options = {"reduction": "sum", "load_balancing": load_balancing}
+    settings = {"scheme": "downpour", "options": options, "trainer": {"accumulate_grad_batches": window}}
+    stop_and_resume(tmp_path, signal=name, to="group", point="step", batches=1, **settings)
+    [end] = events(tmp_path, "end", rank=0)
+    assert end["state"]["counts"] == [3.0] * 48
+
+
+@pytest.mark.cases("popen-SIGTERM")
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 @pytest.mark.parametrize("start_method", ["popen", "fork"])
-def test_a_slow_loader_is_interrupted_unless_it_records_its_position(tmp_path, start_method, loader):
-    settings = {"start_method": start_method, "stateful": loader == "stateful"}
-    path = stop(tmp_path, point="fetch", step=8, slow=[0], ahead=8, **settings)
-    trained = len(events(tmp_path, "batch", rank=0))
-    check_resume(tmp_path, path, **settings)
-    assert trained == (9 if loader == "stateful" else 8)
-
-
-def test_a_rank_begins_no_step_while_another_one_saves(tmp_path):
-    path = stop(tmp_path, point="fetch", step=6, slow=[0, 1])
-    trained = len(events(tmp_path, "batch", rank=1))
-    check_resume(tmp_path, path)
-    assert trained == 6
-
-
-@pytest.mark.cases("local sgd")
-@pytest.mark.parametrize(
-    "settings",
-    [
-        pytest.param({"scheme": "local sgd", "point": "step", "step": 8, "ahead": 9}, id="local sgd"),
-        pytest.param({"scheme": "diloco, delay", "point": "step", "step": 6, "ahead": 7}, id="diloco"),
-        pytest.param({"scheme": "diloco", "point": "fetch", "step": 0, "ahead": 1, "slow": [0]}, id="first step"),
-    ],
-)
-def test_a_rank_that_is_ahead_does_not_replace_the_checkpoint(tmp_path, settings):
-    check_resume(tmp_path, stop(tmp_path, **settings), **settings)
+def test_the_same_command_resumes_from_the_only_checkpoint_after_a_missed_deadline(tmp_path, start_method, name):
+    names = stop_and_resume(tmp_path, start_method=start_method, signal=name, point="fetch", batches=3, hangs=True)
+    assert [name[:15] for name in names] == ["last-emergency-"]
+    assert [batch["step"] for batch in events(tmp_path, "batch", rank=0)] == list(range(18))
