@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpu_fits import Network, loader, started, train
-from helpers.failing_fits import at, emergencies, fitting, preempt
+from helpers.failing_fits import at, emergencies, fitting, preempt_at_once
 from helpers.forked_fit import recorded, regression
 from helpers.on_device import Accelerator, busy, needs_mock_gpu, on_device, take_peak
 from helpers.own_nodes import logs_of, run_nodes
@@ -115,11 +115,11 @@ def test_a_rank_whose_kernel_never_ends_is_named_and_exits(tmp_path, scheme):
 
 @pytest.mark.long
 def test_an_all_reduce_that_a_stop_has_left_on_the_gpu_is_aborted(tmp_path, monkeypatch):
-    def wait_in_nccl(_):
+    def wait_in_nccl(trainer):
         busy(2 * LIMIT)
         stream = streams.current_stream()
         dist.ProcessGroup.abort = lambda group: setattr(stream, "done_at", 0.0)
-        preempt()
+        preempt_at_once(trainer)
 
     monkeypatch.setattr(fixed, "NCCL_PATIENCE", 0.2, raising=False)
     fault = at(2, wait_in_nccl, ranks=(3,))

@@ -52,9 +52,9 @@ def preempt(*_):
 
 
 def preempt_at_once(trainer):
-    """Raise SIGTERM, and use up the time in which the rank could finish its validation or its checkpoint."""
+    """Raise SIGTERM, and use up the time in which the ranks could go on to a common step."""
     preempt()
-    trainer.strategy.coordinator.stop_locally("SIGTERM", "it received SIGTERM")
+    trainer.strategy.running.failure.stop_alone()
 
 
 def fitting(*callbacks, scheme="elastic", options=(), saving=(), workers=0, module=Normalized, path="last", **settings):
@@ -77,6 +77,10 @@ def fitting(*callbacks, scheme="elastic", options=(), saving=(), workers=0, modu
         return ended | {"last": trainer.global_step, "loss": float(trainer.callback_metrics.get("val_loss", "nan"))}
 
     return body
+
+
+def common_stops(folder):
+    return sorted(folder.rglob("last-signal-*.ckpt"))
 
 
 def emergencies(folder):

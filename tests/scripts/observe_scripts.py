@@ -25,7 +25,7 @@ def normalized(text):
 
 
 def file_name(script, file):
-    file = re.sub(r"(emergency|tfevents)[-.].*|\b[0-9a-f]{16}\b", r"\1", file)
+    file = re.sub(r"(emergency|last-signal|tfevents)[-.].*|\b[0-9a-f]{16}\b", r"\1", file)
     return file if script.is_deterministic else re.sub(r"\d+", "N", file)
 
 

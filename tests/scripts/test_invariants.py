@@ -155,8 +155,8 @@ def check_resume(script, whole, stopped, resumed):
             is_rounded or script["val_check_interval"] or script["check_val_every_n_epoch"]
         ):
             assert resumed.of("ended", 0)[0]["weights"] == whole.of("ended", 0)[0]["weights"]
-    elif not (script["start_method"] or script["server_optimizer"]):  # these prefer the regular checkpoint
-        assert any("last-emergency" in file for file in stopped.files), stopped.warnings
+    elif not (script["start_method"] or script["server_optimizer"]):  # these may prefer the regular checkpoint
+        assert any("last-emergency" in file or "last-signal" in file for file in stopped.files), stopped.warnings
         for interrupted, started in product(stopped.of("interrupted", 0), resumed.of("started", 0)):
             assert started["step"] >= interrupted["step"]
     check_end(script, whole, stopped, resumed)

@@ -8,7 +8,6 @@ batches of it as its donor has left.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -19,7 +18,7 @@ from lightning_gossip.batches.sampler import length_of, put_source, source_of
 from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.epochs.logged_values import align, fingerprint
-from lightning_gossip.trainer.internals import counters, methods
+from lightning_gossip.trainer.internals import counters
 
 _DONORS_EPOCH = "the donor's epoch"
 """Differs from every list of members, so that a rank loads its data again once it has joined."""
@@ -105,16 +104,11 @@ class ElasticBatches(BatchDistribution):
         self.loading.begin = self._begin_loading
 
     @override
-    def begin_fit(self) -> EpochDecisions:
-        decisions = super().begin_fit()
-        methods.wrap_epoch_end(self._trainer, self._run.closing, partial(self._end_epoch, decisions))
-        return decisions
-
     def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
         trainer, membership = self._trainer, self._membership
         if membership.elastic and decisions.context.mode.has_equal_steps:  # a rank that has joined may lack some logs
             align(trainer, membership, membership.collect(fingerprint(trainer), "the end of an epoch"))
-        call_hooks()
+        super()._end_epoch(decisions, call_hooks)
         decisions.meet()
 
     @override

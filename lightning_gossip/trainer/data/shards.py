@@ -66,7 +66,7 @@ class BatchDistribution:
         self._continue_epoch()
         self.decisions = self._install(context)
         self.decisions.stop.is_balanced = lambda: self.is_balanced
-        methods.wrap_epoch_end(self._trainer, self._run.closing, partial(self._end_epoch_or_stop, self.decisions))
+        methods.wrap_epoch_end(self._trainer, self._run.closing, partial(self._end_epoch, self.decisions))
         self.context = context
         return self.decisions
 
@@ -110,7 +110,7 @@ class BatchDistribution:
         start(fetcher)
         self._order.before_first_batch()
 
-    def _end_epoch_or_stop(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
+    def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
         interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
 

@@ -75,8 +75,10 @@ class CommonStop:
     def after_validation(self) -> None:
         """If this rank has a signal, wait until its helper thread has asked for the current step."""
         name = self._failure.signals.received
-        if name and self._request(name):  # again, because another request may have replaced it
+        if name:
             coordinator = self._membership.coordinator
+            coordinator.check()
+            self._request(name)  # again, because another request may have replaced it
             coordinator.poll(lambda: self._membership.actions.called, coordinator.deadline())
 
     def after_epoch(self) -> None:

@@ -168,13 +168,11 @@ class HeterogeneousBatches(ElasticBatches):
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         if self._balancer is not None and self._balancer.active:
             self._balancer.begin_epoch(start, fetcher)
-        elif self._skips_batches and not self._is_positioned():
-            super()._start_iteration(start, fetcher)
         else:
-            start(fetcher)
+            super()._start_iteration(start, fetcher)
 
+    @override
     def _is_positioned(self) -> bool:
-        """Whether the training loader already yields only what a resumed epoch has left."""
         samplers = [getattr(loader, "batch_sampler", None) for loader in tree_leaves(self._trainer.train_dataloader)]
         return self.sizes.differ or any(isinstance(each, ResumedBatches) for each in samplers)
 

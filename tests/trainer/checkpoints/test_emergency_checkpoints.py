@@ -8,6 +8,7 @@ from pathlib import Path
 import lightning.pytorch as pl
 import pytest
 import torch
+from helpers.failing_fits import preempt_at_once
 from helpers.forked_fit import Linear, fit, regression
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
@@ -145,7 +146,7 @@ POINTS = {
     "last exchange": (11, fail_in_exchange, "on_before_backward"),
     "batch end": (9, fail, "on_train_batch_end"),
     "last batch end": (12, fail, "on_train_batch_end"),
-    "between batches": (8, send(signal.SIGTERM), "on_train_batch_end"),
+    "between batches": (8, preempt_at_once, "on_train_batch_end"),
     "validation": (9, fail, "on_validation_batch_start"),
     "last validation": (12, fail, "on_validation_batch_start"),
     "epoch end": (12, fail, "on_train_epoch_end"),

@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,8 +16,8 @@ from helpers.own_nodes import logs_of, run_nodes
 from helpers.waiting import LIMIT, SOON
 from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging
 
-from lightning_gossip.exchange import failure as failure_module
 from lightning_gossip.host.signals import Signals
+from lightning_gossip.trainer.launch import blocked_ranks
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -47,7 +46,7 @@ class WithMissingValues(Normalized):
 
 
 def test_buffers_with_missing_values_train_and_are_saved(tmp_path):
-    run_nodes(tmp_path, "ab", fitting(at(3, preempt), module=WithMissingValues))
+    run_nodes(tmp_path, "ab", fitting(at(3, preempt_at_once), module=WithMissingValues))
     assert len(emergencies(tmp_path)) == 2
     for rank in run_nodes(tmp_path, "ab", fitting(module=WithMissingValues)):
         assert rank["first"] == 3
@@ -160,31 +159,15 @@ def test_a_handler_that_sets_should_stop_adds_no_validation(tmp_path):
     assert [(rank["first"], rank["last"]) for rank in run()] == [(step, STEPS)] * 2
 
 
-@pytest.mark.cases("slow-on_train_batch_end", "quick-on_train_batch_end")
-@pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_batch_start"])
-@pytest.mark.parametrize("speed", ["slow", "quick"])
-def test_a_validation_is_finished_only_if_the_last_one_was_quick_enough(tmp_path, monkeypatch, speed, hook):
-    clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
-    monkeypatch.setattr(failure_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    seconds = 2 * LIMIT if speed == "slow" else LIMIT / 2
-    first = at(STEPS, lambda _: setattr(clock, "now", seconds), "on_validation_epoch_end", ranks=(0, 1))
-    second = at(2 * STEPS, note, "on_validation_epoch_end")
-    body = fitting(first, at(2 * STEPS, preempt, hook), second, max_epochs=3)
-    assert run_nodes(tmp_path, "ab", body) == [None, None]
-    assert len(list(tmp_path.rglob("validated_*"))) == (speed == "quick")
-    assert len(emergencies(tmp_path)) == 2
-
-
 @pytest.mark.cases("on_validation_batch_start")
 @pytest.mark.parametrize("hook", ["on_train_batch_end", "on_validation_batch_start"])
 def test_a_slow_metric_that_begins_after_the_signal_is_interrupted(tmp_path, monkeypatch, hook):
     def compute(trainer):
-        failure_module.GRACE = 0
+        blocked_ranks.DEADLINE = 0
         threading.Event().wait(SOON)
         note(trainer)
 
-    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
+    monkeypatch.setattr(blocked_ranks, "DEADLINE", LIMIT)
     callbacks = at(STEPS, preempt, hook, ranks=(0, 1)), at(STEPS, compute, "on_validation_epoch_end")
     assert run_nodes(tmp_path, "ab", fitting(*callbacks)) == [None, None]
     assert list(tmp_path.rglob("validated_*")) == []
@@ -198,6 +181,8 @@ class Improving(Normalized):
 
 
 def press_ctrl_c(*_):
+    signal.raise_signal(signal.SIGINT)
+    time.sleep(1.1)  # else the two count as one
     signal.raise_signal(signal.SIGINT)
 
 
@@ -272,9 +257,9 @@ def test_a_rank_that_hangs_in_native_code_while_it_saves_can_be_ended(tmp_path, 
 def test_the_ranks_of_a_preempted_replica_leave_ddps_all_reduce(tmp_path, size):
     in_step, stopped = multiprocessing.Barrier(size), multiprocessing.Barrier(2 * size)
 
-    def preempt_later(_):
+    def preempt_later(trainer):
         in_step.wait(LIMIT)
-        preempt()
+        preempt_at_once(trainer)
 
     waiting = at(3, lambda _: in_step.wait(LIMIT), "on_train_batch_start", range(size, 2 * size - 1))
     train = fitting(waiting, at(3, preempt_later, ranks=(2 * size - 1,)), options={"replica_size": size})

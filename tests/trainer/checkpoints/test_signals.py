@@ -150,14 +150,12 @@ def test_a_requeued_job_continues_as_if_it_had_not_ended(tmp_path: Path, scontro
     for at_batch in (19, 18, 17):
         folder = tmp_path / str(at_batch)
         train(folder, "elastic", {0: 0.0}, at_batch=at_batch, max_epochs=4)
-        path, replicas = saved(folder)
+        path, _ = saved(folder)
         resumed = train(tmp_path / f"again_{at_batch}", "elastic", {}, max_epochs=4, ckpt_path=path)
-        at_epochs_end = replicas[0]["global_step"] % 20 == 0
         for before, after in zip(unbroken, resumed, strict=True):
             assert before["step"] == after["step"]
             for key, value in before["state"].items():
-                # a loader without a state restarts its epoch, so other batches follow in the middle of an epoch
-                assert not at_epochs_end or torch.equal(value, after["state"][key])
+                assert torch.equal(value, after["state"][key])
 
 
 class Unequal(Slow):

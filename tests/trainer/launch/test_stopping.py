@@ -25,7 +25,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_gossip import ElasticGossipStrategy
 from lightning_gossip.checkpointing.emergency import is_emergency
-from lightning_gossip.exchange import failure as failure_module
 from lightning_gossip.trainer import start
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
 from lightning_gossip.trainer.launch import blocked_ranks, launchers
@@ -44,8 +43,10 @@ STOPS = {
 }
 
 
-def emergency_steps(folder):
-    return [torch.load(path, weights_only=True)["global_step"] for path in filter(is_emergency, folder.rglob("*"))]
+def saved_steps(folder):
+    """Return the steps of the checkpoints that a signal or a failure has caused."""
+    paths = [*filter(is_emergency, folder.rglob("*")), *folder.rglob("last-signal-*.ckpt")]
+    return [torch.load(path, weights_only=True)["global_step"] for path in paths]
 
 
 @pytest.mark.long
@@ -61,12 +62,12 @@ def test_a_signal_to_the_script_saves_and_ends_all_ranks(tmp_path, case):
             wait_for(process, out / f"{reached}_{rank}")
         send(process.pid, number)
         process.wait(LIMIT)
-        assert emergency_steps(out), "a container ends with the script, so that must wait for the checkpoint"
+        assert saved_steps(out), "a container ends with the script, so that must wait for the checkpoint"
 
     arguments = (*ENDLESS, "--fault", fault, "--start-method", start_method, *RANKS[ranks])
     ended = Program(arguments, after=after).run(tmp_path)
     assert ended.code == code, ended.printed
-    assert min(emergency_steps(tmp_path)) > 0
+    assert min(saved_steps(tmp_path)) > 0
     assert "started again" not in ended.printed
     assert "killing it" not in ended.printed
 
@@ -131,7 +132,7 @@ def test_the_scripts_own_handler_runs_once_in_a_process_and_stays(tmp_path, exit
     pids = (tmp_path / "handled").read_text().split()
     assert str(os.getpid()) in pids
     assert len(pids) == len(set(pids))
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)
 
 
 class Stream(IterableDataset):
@@ -192,10 +193,10 @@ def set_grace(monkeypatch, seconds, patience=LIMIT):
 @pytest.mark.parametrize("workers", [0, 1])
 def test_ranks_that_wait_for_data_save_and_end(tmp_path, monkeypatch, workers, min_replicas):
     set_grace(monkeypatch, LIMIT)
-    monkeypatch.setattr(failure_module, "GRACE", 1)
+    monkeypatch.setattr(blocked_ranks, "DEADLINE", 1)
     blocking = Blocking(tmp_path)
     blocking.end(train=DataLoader(Stream(blocking), num_workers=workers), min_replicas=min_replicas)
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)
 
 
 class StatefulLoader(DataLoader):
@@ -213,7 +214,7 @@ def test_a_stateful_loader_that_never_answers_is_interrupted_after_the_timeout(t
     monkeypatch.setattr(blocked_ranks.log, "warning", print)
     blocking = Blocking(tmp_path)
     blocking.end(train=StatefulLoader(Stream(blocking)), timeout=timedelta(seconds=8))  # not a hang guard
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)
     assert "a resume skips that" in capfd.readouterr().out
 
 
@@ -225,13 +226,13 @@ def test_a_validation_that_takes_too_long_is_cut_off(tmp_path, monkeypatch):
             return repeat(regression()[0])
 
     set_grace(monkeypatch, LIMIT)
-    monkeypatch.setattr(failure_module, "GRACE", 1)
+    monkeypatch.setattr(blocked_ranks, "DEADLINE", 1)
     settings = {"callbacks": [ModelCheckpoint(tmp_path)], "enable_checkpointing": True, "num_sanity_val_steps": 0}
     began = time.monotonic()
     with pytest.raises(SystemExit, match="143"):
         fit(tmp_path, Linear(), ElasticGossipStrategy(start_method="fork"), val=DataLoader(Endless()), **settings)
     assert time.monotonic() - began < SOON
-    assert emergency_steps(tmp_path) == [6]
+    assert saved_steps(tmp_path) == [6]
 
 
 @pytest.mark.long
@@ -241,7 +242,7 @@ def test_a_rank_that_is_blocked_in_a_hook_is_interrupted_in_time_to_save(tmp_pat
     set_grace(monkeypatch, LIMIT, patience=1)
     blocking = Blocking(tmp_path)
     blocking.end(blocking, min_replicas=min_replicas)
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)
     assert "killing it" not in caplog.text
 
 
@@ -272,7 +273,7 @@ def test_work_that_outlasts_the_grace_is_finished(tmp_path, monkeypatch, place, 
         both.wait(LIMIT)
 
     monkeypatch.setattr(start, "grace_of", lambda timeout: 1)
-    monkeypatch.setattr(failure_module, "GRACE", LIMIT)
+    monkeypatch.setattr(blocked_ranks, "DEADLINE", LIMIT)
     in_hook, in_loader = {"callbacks": [LambdaCallback(on_train_end=work)]}, {"train": DataLoader(Stream(work))}
     where = in_hook if place == "hook" else in_loader
     strategy = ElasticGossipStrategy(start_method="fork", min_replicas=min_replicas)
@@ -297,7 +298,7 @@ def test_repeated_signals_do_not_kill_a_rank_that_saves(tmp_path, monkeypatch, m
     monkeypatch.setattr(AtomicCheckpointIO, "save_checkpoint", save_slowly)
     with pytest.raises(SystemExit, match="143"):
         fit_until(tmp_path, kill_the_script, train=DataLoader(regression(8000)), min_replicas=min_replicas)
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)
 
 
 @pytest.mark.long
@@ -312,7 +313,7 @@ def test_kill_on_one_node_stops_the_others_despite_min_replicas(tmp_path, monkey
 
     port = free_port()
     assert fork(node, 2) == [0, 0]
-    assert all(emergency_steps(tmp_path / str(index)) for index in range(2))
+    assert all(saved_steps(tmp_path / str(index)) for index in range(2))
 
 
 @pytest.mark.long
@@ -321,4 +322,4 @@ def test_a_survivor_saves_where_terminate_kills_as_on_windows(tmp_path, monkeypa
     monkeypatch.setattr(BaseProcess, "terminate", BaseProcess.kill)
     with pytest.raises(ProcessExitedException, match="process 1 terminated with exit code 7"):
         fit_until(tmp_path, lambda: os._exit(7), period=3)
-    assert emergency_steps(tmp_path)
+    assert saved_steps(tmp_path)

@@ -129,4 +129,4 @@ def test_every_sample_counts_once_under_downpour(tmp_path, name, window, load_ba
 def test_the_same_command_resumes_from_the_only_checkpoint_after_a_missed_deadline(tmp_path, start_method, name):
     names = stop_and_resume(tmp_path, start_method=start_method, signal=name, point="fetch", batches=3, hangs=True)
     assert [name[:15] for name in names] == ["last-emergency-"]
-    assert [batch["step"] for batch in events(tmp_path, "batch", rank=0)] == list(range(18))
+    assert [batch["step"] for batch in events(tmp_path, "batch", rank=1)] == list(range(18))
