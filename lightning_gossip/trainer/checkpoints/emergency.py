@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from lightning_gossip.checkpointing.disk import KEY
+from lightning_gossip.checkpointing.disk import KEY, names_in
 from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints, stop_name
 from lightning_gossip.coordination.faults import TERMINATED
 from lightning_gossip.exchange.failure import logging_errors
@@ -174,12 +174,13 @@ class EmergencySaver:
             interruptions.skip_saves_on_exception(trainer, run.closing)
             if files is None or callback is None:
                 return
-            path = os.path.join(str(callback.dirpath), stop_name(run.id, callback.FILE_EXTENSION))
+            name = stop_name(run.id, callback.FILE_EXTENSION)
+            path = os.path.join(str(callback.dirpath), name)
             trainer.save_checkpoint(path)
         if PluginDisk(strategy.checkpoint_io).writes_later:
             strategy.checkpoint_io.teardown()  # waits for the write
         strategy.wait("the checkpoint after a signal")
-        self._has_regular = get_filesystem(path).exists(path)
+        self._has_regular = name in names_in(self._directory.path(trainer, callback))
         if self._has_regular:
             files.withdraw()
         if strategy.is_global_zero:
