@@ -26,8 +26,10 @@ LIGHTNING: dict[str, str] = {
         _setup_distributed _timeout
     """,
     "fabric.strategies.launchers.multiprocessing": "_check_bad_cuda_fork _check_missing_main_guard",
-    "fabric.utilities.data": "_set_sampler_epoch",
-    "fabric.utilities.distributed": "_init_dist_connection _sampler _set_num_threads_if_needed",
+    "fabric.utilities.data": "_auto_add_worker_init_fn _set_sampler_epoch",
+    "fabric.utilities.distributed": """
+        _DatasetSamplerWrapper _init_dist_connection _sampler _sampler_list _set_num_threads_if_needed
+    """,
     "fabric.utilities.imports": "_IS_INTERACTIVE",
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
@@ -53,7 +55,8 @@ LIGHTNING: dict[str, str] = {
     "pytorch.loops.loop": "_restarting",
     "pytorch.loops.optimization.automatic": "_training_step",
     "pytorch.loops.training_epoch_loop": """
-        _accumulated_batches_reached _batches_that_stepped _broadcast_sigterm_tensor _num_ready_batches_reached
+        _accumulated_batches_reached _batches_that_stepped _broadcast_sigterm_tensor _is_training_done
+        _num_ready_batches_reached
         _should_accumulate _should_check_val_epoch _should_check_val_fx _skip_next_val _update_learning_rates
     """,
     "pytorch.plugins.io.async_plugin": "_error _executor",
@@ -81,6 +84,7 @@ LIGHTNING: dict[str, str] = {
         _accelerator_connector _checkpoint_connector _data_connector _logger_connector _run_stage _signal_connector
         _teardown
     """,
+    "pytorch.utilities.combined_loader": "_mode",
     "pytorch.utilities.exceptions": "_TunerExitException",
 }
 """The names, by the module of ``lightning`` that defines them."""

@@ -12,12 +12,12 @@ import torch
 _NUMPY = ("name", "keys", "position", "has_gauss", "cached")
 
 
-def rng_state() -> dict[str, Any]:
-    """Return the states of all random number generators of this process, as tensors and numbers."""
+def rng_state(with_gpus: bool = True) -> dict[str, Any]:
+    """Return the states of the random number generators of this process, as tensors and numbers."""
     version, words, gauss = random.getstate()
     # numpy's global generator, which many datasets and transforms use
     numpy: dict[str, Any] = dict(zip(_NUMPY, np.random.get_state(legacy=True), strict=True))
-    gpus = torch.cuda.get_rng_state_all() if torch.cuda.is_available() else []
+    gpus = torch.cuda.get_rng_state_all() if with_gpus and torch.cuda.is_available() else []
     return {
         "python": {"version": version, "words": torch.tensor(words, device="cpu"), "gauss": gauss},
         "torch": torch.get_rng_state(),

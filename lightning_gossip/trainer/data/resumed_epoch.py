@@ -138,7 +138,7 @@ class EpochOrder:
 
     def _capture(self) -> RandomStates:
         own = [generator.get_state() for generator in loaders.generators_of(self._trainer)]
-        return RandomStates(shared=rng_state(), own=own)
+        return RandomStates(shared=rng_state(with_gpus=False), own=own)
 
     def _restore(self, states: RandomStates) -> None:
         restore_rng_state(states["shared"])

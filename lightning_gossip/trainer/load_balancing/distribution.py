@@ -82,7 +82,7 @@ class HeterogeneousBatches(ElasticBatches):
         advice = self._advice if trainer.world_size > 1 and not self._requested else None
         if trainer.num_nodes > 1 or advice:
             self.speedup = SpeedupMeter(trainer, self._run, advice)
-        if hooks.is_resuming(trainer) and "state" not in (self._entry() or {}):
+        if hooks.is_resuming(trainer) and self._entry() is None:
             self.loading.reload()  # for the epoch of the checkpoint, as a replica's state does
         methods.wrap_iteration_start(trainer, self._run.closing, self._start_iteration)
         return HeterogeneousDecisions(context, self.speedup, self._logged_values, self.sizes, self._balancer)
