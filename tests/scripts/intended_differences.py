@@ -234,5 +234,10 @@ INTENDED = [
         rf"{RESUME}|.last step|-error|-warning: (An earlier run has failed|No batch was left)",
     ),
     # after 0.11.0
+    Change(
+        "go on to a common step and save a regular checkpoint",
+        lambda s: s["interruption"] and not s.is_loop,
+        rf"{RESUME}|.last step|-error|-warning: (An earlier run has failed|No batch was left)",
+    ),
     Change("Downpour averages its workers' updates", lambda s: not s["reduction"], "-warning: Downpour's server sums"),
 ]
