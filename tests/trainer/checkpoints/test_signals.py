@@ -20,7 +20,7 @@ from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch.utils.data import DataLoader
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipStrategy
-from lightning_gossip.trainer.checkpoints import files
+from lightning_gossip.checkpointing.disk import KEY
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -119,7 +119,7 @@ def test_ranks_save_at_the_end_of_one_step_and_requeue_once(
     _, replicas = saved(tmp_path)
     if name != "downpour":
         assert len({replica["global_step"] for replica in replicas}) == 1
-        assert len({replica[files.KEY]["state"]["step"] for replica in replicas}) == 1
+        assert len({replica[KEY]["state"]["step"] for replica in replicas}) == 1
 
 
 @pytest.mark.soak
