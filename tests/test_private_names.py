@@ -75,7 +75,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint _select_ckpt_path",
     "pytorch.trainer.connectors.data_connector": "_resolve_sampler",
     "pytorch.trainer.connectors.logger_connector.logger_connector": """
-        _callback_metrics _first_loop_iter _progress_bar_metrics
+        _callback_metrics _first_loop_iter _logged_metrics _progress_bar_metrics
     """,
     "pytorch.trainer.connectors.logger_connector.result": "_Metadata _ResultMetric _Sync _computed",
     "pytorch.trainer.connectors.signal_connector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",

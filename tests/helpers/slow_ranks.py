@@ -50,7 +50,7 @@ def steps_lasting(*ticks):
     """Put a :class:`StepGate` before each `training_step` of a forked fit: ``3, 1`` makes rank 0 three times slower.
 
     The ranks may wait for each other only at barriers. That excludes synchronous exchanges, collectives in a step, and
-    the pauses of fast ranks with fixed shards. The gate is not a callback, which would turn load balancing off.
+    the pauses of fast ranks with fixed shards.
     """
     gate, training_step = StepGate(*ticks), Strategy.training_step
 

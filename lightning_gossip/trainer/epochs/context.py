@@ -27,6 +27,7 @@ class Vote(NamedTuple):
         may_lag: whether schedulers from a checkpoint may be behind the run.
         initial_ranks: the number of ranks with which the run began; 0 before training.
         settings: :func:`..data.derived_settings` if the ranks have different batch sizes; else empty.
+        has_logger: whether its Trainer has a logger.
     """
 
     length: float
@@ -36,6 +37,7 @@ class Vote(NamedTuple):
     may_lag: bool
     initial_ranks: int
     settings: dict[str, Any]
+    has_logger: bool
 
 
 class EpochContext:

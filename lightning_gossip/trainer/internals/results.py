@@ -6,15 +6,17 @@ in their order, with collectives for each. A rank that lacks an entry would not 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from math import inf
 from typing import Any, TypedDict
 
 import torch
 from torchmetrics import Metric
 
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.names import pl
-from lightning_gossip.trainer.internals.patches import assign
+from lightning_gossip.trainer.internals.patches import around, assign
 
 _OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx")
 
@@ -124,3 +126,34 @@ def add_callback_metrics(trainer: pl.Trainer, metrics: Mapping[str, float]) -> N
     for name, value in metrics.items():
         if own.get(name) != value:  # an equal one keeps its dtype
             trainer._logger_connector._callback_metrics[name] = torch.tensor(value, device=trainer.strategy.root_device)
+
+
+def filter_step_logs(
+    trainer: pl.Trainer, closing: ExitStack, keep: Callable[[dict[str, Any]], dict[str, Any]], then: Callable[[], None]
+) -> None:
+    """At a logging step, give loggers only the values that ``keep`` returns. Call ``then`` after every batch."""
+    connector = trainer._logger_connector
+
+    ends_batch = False
+
+    def update(method: Callable[[], None]) -> None:
+        nonlocal ends_batch
+        ends_batch = True
+        method()
+        ends_batch = False
+        then()
+
+    def log(method: Callable[..., None], metrics: dict[str, Any], step: int | None = None) -> None:
+        nonlocal ends_batch
+        is_of_step, ends_batch = ends_batch, False  # `keep` may log earlier steps
+        method(keep(metrics) if is_of_step else metrics, step)
+
+    around(closing, connector, "update_train_step_metrics", update)
+    around(closing, connector, "log_metrics", log)
+
+
+def log_at(trainer: pl.Trainer, step: int, metrics: dict[str, Any]) -> None:
+    """Give loggers the values of an earlier training step. ``trainer.logged_metrics`` keeps the latest ones."""
+    connector = trainer._logger_connector
+    with changed(trainer.fit_loop.epoch_loop, _batches_that_stepped=step), changed(connector, _logged_metrics={}):
+        connector.log_metrics(metrics)

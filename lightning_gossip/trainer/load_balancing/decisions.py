@@ -100,9 +100,11 @@ class HeterogeneousDecisions(EpochDecisions):
         self._length = 1 if math.inf in lengths else trainer.num_training_batches or max(lengths)
         self._logged_values.monitored = monitored(trainer) if self._in_step else set()
         self._logged_values.equal_steps = equal
+        if self._runs_ahead and steps is None and any(vote.has_logger for vote in votes):
+            self._logged_values.log_exactly(context.mode_closing, context.run.scheme.as_json().get("warmup_steps", 0))
         self._prepare_mode(equal, together, lambda: self._ended if self._in_step else context.run.exchange.step)
         found = partial(self._found_collective, "of torch.distributed")
-        pace = Pace(together, found, self._logged_values.settle, self._throttle.end_shard, self._balanced_steps)
+        pace = Pace(together, found, self._logged_values.end_epoch, self._throttle.end_shard, self._balanced_steps)
         if steps is not None:
             return LoadBalanced(context, pace, steps, lambda: self._has_collectives)
         return EpochMode(context) if equal else UnevenShards(context, may_balance, pace)

@@ -1,5 +1,7 @@
 """Without `load_balancing=True`, every rank takes every step, whatever the script and the ranks' speeds."""
 
+import time
+
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -28,6 +30,7 @@ class OwnFile(pl.LightningModule):
         return DataLoader(torch.full((120,), float(self.global_rank)), 1)
 
     def training_step(self, batch, batch_idx):
+        time.sleep(0.02 if self.global_rank == 0 else 0)
         self.targets.append(batch.item())
         return (self.mean - batch).square().mean()
 
@@ -42,7 +45,7 @@ class OwnFile(pl.LightningModule):
 @pytest.mark.parametrize("options", [{}, {"load_balancing": None}], ids=["default", "None"])
 @pytest.mark.parametrize("scheme", ["downpour", "asynchronous", "local sgd, auto"])
 def test_the_data_of_a_slow_rank_counts_as_much_as_the_others(tmp_path, scheme, options):
-    slow, fast = train(tmp_path, OwnFile(), strategy_of(scheme, **options), devices=2, ticks=(3, 1), max_epochs=1)
+    slow, fast = train(tmp_path, OwnFile(), strategy_of(scheme, **options), devices=2, max_epochs=1)
     assert slow["mean"] == pytest.approx(0.5, abs=0.04)
     assert (slow["targets"], fast["targets"]) == ([0] * 60, [1] * 60)
 
