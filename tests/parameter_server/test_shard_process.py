@@ -49,7 +49,7 @@ def test_a_shard_on_standby_ends_with_its_parent(monkeypatch, pipe):
         closed.set()
     monkeypatch.setattr(sys, "stdin", Mock(readline=lambda: closed.wait(LIMIT) and ""))
     monkeypatch.setattr(sys, "argv", ["shard", "--standby", "--parent", "1"])
-    monkeypatch.setattr(process, "_ignore_signals", Mock())
+    monkeypatch.setattr(process, "_follow_parent", Mock())
     monkeypatch.setattr(process.systems, "has_lost_parent", lambda parent: pipe != "closed")
     assert command_line.main() == 0
     closed.set()
