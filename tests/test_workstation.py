@@ -6,14 +6,18 @@ import re
 import pytest
 from helpers.doc_pages import python_blocks
 from helpers.launched_programs import PROGRAMS, Executed
-from helpers.workstation import run_on_workstation, run_script
+from helpers.workstation import EIGHT_CORES, WORKSTATION, run_on_workstation, run_script
 
 pytestmark = pytest.mark.launches
 
 
 def threads_of(folder, *arguments):
     """Run a scenario of `wide_layer.py`, and return the threads of its ranks by call and rank."""
-    ended = run_on_workstation(folder, (PROGRAMS / "wide_layer.py").read_text(), *arguments)
+    script = (PROGRAMS / "wide_layer.py").read_text()
+    return threads_in(run_on_workstation(folder, script, *arguments, forks="popen" not in arguments), folder)
+
+
+def threads_in(ended, folder):
     assert ended.code == 0, ended.printed
     return {file.name.removeprefix("threads_"): int(file.read_text()) for file in folder.glob("threads_*")}
 
@@ -34,6 +38,22 @@ def test_a_restarted_rank_trains_with_its_threads(tmp_path, start_method):
 
 def test_forked_ranks_have_one_thread_if_openmp_cannot_pause(tmp_path):
     assert threads_of(tmp_path, "without_pause") == {"fit_0": 1, "fit_1": 1, "test_0": 1, "test_1": 1}
+
+
+@pytest.mark.cases("one")
+@pytest.mark.parametrize("threads", ["one", "unchanged"])
+def test_a_forked_process_forks_ranks_with_one_thread(tmp_path, threads):
+    assert threads_of(tmp_path, "in_a_fork", threads) == {"fit_0": 1, "fit_1": 1}
+
+
+@pytest.mark.long
+def test_forked_ranks_may_use_the_openmp_of_scikit_learn(tmp_path):
+    """It computes with its own copy if it is imported before torch."""
+    pytest.importorskip("sklearn")
+    script = "import sklearn.cluster\n" + EIGHT_CORES + (PROGRAMS / "wide_layer.py").read_text()
+    environment = WORKSTATION | {"WITH_EXTRAS": "1", "OMP_NUM_THREADS": "4"}
+    ended = run_script(tmp_path, script, ("clustering",), environment, Executed)
+    assert threads_in(ended, tmp_path).keys() == {"fit_0", "fit_1"}
 
 
 def test_fabric_forks_ranks_with_their_threads(tmp_path):

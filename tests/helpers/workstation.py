@@ -29,11 +29,16 @@ WORKSTATION["CUDA_VISIBLE_DEVICES"] = ""
 WORKSTATION["OMP_WAIT_POLICY"] = "passive"  # threads that spin would starve each other on fewer real cores
 
 
-def run_on_workstation(folder: Path, script: str, *arguments: str, extras: bool = False) -> Ended:
-    """Run the text of a script in ``folder``. With ``extras`` it may import optional packages, and starts slower."""
+def run_on_workstation(folder: Path, script: str, *arguments: str, extras: bool = False, forks: bool = False) -> Ended:
+    """Run the text of a script in ``folder``. It starts slower with either option.
+
+    Args:
+        extras: whether it may import optional packages.
+        forks: whether it forks ranks that need several threads, which they do not get if the script is a fork itself.
+    """
     if extras:
         return run_script(folder, EIGHT_CORES + script, arguments, WORKSTATION | {"WITH_EXTRAS": "1"}, Executed)
-    return run_script(folder, EIGHT_CORES + script, arguments, WORKSTATION, Forked)
+    return run_script(folder, EIGHT_CORES + script, arguments, WORKSTATION, Executed if forks else Forked)
 
 
 def run_script(

@@ -3,6 +3,7 @@
 The arguments are a scenario of this file, and those of its function. Each rank notes its threads in a file.
 """
 
+import multiprocessing
 import os
 import signal
 import sys
@@ -89,6 +90,33 @@ def without_pause():
 
     openmp._find_pause = lambda: None
     twice("elastic", "fork")
+
+
+def in_a_fork(threads):
+    """Fit in a forked process, which lacks the threads that OpenMP has started in this one."""
+
+    def fit():
+        if threads == "one":
+            torch.set_num_threads(1)
+        trainer_of(STRATEGIES["elastic"](replicas_per_node=2, start_method="fork")).fit(Wide(), loader)
+
+    process = multiprocessing.get_context("fork").Process(target=fit)
+    process.start()
+    process.join()
+    sys.exit(process.exitcode)
+
+
+def clustering():
+    """Compute with scikit-learn in this process, and then in the ranks."""
+    from sklearn.cluster import KMeans
+
+    class Clusters(L.Callback):
+        def on_train_start(self, *_):
+            KMeans(2, n_init=1, max_iter=2).fit(torch.rand(2048, 2).numpy())
+
+    Clusters().on_train_start()
+    strategy = STRATEGIES["elastic"](replicas_per_node=2, start_method="fork")
+    trainer_of(strategy, callbacks=[Clusters()]).fit(Wide(), loader)
 
 
 def restart(start_method):
