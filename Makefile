@@ -12,7 +12,7 @@ SPLIT = $(if $(PART),--splitting-algorithm least_duration --group $(subst /, --s
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASES ?= d54d8055 a7c8162e 28c5d221 70a2a8ed 6cfa7d43 3c81d7d9 4ca2f2ce e7f7c414
+RELEASE ?= b0994f0f
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
@@ -68,8 +68,8 @@ coverage: $(INSTALLED) ## measure what the standard tests reach, also in their r
 	$(BIN)/coverage report
 	$(BIN)/coverage html
 
-test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between RELEASES and the checkout
-	$(BIN)/python tests/scripts/compare_releases.py $(RELEASES) --seeds $(SEEDS) $(if $(NEW),--new $(NEW)) $(if $(ONLY),--only $(ONLY))
+test-compat: $(INSTALLED) ## compare SEEDS=100 generated scripts between the last RELEASE and the checkout
+	$(BIN)/python tests/scripts/compare_releases.py $(RELEASE) --seeds $(SEEDS) $(if $(NEW),--new $(NEW)) $(if $(ONLY),--only $(ONLY))
 
 # The tests of the mock GPU on this machine's GPUs. Asking CUDA itself for them would keep forks from using it.
 test-gpu: $(INSTALLED) ## run the device tests on this machine's GPUs

@@ -101,7 +101,7 @@ def test_an_argument_that_does_not_exist_is_reported(tmp_path):
 @pytest.mark.parametrize("name", STRATEGIES["All strategies"])
 def test_each_argument_of_a_strategy_is_described_once(name):
     strategy = getattr(lightning_gossip, f"{name}Strategy")
-    arguments = list(inspect.signature(strategy.__init__).parameters)[1:]
+    arguments = list(inspect.signature(strategy).parameters)
     common = [name for name in documented(inspect.getdoc(CommonOptions)) if name in arguments]
     assert sorted(documented(inspect.getdoc(strategy)) + common) == sorted(arguments)
 
@@ -139,8 +139,8 @@ def value_of(text: str) -> object:
 
 @pytest.mark.parametrize("name", STRATEGIES["All strategies"])
 def test_the_table_has_the_arguments_and_defaults_of_a_strategy(name):
-    signature = inspect.signature(getattr(lightning_gossip, f"{name}Strategy").__init__)
-    defaults = {key: value.default for key, value in signature.parameters.items() if key not in ("self", "ddp")}
+    signature = inspect.signature(getattr(lightning_gossip, f"{name}Strategy"))
+    defaults = {key: value.default for key, value in signature.parameters.items() if key != "ddp"}
     rows = [(argument, default) for strategy, argument, default in table() if strategy == name]
     assert sorted(argument for argument, _ in rows) == sorted(defaults)
     stated = {argument: value_of(default) for argument, default in rows if default is not None}

@@ -10,7 +10,7 @@ from pathlib import Path
 from helpers.imports import PACKAGE, ROOT, imports_in, is_module, sources
 
 import lightning_gossip
-from lightning_gossip.moved import MOVED
+from lightning_gossip.formats.modules import _FORMER
 
 OTHER_TEST_FOLDERS = {"benchmarks", "compatibility", "examples", "gpu", "helpers", "libraries", "programs", "scripts"}
 """The folders of ``tests/`` that mirror no folder of the package."""
@@ -29,8 +29,9 @@ def test_strings_name_only_these_modules_of_other_layers() -> None:
 
 
 def test_the_package_imports_no_old_path() -> None:
-    """These paths have no files, so import-linter does not know them."""
-    old = tuple(f"{PACKAGE}.{path}." for path in MOVED)
+    """These paths have no files, so import-linter does not know them. A new file there would be hidden."""
+    assert not {f"{PACKAGE}.{path}" for path in _FORMER} & {name.removesuffix(".__init__") for name in sources()}
+    old = tuple(f"{PACKAGE}.{path}." for path in _FORMER)
     names = ((module, name) for module, source in sources().items() for name in imports_in(source))
     assert [f"{module} imports {name}" for module, name in names if f"{name}.".startswith(old)] == []
 

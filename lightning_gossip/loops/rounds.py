@@ -8,8 +8,7 @@ import torch
 from torch import nn
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.exchange.rounds.diloco import diloco
-from lightning_gossip.exchange.rounds.scheme import Period, PeriodicAveraging
+from lightning_gossip.exchange.rounds.scheme import Period, PeriodicAveraging, diloco
 from lightning_gossip.loops.replicas import LoopOptions, Replicas
 
 

@@ -12,7 +12,8 @@ import torch.distributed as dist
 from torch.distributed import Store
 from typing_extensions import override
 
-from lightning_gossip.monitoring import pairing, run_folder
+from lightning_gossip.formats import NUMBERED, pickles
+from lightning_gossip.monitoring import logger_keys, run_folder
 from lightning_gossip.monitoring.run_folder import GroupStore, RunFolder
 from lightning_gossip.trainer import rank_loggers
 from lightning_gossip.trainer.internals.names import TensorBoardLogger, get_filesystem, pl, rank_zero_only
@@ -27,7 +28,7 @@ class SharedFolderLogger(TensorBoardLogger, rank_loggers.RankLogger):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        self._key = pairing.next_key(self._root_dir, self._name, self._version, self._sub_dir)
+        self._key = logger_keys.next_key(self._root_dir, self._name, self._version, self._sub_dir)
         self._precedes_group = not _is_connected()
         self._given_version = self._version
         self._start_time = run_folder.utc_now()
@@ -43,16 +44,19 @@ class SharedFolderLogger(TensorBoardLogger, rank_loggers.RankLogger):
                 self._adopt(folder)
 
     @override
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickles.reduced(self)
+
+    @override
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_reservation": None, "_agreed_in": None, "_follows_trainer": False}
+        of_this_process = {"_reservation": None, "_agreed_in": None, "_follows_trainer": False}
+        return super().__getstate__() | of_this_process | NUMBERED
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickled logger, and add the attributes that earlier versions lack."""
-        self._first_of_host = False
-        vars(self).update(state)
-        if "_key" not in state:
-            self._key = pairing.key_of(self._root_dir, self._name, self._version, self._start_time)
-        pairing.keys.add(self._key)
+        attributes = pickles.logger_state(state)
+        del attributes["format"]
+        vars(self).update(attributes)
+        logger_keys.keys.add(self._key)
 
     def _choose(self) -> RunFolder:
         """Reserve a version on rank 0 if there is none yet. Return the folder, and put it into the environment."""
@@ -80,7 +84,7 @@ class SharedFolderLogger(TensorBoardLogger, rank_loggers.RankLogger):
         theirs = run_folder.fetch_of_trainer(store)
         if len(theirs) == len(own):
             self._use_folder(theirs[own.index(self)][1])
-        elif same := [folder for key, folder in theirs if pairing.have_equal_arguments(key, self._key)]:
+        elif same := [folder for key, folder in theirs if logger_keys.have_equal_arguments(key, self._key)]:
             self._use_folder(same[0])
         else:
             raise RuntimeError(

@@ -10,6 +10,7 @@ from functools import wraps
 from inspect import Parameter
 from typing import Any, TypeVar, cast, get_args, get_type_hints
 
+from lightning_gossip.formats import arguments
 from lightning_gossip.trainer.options import CommonOptions
 from lightning_gossip.trainer.usage_errors import OF_DDP
 
@@ -20,7 +21,7 @@ def takes_options(init: Init) -> Init:
     """Decorate a constructor that ends with ``**options: Unpack[…]``.
 
     Its signature then shows each option with its default, for ``help`` and LightningCLI. A name that is neither an
-    argument nor an option raises a ``TypeError``.
+    argument nor an option raises a ``TypeError``. The strategy keeps its arguments, as which it is pickled.
     """
     *own, _ = inspect.signature(init).parameters.values()
     [options] = get_args(get_type_hints(init)["options"])
@@ -34,12 +35,14 @@ def takes_options(init: Init) -> Init:
 
     @wraps(init)
     def checked(self: Any, *args: Any, **kwargs: Any) -> None:
+        kwargs = arguments.migrated(kwargs)
         for name in kwargs:
             if name not in names and name not in OF_DDP:
                 hint = "".join(f". Did you mean {close!r}?" for close in get_close_matches(name, names, n=1))
                 raise TypeError(f"{type(self).__name__} got an unexpected keyword argument {name!r}{hint}")
         init(self, *args, **kwargs)
+        self._arguments = dict(zip(names[1:], args, strict=False)) | kwargs
 
     ddp = [Parameter("ddp", Parameter.VAR_KEYWORD)] if "replica_size" in types else []
-    vars(checked)["__signature__"] = inspect.Signature([*own, *common, *ddp])
+    vars(checked)["__signature__"] = inspect.Signature([*own, *common, *arguments.REMOVED, *ddp])
     return cast(Init, checked)

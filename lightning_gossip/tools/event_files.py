@@ -18,6 +18,7 @@ from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 
+from lightning_gossip.formats.run_folders import at_common_steps
 from lightning_gossip.tools.logged_steps import Record, at_updates, evaluated_models, without_abandoned
 
 _EVENT_FILES = "*tfevents*"
@@ -147,18 +148,10 @@ class Run:
         return pd.DataFrame({"step": steps, "seconds": np.nanmean(seconds, axis=0), **spread, "ranks": ranks})
 
     def evaluations(self, tag: str | None) -> pd.DataFrame | None:
-        """Return what :meth:`curve` does for a result of validations, with one row for each and no interpolation.
-
-        Up to version 0.5, ranks with uneven data shards logged one validation at different steps. Such a validation
-        appears at the largest of them.
-        """
+        """Return what :meth:`curve` does for a result of validations, with one row for each and no interpolation."""
         if not (tables := self._tables(tag)):
             return None
-        if len(set(map(len, tables))) == 1:
-            steps = np.array([table["step"] for table in tables])
-            if (steps.max(axis=0)[:-1] < steps.min(axis=0)[1:]).all():
-                tables = [table.assign(step=steps.max(axis=0)) for table in tables]
-        points = pd.concat(tables).astype({"step": float}).replace([np.inf, -np.inf], np.nan)
+        points = pd.concat(at_common_steps(tables)).astype({"step": float}).replace([np.inf, -np.inf], np.nan)
         spread = {"mean": ("value", "mean"), "low": ("value", "min"), "high": ("value", "max")}
         return points.groupby("step", as_index=False).agg(
             seconds=("seconds", "mean"), **spread, ranks=("value", "size")

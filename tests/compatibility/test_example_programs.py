@@ -1,21 +1,22 @@
-"""The examples accept the command lines of earlier releases, and train."""
+"""The examples accept the command lines of their documentation, and train."""
 
 from __future__ import annotations
 
 import json
+import os
+from argparse import ArgumentParser
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 from helpers.forked_ranks import run_program
-from public_interface import EXAMPLES, FILE, arguments_of, parser_of, program
 
 pytest.importorskip("torchvision")
 pytest.importorskip("sklearn")
 
-OPTIONS: dict[str, Any] = json.loads(FILE.read_text())["examples"]
+EXAMPLES = Path(__file__).parents[2] / "examples"
 
 COMMANDS = """
 cifar10 --devices 4: ElasticGossipStrategy
@@ -35,17 +36,31 @@ plain_members --rank 2:
 """Command lines from the examples' own documentation, each with the strategy that it selects."""
 
 
-@pytest.mark.parametrize("name", OPTIONS)
-def test_examples_accept_the_recorded_options(name: str) -> None:
-    assert arguments_of(parser_of(program(name))).items() >= OPTIONS[name].items()
+class Parsing(Exception):
+    """Raised where a program would parse its arguments, with its parser."""
+
+
+def parser_of(main):
+    def parse(parser, *_):
+        raise Parsing(parser)
+
+    # some defaults come from variables, such as the `MASTER_PORT` that a training leaves behind
+    with (
+        mock.patch.object(ArgumentParser, "parse_args", parse),
+        mock.patch.dict(os.environ, clear=True),
+        pytest.raises(Parsing) as parsing,
+    ):
+        main()
+    return parsing.value.args[0]
 
 
 @pytest.mark.parametrize("line", COMMANDS.strip().splitlines())
-def test_a_command_line_selects_the_same_strategy(line: str) -> None:
+def test_a_command_line_selects_the_same_strategy(example, line: str) -> None:
     command, _, strategy = line.partition(":")
     name, *options = command.split()
-    parsed = parser_of(program(name)).parse_args(options)
+    parsed = parser_of(example(name).main).parse_args(options)
     if strategy:
+        parsed.period = parsed.period or 1  # `command_line.parse` fills in the default
         from common import command_line
 
         make_strategy = getattr(import_module(name), "make_strategy", command_line.make_strategy)

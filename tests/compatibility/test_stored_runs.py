@@ -21,7 +21,7 @@ import write_loops
 import write_shared_replicas
 import write_signs
 import write_update_rules
-from helpers import forked_fit, load_balancing
+from helpers import load_balancing
 from helpers.forked_ranks import run_processes
 from helpers.waiting import LIMIT
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -31,7 +31,6 @@ from write_examples import EXAMPLES, RANKS, STORED, fit
 from lightning_gossip import LocalSGD
 from lightning_gossip.__main__ import main
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
-from lightning_gossip.exchange.asynchronous.scheme import AsynchronousGossip
 from lightning_gossip.tools.event_files import read_run
 
 ARCHIVES = {
@@ -162,21 +161,6 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
 
 
-@pytest.mark.cases("28c5d22")
-@pytest.mark.forks
-@pytest.mark.parametrize(
-    "version", sorted(file.stem.removeprefix("strategies_") for file in STORED.glob("strategies_*"))
-)
-def test_strategies_among_stored_hyperparameters_load_and_train(version: str, tmp_path: Path) -> None:
-    """Some libraries pickle the Trainer's arguments into their checkpoints."""
-    stored = torch.load(STORED / f"strategies_{version}.ckpt", weights_only=False)
-    for strategy in stored["hyper_parameters"]["strategies"]:
-        is_asynchronous = strategy.hyperparameters.get("asynchronous", False)
-        assert isinstance(strategy.scheme, AsynchronousGossip) == is_asynchronous, "one class served both up to 0.7"
-        first, second = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, max_epochs=1)
-        torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
-
-
 def check_end(run: Path, ranks: list[dict[str, dict[str, Tensor]]]) -> None:
     end = stored_end(run)
     for seen in ranks:
@@ -291,6 +275,7 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
 @pytest.mark.parametrize(
     ("version", "case"),
     [
+        ("d54d805", "gossip"),
         *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
         *((version, case) for version in ("0.9.0", "3c81d7d", "0.10.0", "0.11.0") for case in write_update_rules.CASES),
     ],

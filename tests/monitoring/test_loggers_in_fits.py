@@ -16,7 +16,7 @@ from helpers.waiting import LIMIT
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, RankTensorBoardLogger
-from lightning_gossip.monitoring import pairing, run_folder
+from lightning_gossip.monitoring import logger_keys, run_folder
 
 pytestmark = pytest.mark.forks
 
@@ -30,7 +30,7 @@ class LogsFold(Linear):
 def new_script(monkeypatch):
     monkeypatch.setenv("LIGHTNING_GOSSIP_RUN_FOLDERS", "{}")
     monkeypatch.setattr(run_folder, "_handed_on", {})
-    monkeypatch.setattr(pairing, "keys", set())
+    monkeypatch.setattr(logger_keys, "keys", set())
 
 
 def fit_fold(kind, disks, logger, fold=0):

@@ -11,14 +11,14 @@ from helpers.waiting import TIMEOUT
 from torch.distributed import HashStore
 
 from lightning_gossip.coordination.store.server import listen
-from lightning_gossip.monitoring import metadata, pairing, run_folder
+from lightning_gossip.monitoring import logger_keys, metadata, run_folder
 from lightning_gossip.monitoring.run_folder import GroupStore
 
 
 def test_waiting_for_rank_zero_ends_with_an_explanation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_folder, "_TIMEOUT", timedelta(seconds=0.1))
     monkeypatch.setattr(run_folder, "_PATIENCE", timedelta(0))
-    monkeypatch.setattr(pairing, "keys", {"a/1"})
+    monkeypatch.setattr(logger_keys, "keys", {"a/1"})
     with pytest.raises(RuntimeError, match=r"no log folder from rank 0 within 0\.1 s.* arguments on every rank"):
         run_folder.fetch(GroupStore(HashStore(), 2, 4), "a/1", or_only=False)
     with pytest.raises(RuntimeError, match=r"no log folder from rank 0 within 0\.1 s.* Trainer of every rank"):

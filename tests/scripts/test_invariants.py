@@ -16,7 +16,7 @@ from lightning_gossip.loops.replicas import LoopOptions
 
 @pytest.mark.parametrize("kind", ARGUMENTS)
 def test_every_public_argument_is_drawn(kind):
-    public = set(inspect.signature(CLASSES[kind].__init__).parameters) - {"self", "module"}
+    public = set(inspect.signature(CLASSES[kind]).parameters) - {"module"}
     if "options" in public:
         public = public - {"options"} | set(LoopOptions.__annotations__)
     assert public == set(ARGUMENTS[kind])

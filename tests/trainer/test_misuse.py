@@ -50,7 +50,8 @@ def test_the_refused_arguments_exist_in_ddp() -> None:
 
 @pytest.mark.parametrize("strategy", CLASSES)
 def test_signatures_of_classes_show_their_arguments(strategy: Any) -> None:
-    assert list(inspect.signature(strategy).parameters) == list(inspect.signature(strategy.__init__).parameters)[1:]
+    _, *names = inspect.signature(strategy.__init__).parameters
+    assert list(inspect.signature(strategy).parameters) == [name for name in names if name != "dealt"]
 
 
 def test_a_class_instead_of_an_instance_is_refused() -> None:

@@ -154,8 +154,8 @@ def test_a_strategy_that_has_started_ranks_can_be_copied_and_pickled() -> None:
     try:
         twins: list[Any] = [copy.deepcopy(strategy), pickle.loads(pickle.dumps(strategy))]
         for twin in twins:
-            assert twin._launcher.procs == []
-            assert twin._launcher.report.__self__ is twin
+            assert twin.launcher.procs == []
+            assert twin.launcher.report.__self__ is twin
         assert len(launcher.procs) == 1
     finally:
         launcher.procs[0].wait(LIMIT)

@@ -59,9 +59,6 @@ class PairwiseGossip(Scheme):
     """
 
     family = "gossip"
-    # also of schemes in the pickles of earlier versions
-    mixing: MixingRule | None = None
-    overlap = True
 
     def __init__(
         self,

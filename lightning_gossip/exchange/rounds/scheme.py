@@ -45,8 +45,6 @@ class PeriodicAveraging(Scheme):
 
     family = "rounds"
     prefers_gloo = True
-    # also of schemes in the pickles of earlier versions
-    chooses_code, overlap = False, True
 
     def __init__(
         self,
@@ -154,3 +152,20 @@ def _rendezvous(membership: Membership, rank_layout: RankLayout) -> Rendezvous:
     name = str(rank_layout.exchanging[0])
     expected = partial(rank_layout.of_replicas(lambda _: tuple(sorted(coordinator.members))), 0)
     return Rendezvous(membership.place.connect(), coordinator, name, expected, membership.elastic)
+
+
+def diloco(
+    period: Period,
+    outer_lr: float,
+    outer_momentum: float,
+    delay: int,
+    fragments: int,
+    wire_dtype: torch.dtype | str | Codec | None,
+    outer_warmup: int,
+    own_pace: bool = False,
+    overlap: bool | None = None,
+) -> PeriodicAveraging:
+    """Return the scheme of DiLoCo; a wire dtype of "auto" stands for 4 bits."""
+    outer = OuterStep(outer_lr, outer_momentum, outer_warmup)
+    wire = "int4" if wire_dtype == "auto" else wire_dtype
+    return PeriodicAveraging(period, delay, fragments, wire, outer, own_pace, overlap)

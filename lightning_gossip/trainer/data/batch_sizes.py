@@ -44,7 +44,7 @@ class SavedPosition(TypedDict, total=False):
         epoch, first, left: as in :class:`~lightning_gossip.trainer.data.samplers.RemainingSamples`.
         seed: of the sampler's order.
         differ: whether the ranks divided the samples by batch size.
-        samples: the length of the dataset. Earlier versions did not store it.
+        samples: the length of the dataset. None if it is unknown.
     """
 
     epoch: int
@@ -52,7 +52,7 @@ class SavedPosition(TypedDict, total=False):
     first: int
     left: list[Any]
     differ: bool
-    samples: int
+    samples: int | None
 
 
 @dataclass(frozen=True)
@@ -165,7 +165,7 @@ class BatchSizes:
         if any(map(loaders.is_stateful, (loader, loader.batch_sampler, loaders.wrapped_by(sharded.sampler)))):
             return loader  # it restores its own position
         total = len(sharded.sampler.dataset)
-        if saved.get("samples", total) != total:
+        if saved.get("samples") not in (None, total):
             return loader  # the position refers to another dataset
         sharded.rest = RemainingSamples(saved["epoch"], saved["first"], saved["left"], total)
         sharded.seed = saved["seed"]

@@ -198,8 +198,7 @@ class LoadBalancer:
         """Open the batch queue of the epoch; return its batches."""
         order = balanced.all(epoch)
         resumed = self._resumed()
-        # a checkpoint without the key numbers the batches of the undivided dataset
-        shards = resumed.get("shards", 1) if resumed else self._shards()
+        shards = resumed["shards"] if resumed else self._shards()
         batches = order.batches(shards)
         total = uneven.batches_of(self._trainer, len(batches), len(self._membership.members))
         queue = self._open_queue(epoch, total, self._prefetched, mark_of(batches), shards)

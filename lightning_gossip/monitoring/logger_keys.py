@@ -13,7 +13,6 @@ import traceback
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple
 
 _counts: Counter[str] = Counter()
 
@@ -55,13 +54,5 @@ def has_run_line(key: str, is_published: Callable[[str], bool]) -> bool:
 
 def match(key: str, is_published: Callable[[str], bool]) -> str | None:
     """Return the word of ``key`` under which rank 0 has published the same logger; None if it has not yet."""
-    of_arguments, *of_line = key.split()  # a logger that an earlier version has pickled has no line
+    of_arguments, *of_line = key.split()
     return next(filter(is_published, reversed(of_line) if has_run_line(key, is_published) else [of_arguments]), None)
-
-
-class LoggerId(NamedTuple):
-    """Part of the loggers that version 0.9.0 has pickled; otherwise unused."""
-
-    number: int
-    call_site: str
-    keys: tuple[str, ...]

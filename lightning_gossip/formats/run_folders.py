@@ -1,0 +1,22 @@
+"""The values that earlier releases have logged."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def at_common_steps(tables: list[pd.DataFrame]) -> list[pd.DataFrame]:
+    """Return the ranks' results of validations, with one ``step`` for each validation.
+
+    Up to 0.5, ranks with uneven data shards logged one validation at different steps. It gets the largest of them.
+    """
+    if len(set(map(len, tables))) != 1:
+        return tables
+    steps = np.array([table["step"] for table in tables])
+    are_apart = (steps.max(axis=0)[:-1] < steps.min(axis=0)[1:]).all()
+    return [table.assign(step=steps.max(axis=0)) for table in tables] if are_apart else tables
