@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from lightning_gossip.exchange.followed_buffers import follow_buffers
 from lightning_gossip.exchange.run import Attach
+from lightning_gossip.exchange.watched_edits import watch_edits
 from lightning_gossip.loops.fixed_ranks import FixedRanks
 from lightning_gossip.membership.replica_size import ReplicaGroup
 
@@ -45,4 +46,5 @@ def select_features(min_replicas: int | None, lost_after: timedelta, size: int, 
         features.create_group = create_group
         features.attachments.append(share_replica)
     features.attachments.append(follow_buffers)
+    features.attachments.append(watch_edits)
     return features

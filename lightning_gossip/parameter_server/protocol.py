@@ -134,6 +134,9 @@ class Message(IntEnum):
     RESUME = 35
     """The worker's wait has ended, or it begins its first step. Sent only with ``reduction="mean"``."""
 
+    ASSIGN = 36
+    """Replace elements by those that a script has edited (parameters, with NaN for the others)."""
+
 
 EXACT: Mapping[int, Message] = {
     Message.CODED_PUSH: Message.PUSH,

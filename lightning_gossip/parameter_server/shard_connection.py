@@ -42,6 +42,7 @@ _WITHOUT_EFFECT: dict[int, Message] = {
     Message.PUSH: Message.PING,
     Message.CODED_PUSH_PULL: Message.CODED_PULL,
     Message.CODED_PUSH: Message.PING,
+    Message.ASSIGN: Message.PING,
     Message.INITIALISE: Message.PING,
     Message.LOAD: Message.PING,
 }

@@ -6,6 +6,7 @@ from functools import partial
 
 from lightning_gossip.exchange.followed_buffers import follow_buffers
 from lightning_gossip.exchange.run import Attach
+from lightning_gossip.exchange.watched_edits import watch_edits
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.epochs.decisions import runs_ahead
@@ -72,6 +73,7 @@ def select_features(strategy: RunStrategy) -> Features:
         features.attachments.append(share_replica)
     if options.ddp.get("broadcast_buffers", True):
         features.attachments.append(follow_buffers)
+    features.attachments.append(watch_edits)
     if is_sharded:
         from lightning_gossip.trainer.replica_size.checkpoints import ShardedTensors
 

@@ -78,7 +78,8 @@ class Witness(Recorder):
         self.seen["calls_in_steps"] += self.calls - self.before
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        self.seen["at_consensus"].append(self._replica(pl_module))
+        with trainer.strategy.running.consensus.aside():
+            self.seen["at_consensus"].append(self._replica(pl_module))
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
         self.last = self._replica(pl_module)

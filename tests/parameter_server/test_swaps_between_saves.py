@@ -84,7 +84,7 @@ class ShiftsAfterEpoch(Constant):
 
 @pytest.mark.cases("uneven shards")
 @pytest.mark.parametrize("rows", [8, 48], ids=["uneven shards", "equal shards"])
-def test_a_change_between_the_saves_of_two_hooks_is_pushed(tmp_path, rows):
+def test_a_change_between_the_saves_of_two_hooks_counts_once(tmp_path, rows):
     class Module(ShiftsAfterEpoch):
         has_own_data = True
 
@@ -95,13 +95,13 @@ def test_a_change_between_the_saves_of_two_hooks_is_pushed(tmp_path, rows):
     flags = {"max_epochs": 1, "enable_checkpointing": True, "use_distributed_sampler": False, "limit_val_batches": 0}
     strategy = strategy_of("downpour", reduction="sum", timeout=TIMEOUT, load_balancing=False)
     [first, _] = fit(tmp_path, Module(), strategy, callbacks=saves, **flags)
-    assert first["state"]["layer.bias"] > 150
+    assert 90 < first["state"]["layer.bias"] < 100
     assert torch.equal(weights(torch.load(tmp_path / "epoch.ckpt")["state_dict"]), weights(first["state"]))
 
 
 @pytest.mark.cases("module")
 @pytest.mark.parametrize("owner", ["module", "callback"])
-def test_a_change_before_the_save_of_another_owner_of_the_same_hook_is_pushed(tmp_path, owner):
+def test_a_change_before_the_save_of_another_owner_of_the_same_hook_counts_once(tmp_path, owner):
     def save_and_shift(trainer, module):
         trainer.save_checkpoint(tmp_path / "before.ckpt")
         module.layer.bias.data += 100
@@ -118,7 +118,7 @@ def test_a_change_before_the_save_of_another_owner_of_the_same_hook_is_pushed(tm
     strategy = strategy_of("downpour", reduction="sum", n_pull=1000, timeout=TIMEOUT, load_balancing=False)
     flags = {"max_epochs": 1, "enable_checkpointing": owner == "module", "limit_val_batches": 0}
     [first, _] = fit(tmp_path, Module(), strategy, callbacks=callbacks, **flags)
-    assert first["state"]["layer.bias"] > 150
+    assert 90 < first["state"]["layer.bias"] < 100
     assert torch.equal(weights(torch.load(tmp_path / "epoch.ckpt")["state_dict"]), weights(first["state"]))
 
 

@@ -96,13 +96,13 @@ def test_a_buffer_in_the_memory_of_a_parameter_follows_it(tmp_path: Path) -> Non
             super().__init__()
             self.register_buffer("watched", self.layer.weight.data[:, :2])
 
-        def on_validation_start(self) -> None:
+        def on_train_batch_end(self, *_: Any) -> None:
             recorded(self)["before"] = self.layer.weight.detach().clone()
 
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             recorded(self)["validated"] = self.layer.weight.detach().clone()
 
-        def on_validation_end(self) -> None:
+        def on_train_epoch_end(self) -> None:
             recorded(self)["after"] = self.layer.weight.detach().clone()
 
     strategy = ElasticGossipStrategy(period=10**6, start_method="fork")

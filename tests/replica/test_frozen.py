@@ -37,7 +37,7 @@ class Adapted(Linear):
 
     def on_validation_epoch_start(self) -> None:
         consensus: Any = self.trainer.strategy.evaluation.consensus  # type: ignore[attr-defined]
-        if consensus is not None and consensus.kept:
+        if consensus is not None and consensus.holds:
             recorded(self)["copied"] = set(consensus._consensus.shared.copy().shared.present())
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:

@@ -110,7 +110,7 @@ def test_unusual_buffers_that_differ_get_rank_0s_values_if_writable(tmp_path: Pa
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             recorded(self)["validated"] = self.look()
 
-        def on_validation_end(self) -> None:
+        def on_train_epoch_end(self) -> None:
             recorded(self)["after"] = self.look()
 
     ranks = fit(tmp_path, Differs(), elastic(), max_epochs=1, val=loader(), num_sanity_val_steps=0)

@@ -125,8 +125,6 @@ def test_a_callback_that_swaps_in_an_average_does_not_change_training(
     tmp_path: Path, start: str, end: str, by: str
 ) -> None:
     callback = AverageCallback(start, end, by)
-    if by == "exchange" and PAIRS.index((start, end)) >= 2:
-        pytest.skip("an exchange of weights must be undone in the matching hook")
     without = train(tmp_path, Replicas, val=None)
     ranks = train(tmp_path, Replicas, val=loader(), callbacks=[callback])
     assert_same_steps(ranks, without)
@@ -227,7 +225,11 @@ def test_downpour_validates_the_mean_of_averages_and_restores_the_replica(tmp_pa
 
 @pytest.mark.cases("on_validation_start-on_validation_end")
 @pytest.mark.parametrize(("start", "end"), PAIRS[:2])
-def test_the_validated_average_is_built_once_and_saved(tmp_path: Path, start: str, end: str) -> None:
+def test_an_average_that_is_swapped_out_before_the_checkpoint_is_not_saved(
+    tmp_path: Path, start: str, end: str
+) -> None:
+    """As under DDP, the file has the trained weights. Their consensus model is built once for each validation."""
+
     class Counts(Replicas):
         def on_train_end(self) -> None:
             assert isinstance(self.trainer.strategy, ReplicaStrategy)
@@ -239,7 +241,8 @@ def test_the_validated_average_is_built_once_and_saved(tmp_path: Path, start: st
     saved = torch.load(tmp_path / "saved" / "last.ckpt", weights_only=True)
     state = torch.cat([value.view(-1) for value in saved["state_dict"].values()])
     for rank in ranks:
-        torch.testing.assert_close(state, rank["validated"], rtol=0, atol=0)
+        assert torch.equal(state, torch.cat([value.view(-1) for value in rank["state"].values()]))
+        assert not torch.equal(state, rank["validated"])
         assert rank["built"] == 1 + 3 + 1, "the sanity check, three validations and the end"
 
 
@@ -251,21 +254,20 @@ def test_a_checkpoint_saves_the_validated_consensus(tmp_path: Path) -> None:
         assert torch.equal(torch.cat([value.view(-1) for value in state.values()]), rank["validated"])
 
 
-def test_validation_epoch_hooks_see_the_consensus_and_outer_hooks_the_replica(tmp_path: Path) -> None:
+def test_validation_hooks_see_the_mean_of_the_replicas_that_training_hooks_see(tmp_path: Path) -> None:
     class RecordsWeights(Replicas):
         def record(self, hook: str) -> None:
             self.seen()[hook] = weights(self)
 
-    hooks = ["train_epoch_end", *(f"validation_{when}" for when in ("start", "epoch_start", "epoch_end", "end"))]
-    for hook in hooks:
-        setattr(RecordsWeights, f"on_{hook}", lambda self, hook=hook: self.record(hook))
+    hooks = [f"validation_{when}" for when in ("start", "epoch_start", "epoch_end", "end")]
+    for hook in ("train_batch_end", *hooks, "train_epoch_end"):
+        setattr(RecordsWeights, f"on_{hook}", lambda self, *_, hook=hook: self.record(hook))
     ranks = train(tmp_path, RecordsWeights, val=loader(), num_sanity_val_steps=0)
     mean = torch.stack([rank["train_epoch_end"] for rank in ranks]).mean(0)
     for rank in ranks:
-        for hook in ("validation_epoch_start", "validation_epoch_end"):
+        for hook in hooks:
             torch.testing.assert_close(rank[hook], mean, rtol=1e-12, atol=1e-12)
-        for hook in ("validation_start", "validation_end"):
-            assert torch.equal(rank[hook], rank["train_epoch_end"])
+        assert torch.equal(rank["train_batch_end"], rank["train_epoch_end"])
 
 
 def test_parameters_set_in_validation_end_hooks_are_kept(tmp_path: Path) -> None:
@@ -309,12 +311,12 @@ class Fails(Replicas):
 
 
 class WritesParameters(Callback):
-    """Writes the module's parameters after an exception, after all hooks except the strategy's."""
+    """Writes the replica of the last step, and the module's parameters after an exception."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
 
-    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, pl_module: Any, *_: Any) -> None:
         self.replica = weights(pl_module)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
@@ -322,14 +324,15 @@ class WritesParameters(Callback):
             torch.save((self.replica, weights(pl_module)), self.folder / f"after_{trainer.global_rank}.pt")
 
 
-class Late(Callback):
-    """Calls the hook of ``callback`` after the hooks of all other callbacks."""
+class AtTheEnd(Callback):
+    """Calls the hook of ``callback`` after the strategy's, which follows those of all callbacks."""
 
     def __init__(self, callback: WritesParameters) -> None:
         self.callback = callback
 
-    def on_exception(self, *args: Any) -> None:
-        self.callback.on_exception(*args)
+    def on_exception(self, trainer: Any, *args: Any) -> None:
+        if trainer.strategy.current_run is not None:  # not in the launching process
+            trainer.strategy.current_run.closing.callback(self.callback.on_exception, trainer, *args)
 
 
 @pytest.mark.cases("None")
@@ -337,10 +340,10 @@ class Late(Callback):
 @pytest.mark.usefixtures("hooks_of_exceptions")
 @pytest.mark.parametrize("pair", [None, PAIRS[0], PAIRS[2]])
 def test_an_exception_in_validation_restores_the_replica(tmp_path: Path, pair: tuple[str, str] | None) -> None:
-    swapper = [] if pair is None else [AverageCallback(*pair)]
     first = WritesParameters(tmp_path)
+    swapper = [] if pair is None else [AverageCallback(*pair), AtTheEnd(first)]
     with pytest.raises(Exception, match="no such batch"):
-        train(tmp_path, Fails, val=loader(), callbacks=[first, *swapper, Late(first)])
+        train(tmp_path, Fails, val=loader(), callbacks=[first, *swapper])
     for rank in range(2):
         replica, after = torch.load(tmp_path / f"after_{rank}.pt")
         assert torch.equal(replica, after)

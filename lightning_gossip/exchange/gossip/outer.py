@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_gossip.exchange.gossip.in_flight import Decoded, InFlight
 from lightning_gossip.exchange.outer_state import OuterState
+from lightning_gossip.replica.edits import Edits
 from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, batches, chunk_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
@@ -30,14 +31,16 @@ class OuterGossip:
     Args:
         step: outer step that is made in each round.
         trained: knows which parameters optimizers own. Others are mixed without an outer step.
+        edits: knows which parameters the script has edited. They have no outer step in the next round.
 
     Attributes:
         state: global parameters and momentum.
     """
 
-    def __init__(self, step: OuterStep, trained: Trained) -> None:
+    def __init__(self, step: OuterStep, trained: Trained, edits: Edits) -> None:
         self.state = OuterState(step, widens=False)
         self._trained = trained
+        self._edits = edits
         self._exact: FlatBuffer | None = None
 
     @torch.no_grad()
@@ -61,7 +64,9 @@ class OuterGossip:
         """
         exact = self._exact_of(snapshot)
         outer = self.state.step.at(step)
-        others = self._trained.without_optimizer(parameters)
+        edited = self._edits.find(parameters)
+        self._edits.names -= edited
+        others = self._trained.without_optimizer(parameters) | edited
         device = next((p.device for p in parameters.values()), HOST)
         proposals = exact.views
         with overlapped():

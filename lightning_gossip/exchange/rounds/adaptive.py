@@ -271,6 +271,7 @@ class AdaptiveRounds(Rounds):
     def _arrive(self, tensors: dict[str, Tensor], is_blocking: bool = False) -> None:
         """Post a round. Parameters that were added to the run get common global values in one of their own."""
         watch = Stopwatch(next(iter(tensors.values())).device)
+        self._restart_edited(tensors)
         new = {name: self._state.global_parameters[name] for name in tensors if name in self._new.names}
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
         first, end = WHOLE if is_blocking or new else self._timer.next_range()

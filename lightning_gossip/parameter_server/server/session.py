@@ -135,6 +135,8 @@ class Session:
                 return shard.load(number, value, header.extra == 1, worker), None
             case Message.READY:
                 return shard.begin_all(number, worker), None
+            case Message.ASSIGN:
+                shard.assign(worker, number, value)
             case Message.PAUSE:
                 shard.pause(worker)
             case Message.RESUME:

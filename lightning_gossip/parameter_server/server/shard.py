@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.parameter_server.protocol import DTYPES, Answer, ProtocolError, Setup, require
+from lightning_gossip.replica.tensors import digest
 from lightning_gossip.rules.push_shares import PushShares
 
 _DROPPED = "was dropped: the run continues without it"
@@ -61,6 +62,8 @@ class Shard:
         self._optimizer: torch.optim.Optimizer | None = None
         self._stepped = False
         self._shares = PushShares(setup.workers)
+        self._assigned: list[bytes] = []  # hashes of the last assignment
+        self._assigners: set[int] = set()  # the workers that have sent it
 
     @property
     def lead(self) -> int:
@@ -121,6 +124,7 @@ class Shard:
             self.pushes = Counter(state.pushes)
             self.version = state.version
             self._shares = PushShares(self.setup.workers)  # not saved: a resumed run may have other speeds
+            self._assigned = []
             self.training, self.ready = training, ready
             return self._position(0)
 
@@ -168,6 +172,24 @@ class Shard:
             self._update(worker, training, delta, steps)
             self._read(delta)
             return self._position(worker)
+
+    def assign(self, worker: int, training: int, values: Sequence[Tensor]) -> None:
+        """Replace the parameters by ``values``, except where these are NaN.
+
+        Usually all workers make the same edit. Only the first one counts, so that the others do not erase its pushes.
+
+        Raises:
+            ProtocolError: as :meth:`push`.
+        """
+        hashes = list(map(digest, values))
+        with self.lock:
+            self._check_writer(worker, training)
+            if hashes != self._assigned or worker in self._assigners:
+                self._assigned = hashes
+                self._assigners.clear()
+                for parameter, part in zip(self._parameters, values, strict=True):
+                    parameter.detach().copy_(torch.where(part.isnan(), parameter.detach(), part))
+            self._assigners.add(worker)
 
     def pause(self, worker: int) -> None:
         """Record for the weights of ``reduction="mean"`` that ``worker`` begins to wait."""
@@ -220,7 +242,7 @@ class Shard:
     def _position(self, worker: int) -> Answer:
         return Answer(self.version, self.version - self.pushes[worker])
 
-    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
+    def _check_writer(self, worker: int, training: int) -> None:
         self._check(training)
         name = self.setup.name_of
         require(worker not in self.dropped, f"{name(worker)} {_DROPPED}")
@@ -228,6 +250,9 @@ class Shard:
             lead = self.lead
             if worker != lead:
                 raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
+
+    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
+        self._check_writer(worker, training)
         parameters = [parameter.detach() for parameter in self._parameters]
         delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
         if self.ready:  # until then, the leader trains alone

@@ -30,7 +30,7 @@ class SwappedWeights:
         self._sums: list[Tensor] | None = None  # of the weights before the current validation
         for callback in callbacks_of(trainer, pl.callbacks.WeightAveraging):
             after(closing, callback, "_swap_models", partial(self._note_swap, callback))
-        before(closing, self._loop, "_on_evaluation_start", self._begin_validation)
+        before(closing, self._loop, "_on_evaluation_model_eval", self._begin_validation)
 
     def swap_back(self) -> None:
         """Give each ``WeightAveraging`` callback its average back."""

@@ -131,7 +131,9 @@ def train(folder: Path, module: Paced, strategy: Any, **options: Any) -> list[di
 
 def test_a_fit_at_unequal_speeds_equals_its_replay(tmp_path: Path) -> None:
     with steps_lasting(1, 2):
-        ranks = train(tmp_path, Paced(0.01, 0.01), LocalSGDStrategy(**OPTIONS), val_check_interval=0.5)
+        ranks = train(
+            tmp_path, Paced(0.01, 0.01), LocalSGDStrategy(**OPTIONS, load_balancing=True), val_check_interval=0.5
+        )
     check(ranks)
     assert sorted(row for rank in ranks for rows in rank["batches"] for row in rows) == sorted(2 * list(range(ROWS)))
     assert len(ranks[0]["batches"]) > len(ranks[1]["batches"])
@@ -203,7 +205,7 @@ class Watched(Paced):
     """Records the replica after each epoch, and whether a validation has set it aside."""
 
     def validation_step(self, *args: Any) -> Any:
-        recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.context.copies()))
+        recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.copies()))
 
     def on_train_epoch_end(self) -> None:
         recorded(self).setdefault("ends", []).append(flat(self.layer))

@@ -38,7 +38,7 @@ class Buffers(Linear):
     def on_validation_epoch_start(self) -> None:
         recorded(self)["validated"] = {name: b.clone() for name, b in self.named_buffers()}
 
-    def on_validation_end(self) -> None:
+    def on_train_epoch_end(self) -> None:
         recorded(self)["after"] = {name: b.clone() for name, b in self.named_buffers()}
 
 

@@ -76,7 +76,6 @@ def built(consensus):
     consensus.enter()
     values = {name: p.detach().clone() for name, p in consensus._module.items()}
     consensus.leave()
-    consensus.forget()
     return values, here.sent / sum(4 * p.numel() for p in values.values())
 
 

@@ -104,11 +104,18 @@ def test_a_change_on_one_rank_after_the_validation_is_saved(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("period", [3, 4], ids=["last step between pushes", "last step pushes and pulls"])
-def test_a_change_on_one_worker_after_the_validation_is_pulled_again(tmp_path, monkeypatch, period):
+def test_a_change_on_one_worker_after_the_validation_is_saved(tmp_path, monkeypatch, period):
+    class Sets(Square):
+        def on_train_epoch_end(self):
+            if self.global_rank == 1:
+                self.layer.weight.data[0, 0] = 1
+
     strategy = DownpourStrategy(n_push=period, n_pull=period, load_balancing=False, start_method="fork")
-    ranks, saved = run(tmp_path, monkeypatch, ChangedBeforeSaving(), strategy, max_epochs=1)
+    ranks, saved = run(tmp_path, monkeypatch, Sets(), strategy, max_epochs=1)
     for seen in ranks:
-        assert float((saved - seen["validated"])[0, 0]) == pytest.approx(2**-6)
+        expected = seen["validated"].clone()
+        expected[0, 0] = (expected[0, 0] + 1) / 2
+        torch.testing.assert_close(saved, expected)
         assert torch.equal(seen["state"]["layer.weight"], saved)
 
 

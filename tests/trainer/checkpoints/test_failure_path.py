@@ -109,17 +109,25 @@ def test_a_further_signal_does_not_interrupt_the_save(tmp_path, number):
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", ["elastic", "diloco", "local sgd, auto", "asynchronous", "downpour"])
 def test_weights_and_their_average_resume_unswapped_after_sigterm_in_a_validation(tmp_path, scheme):
-    def record(name, hook):
-        def save(trainer):
-            models = trainer.lightning_module, trainer.callbacks[0]._average_model
-            torch.save([list(model.parameters()) for model in models], tmp_path / name)
+    def save(name, *models):
+        torch.save([list(model.parameters()) for model in models], tmp_path / name)
 
-        return at(STEPS, save, hook)
+    def replica(trainer):
+        with trainer.strategy.running.consensus.aside():
+            save("replica", trainer.lightning_module)
 
-    stop = record("before", "on_validation_start"), preempt_all(STEPS, "on_validation_batch_start")
-    for callbacks in (stop, [record("after", "on_train_start")]):
+    def validated(trainer):
+        save("average", trainer.lightning_module)
+
+    def resumed(trainer):
+        save("after", trainer.lightning_module, trainer.callbacks[0]._average_model)
+
+    in_batch = "on_validation_batch_start"
+    stop = at(STEPS, replica, "on_validation_start"), at(STEPS, validated, in_batch), preempt_all(STEPS, in_batch)
+    for callbacks in (stop, [at(STEPS, resumed, "on_train_start")]):
         run_nodes(tmp_path, "ab", fitting(EMAWeightAveraging(decay=0.9), *callbacks, scheme=scheme))
-    torch.testing.assert_close(torch.load(tmp_path / "after"), torch.load(tmp_path / "before"), rtol=0, atol=0)
+    before = torch.load(tmp_path / "replica") + torch.load(tmp_path / "average")
+    torch.testing.assert_close(torch.load(tmp_path / "after"), before, rtol=0, atol=0)
 
 
 def scale_weights(trainer):
