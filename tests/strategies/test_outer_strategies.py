@@ -156,7 +156,7 @@ def test_four_ranks_share_global_parameters_and_exchange_fragments_in_turn(tmp_p
 @pytest.mark.parametrize("name", ["local_sgd_fork", "diloco_fork"])
 def test_strategies_can_be_selected_by_name(tmp_path: Path, name: str) -> None:
     seen = run(tmp_path, name, max_epochs=20)
-    period = {"local_sgd_fork": 32, "diloco_fork": 15}[name]
+    period = {"local_sgd_fork": 8, "diloco_fork": 15}[name]
     assert seen[0]["stats"].exchanges == 120 // period
 
 
