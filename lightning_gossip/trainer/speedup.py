@@ -138,7 +138,7 @@ def summary(metrics: Mapping[str, float]) -> str:
 def remedy(scheme: Scheme) -> str:
     """Return what to try if one node alone is faster."""
     if not scheme.is_adaptive:
-        return "Use `LocalSGDStrategy(period='auto', wire_dtype='auto')`, in which no node waits for another."
+        return "Use `LocalSGDStrategy(period='auto', wire_dtype='auto')`, with load balancing if a node is slower."
     narrowest = "auto" if scheme.has_blocking_syncs else "int4"
     if scheme.as_json()["wire_dtype"] != narrowest:
         return f"Set `wire_dtype={narrowest!r}`, turn on load balancing, or train on that node alone."

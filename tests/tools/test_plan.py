@@ -25,7 +25,7 @@ from lightning_gossip.tools.plan.predict import (
     Scheme,
     Workload,
 )
-from lightning_gossip.tools.plan.recommend import Plan, make_plan
+from lightning_gossip.tools.plan.recommend import Plan, as_text, make_plan
 from lightning_gossip.tools.plan.simulation import TCP_SHARE
 
 LAN = Workload(parameters=5_000_000, ranks=8, mbit=10_000, step_ms=600)
@@ -270,6 +270,10 @@ def test_the_fast_scheme_with_the_nearest_replicas_is_recommended(workload: Work
     plan = make_plan(workload)
     assert plan.recommended.code == recommended
     assert "at most 5% overhead" in plan.reason
+
+
+def test_a_scheme_that_avoids_a_straggler_is_recommended_with_load_balancing() -> None:
+    assert "asynchronous=True, load_balancing=True)" in " ".join(as_text(make_plan(UNEVEN, [Asynchronous(1)])).split())
 
 
 def test_the_fastest_scheme_is_recommended_if_all_are_too_slow() -> None:

@@ -92,6 +92,7 @@ def test_a_slow_machine_delays_validations(plan):
     [
         ("21M --mbit 1000 --step-ms 100 100 2000 --steps 9000", 2, "Leave out the node with a step time of 2,000 ms"),
         ("21M --mbit 1000 --step-ms 100 --ranks 3 --steps 9000", 3, 'LocalSGDStrategy(period="auto")'),
+        ("21M --mbit 1000 --step-ms 100 130 --steps 9000", 2, '(period="auto", load_balancing=True)'),
         ("21M --mbit 1000 --step-ms 100 --ranks 2 --straggler 10 --steps 9000", 1, "the others are too slow"),
         ("135M --mbit 100 --step-ms 300 300 --steps 1500 --validations 3", 1, "With `--wire-dtype int4`"),
         ("405B --mbit 1 --step-ms 1000 1000 --steps 1000000000", 1, "the link is too slow"),

@@ -163,7 +163,8 @@ def as_text(workload: Workload, training: Training) -> str:
 def _advice(workload: Workload, training: Training, found: Sequence[Speedup]) -> str:
     best = best_of(found)
     if best.nodes > 1:
-        code = with_wire_dtype('LocalSGDStrategy(period="auto")', workload)
+        balancing = ", load_balancing=True" if best.slowest_ms > found[0].slowest_ms else ""
+        code = with_wire_dtype(f'LocalSGDStrategy(period="auto"{balancing})', workload)
         memory = workload.memory("rounds", fragments=1, period="auto")
         text = (
             f"recommended: {best.nodes} nodes with {code}. Each needs {short(memory.training / 1e6)} MB more host"

@@ -46,7 +46,7 @@ class Preemption:
 class Node(Profiler):
     """Applies a preemption to one process, and records what it trains.
 
-    Lightning tells a profiler of every hook. A callback would change whether the script gets dynamic load balancing.
+    Lightning tells a profiler of every hook.
     """
 
     def __init__(self, folder, rank, preemption, restarted):

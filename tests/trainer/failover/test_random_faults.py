@@ -92,7 +92,7 @@ def raising(error):
 
 
 class Faulty(Profiler):
-    """Starts a fault in a hook. A callback would change whether the script gets dynamic load balancing."""
+    """Starts a fault in a hook."""
 
     def __init__(self, case, module, mark):
         super().__init__()

@@ -271,7 +271,6 @@ def test_a_stopped_rank_is_not_waited_for_longer_than_twice_the_timeout(ended: E
     assert all("rank 2" in ending["text"] for ending in found.values())
 
 
-# the two ranks share 32 batches per epoch on demand; one may process most of them
 @pytest.mark.long
 @program("--strategy", "downpour", "--fault", "shard:0:40", "--devices", 2, "--epochs", 500)
 def test_a_killed_shard_ends_all_ranks_and_the_last_checkpoint_remains(ended: Ended) -> None:

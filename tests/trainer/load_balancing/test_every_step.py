@@ -262,7 +262,7 @@ def test_each_rank_does_what_it_does_under_ddp(tmp_path, under_ddp, name, scheme
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp, scheme):
     with steps_lasting(3, 1):
-        own = outcome(tmp_path / "own", PlateauByEpoch(), strategy_of(scheme))
+        own = outcome(tmp_path / "own", PlateauByEpoch(), strategy_of(scheme, load_balancing=True))
     ddp = under_ddp(PlateauByEpoch)
     assert len(own["rows of rank 0"]) < len(own["rows of rank 1"])
     for rank in range(2):
@@ -273,7 +273,7 @@ def test_on_demand_an_epochs_scheduler_sees_the_exact_value(tmp_path, under_ddp,
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("name", ["own batch sampler", "sampler with generator", "endless sampler"])
-def test_dealt_true_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
+def test_load_balancing_leaves_a_sampler_as_ddp_does(tmp_path, under_ddp, name, scheme):
     with steps_lasting(3, 1):
         own = outcome(tmp_path / "own", PROGRAMS[name](), strategy_of(scheme, load_balancing=True))
     ddp = under_ddp(PROGRAMS[name])
