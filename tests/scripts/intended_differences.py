@@ -240,4 +240,5 @@ INTENDED = [
         rf"{RESUME}|.last step|-error|-warning: (An earlier run has failed|No batch was left)",
     ),
     Change("Downpour averages its workers' updates", lambda s: not s["reduction"], "-warning: Downpour's server sums"),
+    Change("The analysis of scripts for load", lambda s: s["load_balancing"], "-warning: With `load_balancing=True`"),
 ]
