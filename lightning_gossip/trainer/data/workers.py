@@ -6,14 +6,15 @@ import multiprocessing
 import os
 import signal
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from typing import Any
 
 from torch.utils.data import DataLoader
 
 from lightning_gossip.host import systems
-from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals.names import _auto_add_worker_init_fn
 
 
@@ -24,13 +25,20 @@ def shelter_workers(loader: object, rank: int, closing: ExitStack) -> None:
     _auto_add_worker_init_fn(loader, rank)  # Lightning would do so next, but only for a loader without a function
     own = loader.worker_init_fn
     if not (isinstance(own, partial) and own.func is _begin_worker):
-        closing.enter_context(changed(loader, worker_init_fn=partial(_begin_worker, own)))
+        loader.worker_init_fn = partial(_begin_worker, os.getpid(), own)
+        closing.callback(_restore, weakref.ref(loader), own)  # a replaced loader must end its persistent workers
 
 
-def _begin_worker(own: Callable[[int], None] | None, worker: int) -> None:
+def _restore(reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None] | None) -> None:
+    if (loader := reference()) is not None:
+        loader.worker_init_fn = own
+
+
+def _begin_worker(rank_pid: int, own: Callable[[int], None] | None, worker: int) -> None:
     # A worker cannot ignore SIGTERM instead, because torch ends it with that signal.
-    os.setpgid(0, 0)
-    threading.Thread(target=_end_with_rank, name="end-with-rank", daemon=True).start()
+    if os.getpid() != rank_pid:  # a subclass may use threads
+        os.setpgid(0, 0)
+        threading.Thread(target=_end_with_rank, name="end-with-rank", daemon=True).start()
     if own is not None:
         own(worker)
 

@@ -1,0 +1,61 @@
+"""DataLoader workers have a process group of their own, and behave as before otherwise."""
+
+import multiprocessing
+import os
+import signal
+import time
+import weakref
+from contextlib import ExitStack
+
+import psutil
+import pytest
+from helpers.waiting import LIMIT, until
+from lightning.fabric.utilities.seed import pl_worker_init_function
+from torch.utils.data import DataLoader
+
+from lightning_gossip.trainer.data.workers import shelter_workers
+
+pytestmark = pytest.mark.forks
+
+
+def test_the_scripts_function_runs_in_the_workers_own_group_and_is_restored(tmp_path):
+    def begin(worker):
+        (tmp_path / "group").write_text(str(os.getpgid(0) == os.getpid()))
+
+    loader = DataLoader([0], num_workers=1, worker_init_fn=begin)
+    with ExitStack() as closing:
+        shelter_workers(loader, 0, closing)
+        assert len(list(loader)) == 1
+    assert (tmp_path / "group").read_text() == "True"
+    assert loader.worker_init_fn is begin
+
+
+def test_lightning_still_seeds_the_workers_and_a_replaced_loader_is_freed(monkeypatch):
+    monkeypatch.setenv("PL_SEED_WORKERS", "1")
+    loader = DataLoader([0], num_workers=1)
+    with ExitStack() as closing:
+        shelter_workers(loader, 0, closing)
+        assert loader.worker_init_fn.args[-1].func is pl_worker_init_function
+        reference = weakref.ref(loader)
+        del loader
+        assert reference() is None
+
+
+@pytest.mark.faults
+def test_a_blocked_worker_ends_when_its_rank_is_killed(tmp_path):
+    def block(samples):
+        (tmp_path / f"{os.getpid()}.pid").touch()
+        time.sleep(2 * LIMIT)
+
+    def rank():
+        loader = DataLoader([0], num_workers=1, collate_fn=block)
+        shelter_workers(loader, 0, ExitStack())
+        list(loader)
+
+    process = multiprocessing.get_context("fork").Process(target=rank)
+    process.start()
+    until(lambda: list(tmp_path.glob("*.pid")))
+    worker = psutil.Process(int(next(tmp_path.glob("*.pid")).stem))
+    os.kill(process.pid, signal.SIGKILL)
+    process.join(LIMIT)
+    until(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE)
