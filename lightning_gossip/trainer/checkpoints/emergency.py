@@ -72,7 +72,7 @@ class EmergencySaver:
                 directory=partial(self._directory.path, trainer, callback),
                 how_to_resume="trainer.fit(..., ckpt_path={!r})".format,
                 suffix=callback.FILE_EXTENSION,
-                prefers_regular=trainer.num_nodes == 1,
+                prefers_regular=trainer.num_nodes == 1 and bool(callback.save_last),  # else "last" finds no other
                 remove_regular=strategy.remove_checkpoint,
             )
             self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))

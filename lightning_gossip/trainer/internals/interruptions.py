@@ -120,7 +120,12 @@ def loaded_entry(trainer: pl.Trainer, key: str) -> Any:
 def begin_with_batch(trainer: pl.Trainer, closing: ExitStack) -> None:
     """Resume with the next batch. Lightning would first repeat the end of the last one, if it had a validation."""
     loop = trainer.fit_loop.epoch_loop
-    after(closing, loop, "reset", partial(assign, loop, restarting=False))
+
+    def begin() -> None:
+        assign(loop, restarting=False)
+        loop.batch_progress.is_last_batch = counters.is_last_batch(trainer)  # this rank's shard may have ended
+
+    after(closing, loop, "reset", begin)
 
 
 def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:

@@ -13,7 +13,17 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.environments import LEAN
-from helpers.failing_fits import STEPS, Normalized, at, emergencies, fitting, preempt, preempt_at_once, spike
+from helpers.failing_fits import (
+    STEPS,
+    Normalized,
+    at,
+    common_stops,
+    emergencies,
+    fitting,
+    preempt,
+    preempt_at_once,
+    spike,
+)
 from helpers.forked_fit import fit
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.ports import free_port
@@ -68,14 +78,14 @@ def kill_workers(_):
 @pytest.mark.parametrize("hook", ["on_train_batch_end", "on_exception", "on_save_checkpoint"])
 def test_dataloader_workers_that_die_with_sigterm_do_not_prevent_the_checkpoint(tmp_path, hook):
     run_nodes(tmp_path, "ab", fitting(at(2, preempt), at(2, kill_workers, hook), workers=2))
-    [path] = emergencies(tmp_path / "a")
+    [path] = common_stops(tmp_path / "a") + emergencies(tmp_path / "a")
     assert path.name.startswith("last-")
     assert "SIGTERMException" in logs_of(tmp_path, 0).splitlines()[-1]
 
 
 @pytest.mark.long
 @pytest.mark.launches
-def test_sigterm_to_torchrun_saves_although_it_reaches_the_dataloader_workers(tmp_path):
+def test_sigterm_to_torchrun_saves_with_dataloader_workers(tmp_path):
     (tmp_path / "tmp").mkdir()
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     command = [*torchrun, f"--master-port={free_port()}", PROGRAMS / "preempted.py"]
@@ -90,7 +100,7 @@ def test_sigterm_to_torchrun_saves_although_it_reaches_the_dataloader_workers(tm
     finally:
         kill(started_in(tmp_path))
     output = (tmp_path / "printed").read_text()
-    assert len(emergencies(tmp_path)) == 1, output
+    assert len(common_stops(tmp_path) + emergencies(tmp_path)) == 1, output
     assert "No emergency checkpoint" not in output
     assert "may be damaged" not in output
 
@@ -135,8 +145,14 @@ def scale_weights(trainer):
         parameter.data.mul_(100)
 
 
+def press_ctrl_c_twice(*_):
+    signal.raise_signal(signal.SIGINT)
+    time.sleep(1.1)  # else the two count as one
+    signal.raise_signal(signal.SIGINT)
+
+
 def interrupt_optimizer(trainer):
-    trainer.optimizers[0].register_step_post_hook(lambda *_: signal.raise_signal(signal.SIGINT))
+    trainer.optimizers[0].register_step_post_hook(press_ctrl_c_twice)
 
 
 def spoil_statistics(trainer):
@@ -157,7 +173,7 @@ SUSPECT = {
         "a hook has replaced the weights",
     ),
     "no progress": ([preempt_all(STEPS, "on_train_epoch_start")], {}, "Saved an emergency"),
-    "server optimizer": ([at(8, preempt)], {"scheme": "downpour, adagrad"}, "Saved an emergency"),
+    "server optimizer": ([at(8, preempt_at_once)], {"scheme": "downpour, adagrad"}, "Saved an emergency"),
 }
 
 

@@ -21,7 +21,7 @@ POINTS = {
     "validation": {"point": "validation", "batches": 12},
     "save": {"point": "save", "batches": 12},
     "epoch end": {"point": "epoch end", "batches": 6},
-    "final validation": {"point": "validation", "batches": 18},
+    "final validation": {"point": "validation", "batches": 18, "to": "group"},
 }
 """An epoch has six batches, and the second one has the best score."""
 
