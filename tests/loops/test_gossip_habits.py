@@ -37,6 +37,23 @@ def test_no_rank_waits_for_the_round_of_a_step_in_which_its_partner_has_reached_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", [Gossip, LocalSGD])
+def test_a_collective_may_bring_a_step_to_a_round_that_a_waiting_rank_has_passed(kind):
+    def body(loop):
+        if loop.rank == 0:
+            with loop.replicas.step():
+                loop.replicas.gather(None)
+        else:
+            loop.train(2)
+            loop.replicas.gather(None)
+        loop.replicas.wait_for_all()
+        loop.train(2)
+        return loop.replicas.steps, loop.replicas.stats.exchanges
+
+    assert run_loops(2, body, kind, period=2) == [(4, 1)] * 2
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [False, True])
 def test_ranks_that_wait_within_a_step_release_their_partners_buffers(overlap):
     def body(loop):

@@ -87,6 +87,10 @@ class RoundFollower(ExchangeWrapper):
 
     def _follow(self, rounds: Rounds, first: int, step: int, content: int) -> None:
         posted = self._membership.coordinator.posted_rounds
+        if first <= rounds.posted_at and not (posted.last_step or self._has_followed):
+            # That round was dropped before the last barrier, at which the others waited within a step. It stays so.
+            posted.refuse(first - 1)
+            return
         if step <= rounds.posted_at:
             return
         if not self._trained.are_in_module():
