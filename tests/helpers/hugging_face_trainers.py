@@ -95,6 +95,6 @@ def assert_same_change(trained, expected, start):
 
 
 def mean_after_every_update():
-    """Return callbacks that train replicas, and average them right after each update; a round is a step later."""
+    """Return callbacks that train replicas, and average them right after each update."""
     callback = lightning_gossip.ReplicaCallback(lightning_gossip.LocalSGD, period=1000)
     return [callback, on(on_step_end=lambda *_: callback.replicas.adopt_consensus())]

@@ -135,7 +135,7 @@ def test_a_loop_does_not_end_with_a_damaged_model(nonfinite, steps):
             loop.step(is_faulty=loop.rank == 1)
         return loop
 
-    healthy, faulty = run(body, "elastic", 2, nonfinite=nonfinite)
+    healthy, faulty = run(body, "elastic", 2, nonfinite=nonfinite, overlap=True)  # no round sees the last step
     assert is_finite(healthy.state())
     assert is_finite(faulty.state()) if nonfinite == "heal" else isinstance(faulty, NotFinite)
 

@@ -72,8 +72,9 @@ class ByPartner(MixingRule):
 def test_gossip_on_a_torus_equals_its_replay(tmp_path, ranks, arguments, weight):
     thetas = np.zeros((ranks, SIZE))
     for step in range(1, STEPS + 1):
-        sent = thetas.astype(np.float32).astype(np.float16).astype(float) if "wire_dtype" in arguments else thetas
-        thetas = thetas + updates(step, ranks)
+        stepped = thetas + updates(step, ranks)
+        sent = stepped.astype(np.float32).astype(np.float16).astype(float) if "wire_dtype" in arguments else stepped
+        thetas = stepped.copy()
         for i in range(ranks):
             for k in [i ^ (1 if step % 2 else 2)] if ranks == 4 else {0, 1, 2} - {i}:
                 thetas[i] -= weight(step, i, k) * (sent[i] - sent[k])
@@ -129,12 +130,12 @@ def top_k(values, k):
 def test_top_k_with_error_feedback_equals_its_replay(tmp_path, lr, momentum, dtype):
     thetas, a, velocity = np.zeros((3, SIZE)), np.zeros(SIZE), 0
     for step in range(1, STEPS + 1):
+        thetas += updates(step, 3)
         if step % 2 == 0:
             sent = a - thetas if dtype.is_complex else np.array([top_k(a - theta, 9) for theta in thetas])
             velocity = momentum * velocity + sent.mean(0)
             move = -lr * (sent.mean(0) + momentum * velocity)
             a, thetas = a + move, thetas + sent + move
-        thetas += updates(step, 3)
     arguments = {"period": 2, "wire_dtype": TopK(9), "outer_lr": lr, "outer_momentum": momentum, "outer_warmup": 0}
     found = run_processes(tmp_path, 3, lambda rank: walk(rank, 3, DiLoCo, dtype, **arguments))
     np.testing.assert_allclose(found, thetas, atol=1e-10)

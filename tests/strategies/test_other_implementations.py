@@ -1,4 +1,4 @@
-"""With `overlap=False`, real ranks compute what DDP, torch's model averager and torchft compute."""
+"""By default, real ranks compute what DDP, torch's model averager and torchft compute."""
 
 import importlib.util
 
@@ -25,7 +25,7 @@ from lightning_gossip import (
 pytestmark = pytest.mark.forks
 
 RANKS, PERIOD, STEPS = 3, 4, 22
-REPLICAS = {"overlap": False, "evaluate": "replica", "start_method": "fork"}
+REPLICAS = {"evaluate": "replica", "start_method": "fork"}
 
 
 class Parabola(pl.LightningModule):
@@ -149,5 +149,7 @@ def test_diloco_equals_torchft(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("TORCHFT_USE_OTEL", "false")
     expected = run_processes(tmp_path, RANKS, with_torchft)
-    found = replicas_after_fit(tmp_path, Network(), DiLoCoStrategy(PERIOD, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, **REPLICAS))
+    found = replicas_after_fit(
+        tmp_path, Network(), DiLoCoStrategy(PERIOD, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, **REPLICAS)
+    )
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
