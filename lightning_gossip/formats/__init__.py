@@ -3,6 +3,7 @@
 * :mod:`.checkpoints`: this package's entry in checkpoints and replica files, and the files of Hugging Face's Trainer
 * :mod:`.exchanges`: the state of a rank's exchange, which custom loops can also store themselves
 * :mod:`.arguments`: the arguments of a strategy, in LightningCLI's ``config.yaml`` or in a pickle
+* :mod:`.defaults`: the defaults with which a checkpoint that records no arguments was written
 * :mod:`.pickles`: pickled strategies and loggers; :mod:`.modules`: the module paths in them
 * :mod:`.run_folders`: logged values
 

@@ -1,0 +1,38 @@
+"""A resumed run uses its script's arguments, and says once how they differ from those of its checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from lightning_gossip.formats.defaults import arguments_of
+
+_RECORDED = (
+    *("strategy", "overlap", "period", "delay", "fragments"),
+    *("outer_lr", "outer_momentum", "outer_warmup", "reduction", "load_balancing"),
+)
+
+
+def recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the item with which a checkpoint records ``arguments``, which include the class as ``strategy``."""
+    return {"arguments": {name: arguments[name] for name in _RECORDED if name in arguments}}
+
+
+def how_to_continue(stored: Mapping[str, Any], present: Mapping[str, Any]) -> str:
+    """Return a line with the arguments that continue the run of a checkpoint as before; empty if none differs.
+
+    Args:
+        stored: this package's entry in the checkpoint, or the state of an exchange.
+        present: the arguments of the resumed run.
+    """
+    saved, are_known = arguments_of(stored, present)
+    other = {name: value for name, value in saved.items() if present.get(name, value) != value}
+    if not other or "strategy" in other:  # no argument makes one algorithm continue another
+        return ""
+    listed = ", ".join(f"{name}={value!r}" for name, value in other.items())
+    if are_known:
+        return f"The checkpoint was written with other arguments. To continue as before, pass `{listed}`."
+    return (
+        "The checkpoint was written by a release with other defaults. If your script relied on them, pass"
+        f" `{listed}` to continue as before."
+    )

@@ -1,0 +1,49 @@
+"""The arguments with which a checkpoint of 0.11 or earlier was probably written. It does not record them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+Defaults = dict[str, tuple[Any, Any]]
+"""By argument: today's default, and the earlier one."""
+
+_GOSSIP: Defaults = {"overlap": (False, True)}
+_LOCAL_SGD = _GOSSIP | {"period": (8, 32)}
+_DILOCO = _GOSSIP | {"outer_momentum": (0.5, 0.9)}
+_DOWNPOUR: Defaults = {"reduction": ("mean", "sum")}
+_DILOCO_UP_TO_0_3: Defaults = {"period": (15, 100), "wire_dtype": ("int4", None), "outer_warmup": (300, 0)}
+
+
+def arguments_of(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[Mapping[str, Any], bool]:
+    """Return the arguments of the run that saved ``stored``, and whether they are known.
+
+    If they are not, the script is assumed to be unchanged: where it now has today's default, it had the earlier one.
+
+    Args:
+        stored: this package's entry in a checkpoint or a replica file, or the state of an exchange.
+        present: the arguments of the run that continues.
+    """
+    state = stored.get("state", stored)
+    if "arguments" in state:
+        return state["arguments"], True
+    defaults = _changed_defaults(state, present)
+    assumed = {name: earlier for name, (today, earlier) in defaults.items() if present.get(name) == today}
+    return assumed | ({"load_balancing": True} if stored.get("dealing") else {}), False
+
+
+def _changed_defaults(state: Mapping[str, Any], present: Mapping[str, Any]) -> Defaults:
+    if "reduction" in present:
+        return _DOWNPOUR
+    if "fragments" not in present:
+        return _GOSSIP
+    if "outer_momentum" not in present:
+        return _LOCAL_SGD
+    began_with_0_3 = "in_flight" in state and state.get("earlier_defaults", True)
+    return _DILOCO | _DILOCO_UP_TO_0_3 if began_with_0_3 and _sets_rounds(present) else _DILOCO
+
+
+def _sets_rounds(present: Mapping[str, Any]) -> bool:
+    """Whether a script for DiLoCo names one of these arguments. If it did not, 0.3 already had today's values."""
+    timing = present["period"], present["delay"], present["fragments"]
+    return timing != (15, 0, 1) or present["wire_dtype"] not in ("int4", None)
