@@ -83,7 +83,8 @@ BASE = {"base.weight", "base.bias"}
 @pytest.mark.parametrize("evaluate", ["consensus", "replica"])
 @pytest.mark.parametrize("name", ["elastic", "diloco", "downpour"])
 def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Path, name: str, evaluate: str) -> None:
-    ranks = train(tmp_path, strategy_of(name, evaluate=evaluate), 2)
+    apart = {} if name == "downpour" else {"overlap": True}  # else the replicas would equal the checkpoint
+    ranks = train(tmp_path, strategy_of(name, evaluate=evaluate, **apart), 2)
     checkpoint, replicas = load_files(tmp_path)
     for rank, replica in zip(ranks, replicas, strict=True):
         if evaluate == "consensus":
