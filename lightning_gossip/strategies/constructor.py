@@ -5,14 +5,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import fields
-from difflib import get_close_matches
 from functools import wraps
 from inspect import Parameter
 from typing import Any, TypeVar, cast, get_args, get_type_hints
 
 from lightning_gossip.formats import arguments
 from lightning_gossip.trainer.options import CommonOptions
-from lightning_gossip.trainer.usage_errors import OF_DDP
+from lightning_gossip.trainer.usage_errors import check_keywords
 
 Init = TypeVar("Init", bound=Callable[..., None])
 
@@ -36,10 +35,7 @@ def takes_options(init: Init) -> Init:
     @wraps(init)
     def checked(self: Any, *args: Any, **kwargs: Any) -> None:
         kwargs = arguments.migrated(kwargs)
-        for name in kwargs:
-            if name not in names and name not in OF_DDP:
-                hint = "".join(f". Did you mean {close!r}?" for close in get_close_matches(name, names, n=1))
-                raise TypeError(f"{type(self).__name__} got an unexpected keyword argument {name!r}{hint}")
+        check_keywords(type(self).__name__, kwargs, names)
         init(self, *args, **kwargs)
         self._arguments = dict(zip(names[1:], args, strict=False)) | kwargs
 

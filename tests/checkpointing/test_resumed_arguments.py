@@ -71,7 +71,7 @@ def test_a_round_in_flight_is_applied_once_in_the_other_order(kind, caplog):
 
 
 class Lines(Recorder):
-    def setup(self, *_):
+    def setup(self, trainer, module, stage):
         handler = logging.Handler()
         self.seen["lines"] = lines = []
         handler.emit = lambda record: lines.append(record.getMessage())

@@ -80,6 +80,10 @@ def test_the_cli_lists_every_option_and_accepts_its_own_list(kind, tmp_path, cap
     assert from_yaml(tmp_path, kind, **listed).hyperparameters == expected.hyperparameters
 
 
+def test_a_subclass_passes_the_arguments_of_ddp_on():
+    assert Subclass(replica_size=2, find_unused_parameters=True).options.ddp == {"find_unused_parameters": True}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "argument", "part", "init_args"),
