@@ -1,5 +1,7 @@
 """Each number of a report has the label of the model that was evaluated."""
 
+from dataclasses import replace
+
 import lightning.pytorch as pl
 import numpy as np
 import pandas as pd
@@ -78,14 +80,16 @@ def test_the_replicas_and_their_adopted_consensus_get_a_row_each(tmp_path):
     assert last == pytest.approx([seen["test_consensus"]] * 2)
 
 
-@pytest.mark.filterwarnings("ignore:All ranks evaluate rank 0's replica")
 @pytest.mark.cases("False")
 @pytest.mark.parametrize("autolog", [True, False])
 def test_a_checkpoint_and_the_replica_of_a_forked_fit_have_their_own_labels(tmp_path, autolog):
     trainer = trainer_of(tmp_path, "fork", enable_autolog_hparams=autolog)
     module = Linear()
     trainer.fit(module, LOADER, LOADER)
-    [first] = trainer.test(module, LOADER, verbose=False)
     [saved] = trainer.test(module, LOADER, ckpt_path="best", verbose=False)
-    expected = {"replica": np.nan, "first replica": first["test_loss"], "consensus": saved["test_loss"]}
+    trainer.strategy.options = replace(trainer.strategy.options, evaluate="consensus")  # all ranks get rank 0's
+    trainer.test(module, LOADER, verbose=False)
+    x, y = LOADER.dataset.tensors
+    first = (module.layer(x).squeeze(1) - y).square().mean().item()
+    expected = {"replica": np.nan, "first replica": first, "consensus": saved["test_loss"]}
     assert table_of(tmp_path)["test_loss"].to_dict() == pytest.approx(expected, nan_ok=True)

@@ -7,9 +7,12 @@ to the launching process, from which the next ranks start.
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from torch import nn
 from typing_extensions import override
 
+from lightning_gossip.replica.tensors import digests
 from lightning_gossip.trainer import held_model
 from lightning_gossip.trainer.held_model import HeldModel
 from lightning_gossip.trainer.internals import counters, hooks
@@ -17,6 +20,9 @@ from lightning_gossip.trainer.internals.names import _MultiProcessingLauncher, p
 
 _LOGGING_STEP = "lightning_gossip/logging_step"
 _MODEL = "lightning_gossip/model"
+
+_returned: WeakKeyDictionary[nn.Module, dict[str, bytes]] = WeakKeyDictionary()
+"""Hashes of the parameters of modules that have got the first replica. The script may load other weights later."""
 
 
 class HandoverLauncher(_MultiProcessingLauncher):
@@ -28,7 +34,10 @@ class HandoverLauncher(_MultiProcessingLauncher):
     def _prepare_handover(self, trainer: pl.Trainer | None) -> None:
         """Collect what the ranks need to know, before they start."""
         if trainer is not None:
-            self._model = held_model.of(trainer.lightning_module)
+            module = trainer.lightning_module
+            if held_model.of(module) == "first replica" and _returned.get(module) != _hashes(module):
+                held_model.note(module, None)
+            self._model = held_model.of(module)
 
     @override
     def _wrapping_function(self, process_idx: int, trainer: Any, *args: Any, **kwargs: Any) -> None:
@@ -53,6 +62,12 @@ class HandoverLauncher(_MultiProcessingLauncher):
         if _LOGGING_STEP in extra:
             self._logging_step = extra[_LOGGING_STEP]
             held_model.note(trainer.lightning_module, extra[_MODEL])
+            if extra[_MODEL] == "first replica":
+                _returned[trainer.lightning_module] = _hashes(trainer.lightning_module)
+
+
+def _hashes(module: nn.Module) -> dict[str, bytes]:
+    return digests(dict(module.named_parameters()))
 
 
 def _returned_model(trainer: pl.Trainer) -> HeldModel | None:

@@ -1,11 +1,12 @@
 """Evaluations after a `fit` whose processes have ended."""
 
-import warnings
+from copy import deepcopy
 
 import lightning.pytorch as pl
 import pytest
 from helpers.forked_fit import Linear, regression
 from helpers.logged_curves import scalars
+from torch.multiprocessing import ProcessRaisedException
 from torch.utils.data import DataLoader
 
 from lightning_gossip import ElasticGossipStrategy, RankTensorBoardLogger
@@ -30,43 +31,24 @@ def trainer_of(folder, evaluate, replicas=3, start_method="fork", logger=False, 
     )
 
 
-class WritesWarnings(pl.Callback):
-    """Writes the warnings of the ranks to a file."""
-
-    def __init__(self, folder):
-        self.file = folder / "warnings.txt"
-        self.file.touch()
-
-    def setup(self, trainer, module, stage):
-        warnings.simplefilter("always")
-        warnings.showwarning = self.write
-
-    def write(self, message, *_):
-        with self.file.open("a") as file:
-            print(message, file=file)
-
-    def take(self):
-        """Return the warnings about replicas since the last call."""
-        lines = self.file.read_text().splitlines()
-        self.file.write_text("")
-        return [line for line in lines if "rank 0's replica" in line]
-
-
-def test_a_test_of_replicas_after_a_forked_fit_warns_that_all_are_rank_zeros(tmp_path):
-    written = WritesWarnings(tmp_path)
+def test_a_test_of_replicas_after_a_forked_fit_raises_because_only_rank_zeros_is_left(tmp_path):
     module = Linear()
-    trainer = trainer_of(tmp_path, "replica", callbacks=[written])
-    trainer.validate(module, LOADER, verbose=False)
+    trainer = trainer_of(tmp_path, "replica", 2)
     trainer.fit(module, LOADER, LOADER)
-    assert written.take() == []
-    trainer.test(module, LOADER, verbose=False)
-    [warning] = written.take()
-    assert "All ranks evaluate rank 0's replica" in warning
-    assert "`start_method='popen'`" in warning
-    trainer.test(module, LOADER, ckpt_path="best", verbose=False)
-    assert written.take() == []
-    trainer_of(tmp_path, "replica", callbacks=[written]).validate(module, LOADER, verbose=False)
-    assert written.take() == [warning]
+    for each in (trainer, trainer_of(tmp_path, "replica", 2)):
+        with pytest.raises(ProcessRaisedException, match=r"Only rank 0's replica is left.*`start_method='popen'`"):
+            each.test(module, LOADER, verbose=False)
+    assert trainer.test(module, LOADER, ckpt_path="best", verbose=False)
+
+
+def test_weights_that_the_script_has_loaded_since_can_be_tested(tmp_path):
+    module = Linear()
+    initial = deepcopy(module.state_dict())
+    trainer = trainer_of(tmp_path, "replica", 2)
+    before = trainer.test(module, LOADER, verbose=False)
+    trainer.fit(module, LOADER)
+    module.load_state_dict(initial)
+    assert trainer.test(module, LOADER, verbose=False) == before
 
 
 class Adopts(Linear):
@@ -80,12 +62,10 @@ class Adopts(Linear):
     [(Linear, "consensus", 2), (Adopts, "replica", 2), (Linear, "replica", 1)],
     ids=["consensus", "adopted", "one replica"],
 )
-def test_no_warning_if_no_replica_is_missing(tmp_path, module, evaluate, replicas):
-    written = WritesWarnings(tmp_path)
-    trainer = trainer_of(tmp_path, evaluate, replicas, callbacks=[written])
+def test_no_error_if_no_replica_is_missing(tmp_path, module, evaluate, replicas):
+    trainer = trainer_of(tmp_path, evaluate, replicas)
     trainer.fit(model := module(), LOADER)
-    trainer.test(model, LOADER, verbose=False)
-    assert written.take() == []
+    assert trainer.test(model, LOADER, verbose=False)
 
 
 class NotesStep(Linear):
