@@ -8,6 +8,7 @@ import torch
 from helpers.forked_fit import Linear, fit, recorded
 from helpers.forked_ranks import run_processes
 from helpers.schemes import SCHEMES, strategy_of
+from lightning.pytorch.callbacks import StochasticWeightAveraging
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
@@ -132,6 +133,24 @@ def test_downpour_saves_weights_that_are_swapped_in_and_does_not_push_them(tmp_p
         torch.testing.assert_close(saved, (ranks[0][step] + ranks[1][step]) / 2)
     if reduction == "sum":  # the mean depends on the order of the pushes
         torch.testing.assert_close(ranks[0]["state"], run(Plain)[0]["state"])
+
+
+def test_downpour_ends_at_the_average_that_swa_loads_before_its_last_epoch(tmp_path):
+    class Normalized(Descends):
+        def __init__(self):
+            super().__init__()
+            self.norm = nn.BatchNorm1d(3, affine=False, dtype=torch.float64)
+
+        def training_step(self, batch, batch_idx):
+            self.norm(batch[0])
+            recorded(self)["average"] = self.layer.bias.item()  # the last epoch only computes the statistics
+            return self.layer.bias.sum()
+
+    strategy = strategy_of("downpour, every step", reduction="sum")
+    averaging = StochasticWeightAveraging(0.02, swa_epoch_start=1)
+    ranks = fit(tmp_path, Normalized(), strategy, callbacks=[averaging], max_epochs=12)
+    low, high = sorted(rank["average"] - 0.02 for rank in ranks)  # Lightning makes one more step, on an old gradient
+    assert low - 1e-9 <= ranks[0]["state"]["layer.bias"] <= high + 1e-9
 
 
 # -- custom loops, which Hugging Face's Trainer uses too --------------------------------------------------------------

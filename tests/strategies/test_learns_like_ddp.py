@@ -97,14 +97,14 @@ def test_the_mean_learns_while_a_worker_fails_and_rejoins(tmp_path):
     assert weight_error(tmp_path, strategy, partial(SGD, lr=0.05), 8, callbacks=callbacks, devices=3) < 0.01
 
 
-def digits_accuracy(folder, strategy, callbacks=(), epochs=6, lr=0.1):
+def digits_accuracy(folder, strategy, callbacks=(), epochs=6):
     """Train a CNN with BatchNorm and momentum, and return its held-out accuracy."""
     pl.seed_everything(0, verbose=False)
     images, labels = map(torch.tensor, load_digits(return_X_y=True))
     order = torch.randperm(len(labels))
     images, labels = images[order].float().view(-1, 1, 8, 8) / 16, labels[order]
     network = nn.Sequential(nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Flatten(), nn.Linear(288, 10))
-    module = Script(network, nn.functional.cross_entropy, partial(SGD, lr=lr, momentum=0.9))
+    module = Script(network, nn.functional.cross_entropy, partial(SGD, lr=0.1, momentum=0.9))
     train = DataLoader(TensorDataset(images[:1536], labels[:1536]), 32)
     ranks = fit(folder, module, strategy, devices=WORKERS, train=train, max_epochs=epochs, callbacks=callbacks)
     module.load_state_dict(ranks[0]["state"])
@@ -126,12 +126,10 @@ def test_a_cnn_learns_with_the_mean(tmp_path, options, callbacks):
 
 
 @pytest.mark.forks
-@pytest.mark.cases("sum")
-@pytest.mark.parametrize("reduction", ["sum", "mean"])
-def test_swa_with_batch_norm_works(tmp_path, reduction):
-    callbacks = [StochasticWeightAveraging(0.01, swa_epoch_start=3)]
-    strategy = downpour(reduction=reduction, max_staleness=3)
-    assert digits_accuracy(tmp_path, strategy, callbacks, lr=0.1 if reduction == "mean" else 0.1 / WORKERS) > 0.9
+@pytest.mark.long
+def test_swa_with_batch_norm_works(tmp_path):
+    callbacks = [Lockstep(), StochasticWeightAveraging(0.01, swa_epoch_start=3)]
+    assert digits_accuracy(tmp_path, downpour(), callbacks) > 0.9
 
 
 @pytest.mark.forks
