@@ -20,7 +20,7 @@ def with_rule(case: Case) -> Case:
 
 
 def recommended(case: Case) -> tuple[Case, Case, Case]:
-    """Return DDP, and gossip and Downpour with the lines of "Coming from DDP" in ``docs/choose.md``."""
+    """Return DDP, and gossip and Downpour with the lines of "Other tasks and more ranks" in ``docs/choose.md``."""
     gossip, downpour = replace(case, method="gossip", period=1), replace(case, method="downpour", period=5)
     if case.task == "fine-tuning":
         gossip, downpour = replace(gossip, lr=2.0), replace(downpour, lr=2.0, period=1)

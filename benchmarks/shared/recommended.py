@@ -1,4 +1,4 @@
-"""The lines that ``docs/choose.md`` recommends for training from scratch, for all benchmarks that measure them."""
+"""The manual's recipes and their tuning steps (``docs/choose.md``), for all benchmarks that measure them."""
 
 from __future__ import annotations
 
