@@ -29,7 +29,7 @@ from lightning_gossip.replica.salvage import Salvage
 
 log = logging.getLogger(__name__)
 
-EMERGENCY, OUTER = "emergency", "outer"
+EMERGENCY, OUTER, TOTALS = "emergency", "outer", "totals"
 """Keys in this package's entry: the mark of an emergency checkpoint, and the state of the outer optimizer."""
 
 _ANCESTORS = "ancestors"
@@ -133,7 +133,7 @@ class EmergencyCheckpoints:
             writer = host if is_exclusive else f"{host}-{os.getpid()}"
             name = f"{self.prefix}{'last-' if is_last else ''}emergency-{salvage.run_id}-{writer}{self.suffix}"
             path = os.path.join(directory, name)
-            write(path, {EMERGENCY: True, OUTER: salvage.outer, _ANCESTORS: self._ancestors})
+            write(path, {EMERGENCY: True, OUTER: salvage.outer, TOTALS: salvage.totals, _ANCESTORS: self._ancestors})
         if path != self._provisional:
             self.withdraw()
         if provisional:

@@ -92,6 +92,12 @@ class ExchangeStats:
         return cls(**{name: value for name, value in saved.items() if name in names})
 
 
+def totals_of(stats: object) -> dict[str, int]:
+    """Return the counts since the start of a run that ``stats``, of any kind of exchange, has."""
+    names = ("exchanges", "skipped", "pushes", "pulls", "bytes_sent", "bytes_received")
+    return {name: getattr(stats, name) for name in names if hasattr(stats, name)}
+
+
 class Misses:
     """Counts the exchanges in a row that ``rank`` has missed with each live partner, and warns when they add up."""
 

@@ -13,6 +13,7 @@ from lightning_gossip.checkpointing.disk import KEY, names_in
 from lightning_gossip.checkpointing.emergency import EMERGENCY, EmergencyCheckpoints, stop_name
 from lightning_gossip.coordination.faults import TERMINATED
 from lightning_gossip.exchange.failure import logging_errors
+from lightning_gossip.exchange.stats import totals_of
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.host.shutdown import announcing_save
 from lightning_gossip.replica.salvage import Salvage
@@ -167,7 +168,8 @@ class EmergencySaver:
         if files is not None and not (run.replica.sharded or run.damaged_tensors()):
             with changed(run, serves=True):
                 lacks = run.exchange.has_server_optimizer
-                salvage = Salvage(run_id=run.id, doubt=run.failure.doubt(), lacks_server_state=lacks)
+                totals = totals_of(run.exchange.stats)
+                salvage = Salvage(run_id=run.id, doubt=run.failure.doubt(), totals=totals, lacks_server_state=lacks)
                 self._save(files, salvage, provisional=True)
         with interruptions.between_batches(trainer, {_SIGNAL: {_STOPS: self._has_stopped_early()}}):
             interruptions.save_as_on_exception(trainer, KeyboardInterrupt() if signal == "SIGINT" else terminated())
