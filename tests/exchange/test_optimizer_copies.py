@@ -213,18 +213,22 @@ def loop(kind, optimizer, rank, resumed_at=None):
     return model[0].detach()
 
 
-def test_schedule_free_equals_a_replay_also_after_a_resume_far_from_its_copy(tmp_path):
+@pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_schedule_free_equals_a_replay_also_after_a_resume_far_from_its_copy(tmp_path, overlap):
     y, z = torch.full((2, 2, 3), 4.0, dtype=torch.float64)
     for step in range(1, 41):
-        move = y.mean(0) - y if step % 4 == 0 else 0
         x = (y - 0.1 * z) / 0.9
         z = z - 0.05 * (y - torch.tensor([[1.0], [-1.0]]))
-        y, z = 0.9 * x.lerp(z, 1 / step) + 0.1 * z + move, z + move
+        stepped = 0.9 * x.lerp(z, 1 / step) + 0.1 * z
+        sent = y if overlap else stepped
+        move = sent.mean(0) - sent if step % 4 == 0 else 0
+        y, z = stepped + move, z + move
         assert step != 35 or torch.dist(y, z) > 0.7 * y.norm()
 
     def body(rank):
         train = partial(loop, optimizer=partial(ScheduleFree, lr=0.05), rank=rank)
-        return [train(partial(kind, period=4), resumed_at=at) for kind in (Gossip, LocalSGD) for at in (None, 35)]
+        kinds = [partial(kind, period=4, overlap=overlap) for kind in (Gossip, LocalSGD)]
+        return [train(kind, resumed_at=at) for kind in kinds for at in (None, 35)]
 
     for rank, results in enumerate(run_processes(tmp_path, 2, body)):
         torch.testing.assert_close(results, [y[rank]] * 4)
