@@ -36,7 +36,7 @@ def fill_in(args: argparse.Namespace) -> None:
         if (value := getattr(args, name.replace("-", "_"))) < least:
             raise ValueError(f"--{name} must be at least {least}, got {value}")
     if args.non_iid is not None:
-        raise ValueError("--non-iid distributes classes, and text has none")
+        raise ValueError("--dirichlet distributes classes, and text has none")
     args.data_dir = args.data_dir or DEFAULT_TEXT
     if args.lr is None:
         args.lr = 4e-3 if args.lora else 2e-4

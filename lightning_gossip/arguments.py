@@ -74,7 +74,7 @@ def check_seconds(name: str, value: Any, *, low: float = 0, open_low: bool = Tru
     return check_number(name, value, low=low, open_low=open_low, limit=int(_LONGEST.total_seconds()))
 
 
-def _check_limit(name: str, value: float, limit: int) -> None:
+def _check_limit(name: str, value: float, limit: float) -> None:
     if value > limit:
         raise ValueError(f"`{name}` must be at most {limit}, got {value!r}")
 

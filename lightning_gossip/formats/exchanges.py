@@ -38,6 +38,8 @@ def migrated(state: Mapping[str, Any], module: nn.Module, arguments: Mapping[str
 
 def _from_unnumbered(state: State, module: nn.Module, arguments: Mapping[str, Any]) -> State:
     state = {"consensus": "", "copies": {}, "trained": [], "owned": []} | state
+    if "stats" in state:
+        state["stats"] = _with_bytes_received(state["stats"])
     in_flight = state.get("in_flight")
     if "worker" in state:
         state["worker"] = _worker(state["worker"], module)
@@ -51,7 +53,13 @@ def _from_unnumbered(state: State, module: nn.Module, arguments: Mapping[str, An
 
 def _worker(worker: State, module: nn.Module) -> State:
     trainable = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-    return {"names": trainable, "averaged": []} | worker
+    return {"names": trainable, "averaged": []} | worker | {"stats": _with_bytes_received(worker.get("stats", {}))}
+
+
+def _with_bytes_received(stats: State) -> State:
+    """Estimate what was not counted up to 0.11. Peers receive as much as they send, and a pull has a push's size."""
+    ratio = stats["pulls"] / stats["pushes"] if stats.get("pushes") else 1
+    return {"bytes_received": round(ratio * stats.get("bytes_sent", 0))} | stats
 
 
 def _rounds(state: State, module: nn.Module, arguments: Mapping[str, Any]) -> State:

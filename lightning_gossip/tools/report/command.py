@@ -132,7 +132,7 @@ def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
             if isinstance(expected, int) and expected > len(run.ranks):
                 _complain(f"{folder}: found logs of only {len(run.ranks)} of {expected} ranks")
             runs[folder.resolve()] = run
-    common = os.path.commonpath([path.parent for path in runs] or [os.curdir])
+    common = os.path.commonpath([path.parent for path in runs] or [Path()])
     return {
         _label(os.path.relpath(path, common), part): part for path, run in runs.items() for part in run.for_report()
     }

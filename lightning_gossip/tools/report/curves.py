@@ -214,7 +214,7 @@ def _traffic(runs: Mapping[str, Run]) -> tuple[dict[str, pd.DataFrame], str]:
 
 def _sum(sent: pd.DataFrame, received: pd.DataFrame) -> pd.DataFrame:
     """Add the ranks' mean of the bytes received to a curve of the bytes sent, and to its band."""
-    mean = np.interp(sent["step"], received["step"], received["mean"])
+    mean = _sent_by(sent["step"], received)
     return sent.assign(**{column: sent[column] + mean for column in ("mean", "low", "high")})
 
 

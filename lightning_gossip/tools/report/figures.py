@@ -27,7 +27,7 @@ _HEIGHT = 2.45
 _LEGEND_LINE = 0.135
 _DPI = 450
 _CHARACTERS = 48  # in a line of the legend
-_STYLE = STYLE | {
+_STYLE: dict[Any, Any] = STYLE | {
     "font.size": 8.0,
     "xtick.labelsize": 7.0,
     "ytick.labelsize": 7.0,
@@ -78,8 +78,8 @@ def draw(plot: Plot, groups: Sequence[Group], out: Path, *, against: str = "step
                 line = _draw_curve(axes, curve[against] / scale, curve, plot, style | markers)
                 entries.append((line, plot.entry(group.label)))
             if (curve := plot.consensus.get(group.label)) is not None:
-                single = {"marker": "_", "markersize": 10} if len(curve) == 1 else {}  # no line connects one point
-                axes.plot(curve[against] / scale, curve["mean"], linestyle="--", **style, **single)
+                marker = "_" if len(curve) == 1 else ""  # no line connects one point
+                axes.plot(curve[against] / scale, curve["mean"], linestyle="--", marker=marker, markersize=10, **style)
             for tag, moment in [] if plot.traffic else changes(group.runs.values(), against):
                 axes.axvline(moment / scale, linestyle=_CHANGES[tag], linewidth=0.8, zorder=0, **style)
                 has_moments = True

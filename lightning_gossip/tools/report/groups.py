@@ -108,7 +108,7 @@ def _differing(names: Iterable[str], runs: Mapping[str, Run], settings: Mapping[
 
 
 def _given_labels(runs: Mapping[str, Run], labels: Sequence[tuple[Path, str]]) -> dict[str, str]:
-    given = {}
+    given: dict[str, str] = {}
     for folder, text in labels:
         within = [label for label, run in runs.items() if run.path.resolve().is_relative_to(folder.resolve())]
         if not within:

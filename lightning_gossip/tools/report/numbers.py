@@ -94,7 +94,7 @@ def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame
     rows = []
     for (label, model), own in numbers.groupby([runs["group"], models], sort=False):
         group = by_label[label]
-        row = {"group": group.name}
+        row: dict[str, Any] = {"group": group.name}
         row |= {setting_column(name).name: value or None for name, value in group.settings.items()}
         row |= {"evaluated": model or None, "runs": len(own)}
         for name, values in own.items():
