@@ -153,7 +153,7 @@ OF_A_DEFAULT_RUN = {
     "ModelCheckpoint": "_monitor_candidates _save_topk_checkpoint _save_last_checkpoint",
     "_CheckpointConnector": "resume_start",
     "_SignalConnector": "_sigterm_notifier_fn",
-    "_FitLoop": "setup_data on_advance_end on_run_end",
+    "_FitLoop": "setup_data _load_combined_loader_states on_advance_end on_run_end",
     "_TrainingEpochLoop": "run _broadcast_sigterm_tensor on_advance_end on_save_checkpoint on_load_checkpoint",
     "_AutomaticOptimization": "run _training_step",
     "_ManualOptimization": "run",

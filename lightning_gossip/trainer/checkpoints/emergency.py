@@ -35,7 +35,7 @@ from lightning_gossip.trainer.run_strategy import RunStrategy
 
 log = logging.getLogger(__name__)
 
-_MISSED, _STOPS = "missed", "stops"
+_MISSED, _STOPS, _NAME = "missed", "stops", "name"
 
 _SIGNAL = "after_signal"
 """Key, in the state of Lightning's epoch loop, that marks the checkpoint of a common step after a signal."""
@@ -68,6 +68,7 @@ class EmergencySaver:
         interruptions.forget_unwritten_files(trainer, strategy.running.closing)
         if trainer.checkpoint_callbacks and not sharded_layers(strategy.module):
             self._swapped = SwappedWeights(trainer, strategy.running.closing)
+        after_signal = interruptions.loaded_entry(trainer, _SIGNAL)
         if (callback := saving_callback(trainer)) is not None:
             self._files = EmergencyCheckpoints(
                 directory=partial(self._directory.path, trainer, callback),
@@ -76,8 +77,9 @@ class EmergencySaver:
                 prefers_regular=trainer.num_nodes == 1 and bool(callback.save_last),  # else "last" finds no other
                 remove_regular=strategy.remove_checkpoint,
             )
-            self._files.note_resumed(path, entry, interruptions.resumed_step(trainer))
-        after_signal = interruptions.loaded_entry(trainer, _SIGNAL)
+            # a node without that file has asked for its emergency checkpoint, and received the other one
+            resumed = os.path.join(os.path.dirname(path), after_signal[_NAME]) if after_signal else path
+            self._files.note_resumed(resumed, entry, interruptions.resumed_step(trainer))
         if after_signal:
             interruptions.begin_with_batch(trainer, strategy.running.closing)
         if after_signal or EMERGENCY in entry:
@@ -171,12 +173,12 @@ class EmergencySaver:
                 totals = totals_of(run.exchange.stats)
                 salvage = Salvage(run_id=run.id, doubt=run.failure.doubt(), totals=totals, lacks_server_state=lacks)
                 self._save(files, salvage, provisional=True)
-        with interruptions.between_batches(trainer, {_SIGNAL: {_STOPS: self._has_stopped_early()}}):
+        name = "" if callback is None else stop_name(run.id, callback.FILE_EXTENSION)
+        with interruptions.between_batches(trainer, {_SIGNAL: {_NAME: name, _STOPS: self._has_stopped_early()}}):
             interruptions.save_as_on_exception(trainer, KeyboardInterrupt() if signal == "SIGINT" else terminated())
             interruptions.skip_saves_on_exception(trainer, run.closing)
             if files is None or callback is None:
                 return
-            name = stop_name(run.id, callback.FILE_EXTENSION)
             path = os.path.join(str(callback.dirpath), name)
             trainer.save_checkpoint(path)
         if PluginDisk(strategy.checkpoint_io).writes_later:
