@@ -84,7 +84,7 @@ def rounds(replicas, start, m, count):
             step.ready()
         everybody = torch.cat([round_.buffers.sent for round_, _, _ in posted])
         for round_, step, state in posted:
-            step.copy_to_device(1, step.received.copy_(everybody))
+            step.on_received(1, step.received.copy_(everybody))
             round_.apply(state.global_parameters)
     return [state.global_parameters["p"] for state in states]
 

@@ -45,7 +45,7 @@ def test_differences_replace_the_snapshot_in_the_order_of_the_partners(last: flo
     _, copy, _, buffer = staged(summed=3)
     for number, value in ((3, last), (1, -1e10), (2, 1e10 + 2e8)):
         assert copy.differences(number) is None
-        copy.copy_to_device(number, payload(value))
+        copy.on_received(number, payload(value))
     assert torch.equal(buffer, payload(1e8))
     assert copy.differences(2) is None, "a partner was skipped after its payload had arrived"
     if last == last:
@@ -58,7 +58,7 @@ def test_differences_replace_the_snapshot_in_the_order_of_the_partners(last: flo
 def test_a_late_payload_does_not_overwrite_the_next_snapshot() -> None:
     staging, copy, snapshot, _ = staged(summed=1)
     staging.before_packing()
-    copy.copy_to_device(1, payload(1))
+    copy.on_received(1, payload(1))
     assert torch.equal(snapshot.storage, payload(1e8))
 
 
@@ -82,7 +82,7 @@ class SlowCopy(Staged):
     def ready(self) -> None:
         assert self._copied.wait(LIMIT)
 
-    def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
+    def on_received(self, number: int, payload: Tensor) -> Tensor:
         self.copy_threads.append(threading.current_thread().name)
         return payload.clone()
 

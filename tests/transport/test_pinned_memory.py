@@ -141,7 +141,7 @@ def test_copies_in_helper_threads_use_the_ranks_own_gpu_only(monkeypatch: pytest
     with runtime.device(OWN):  # Lightning selects it in the thread that trains
         snapshot, buffer = staging.FlatBuffer.packed({"a": torch.ones(16)}), torch.zeros(64, dtype=torch.uint8)
         staged = staging.Staging(OWN).stage(snapshot, buffer, summed=1)
-    for work in (staged.ready, lambda: staged.copy_to_device(1, buffer)):
+    for work in (staged.ready, lambda: staged.on_received(1, buffer)):
         thread = threading.Thread(target=work)
         thread.start()
         thread.join()

@@ -200,7 +200,7 @@ class BackgroundStep(Staged):
                 self._aggregation.encode(self._round, self._state.global_parameters, buffers.pseudo_gradient.views)
 
     @override
-    def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
+    def on_received(self, number: int, payload: Tensor) -> Tensor:
         """Make the outer step, now that the transfer is complete."""
         with beside_training(self._round.buffers.device):
             self._aggregation.outer_step(self._round, self.received, self._state, self._rank)

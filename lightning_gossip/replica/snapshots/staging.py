@@ -110,7 +110,7 @@ class StagedSnapshot(Staged):
             with selected(self._staging.device):
                 copied.synchronize()
 
-    def copy_to_device(self, number: int, payload: Tensor) -> Tensor:
+    def on_received(self, number: int, payload: Tensor) -> Tensor:
         """Note a payload, which stays on the host; after the last one, sum the differences in the partners' order."""
         with self._lock:
             self._received[number] = payload
