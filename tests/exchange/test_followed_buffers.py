@@ -9,6 +9,7 @@ import pytest
 import torch
 from helpers.forked_fit import fit, recorded
 from helpers.forked_ranks import run_processes
+from helpers.on_device import Accelerator, on_device
 from helpers.schemes import SCHEMES, strategy_of
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -118,6 +119,23 @@ def test_a_resumed_fit_has_the_same_bits(tmp_path, name, accumulation):
         assert resumed["means"] == unbroken["means"][26:]
         torch.testing.assert_close(resumed["state"], unbroken["state"], rtol=0, atol=0)
     assert max(whole[1]["means"][26:]) < 0
+
+
+@pytest.mark.forks
+@pytest.mark.long
+def test_replicas_of_two_ranks_follow_rank_0(tmp_path):
+    strategy = strategy_of("elastic", replica_size=2)
+    _, ranks = train(tmp_path, strategy, Identity((20,) * 4), max_epochs=1, devices=4)
+    assert all(max(rank["means"][INTERVAL:]) < 0 for rank in ranks)
+
+
+@pytest.mark.device
+@pytest.mark.long
+def test_buffers_on_a_device_follow_rank_0(tmp_path):
+    def script():
+        return train(tmp_path, strategy_of("elastic"), Identity((20, 20)), max_epochs=1, accelerator=Accelerator())[1]
+
+    assert max(on_device(script)[1]["means"][INTERVAL:]) < 0
 
 
 class Loop:

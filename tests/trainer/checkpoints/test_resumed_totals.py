@@ -69,11 +69,10 @@ def test_a_loop_on_two_nodes_continues_its_totals(tmp_path):
 
 @pytest.mark.long
 def test_the_last_checkpoint_after_ctrl_c_on_two_nodes_has_the_totals(tmp_path):
-    def note(trainer):
-        file = tmp_path / f"sent_{trainer.global_rank}"
-        if not file.exists():
-            file.write_text(str(trainer.strategy.exchange.stats.bytes_sent))
+    class Notes(pl.Callback):
+        def on_train_start(self, trainer, module):
+            (tmp_path / f"sent_{trainer.global_rank}").write_text(str(trainer.strategy.exchange.stats.bytes_sent))
 
     run_nodes(tmp_path, "ab", fitting(at(3, lambda _: signal.raise_signal(signal.SIGINT))))
-    assert None not in run_nodes(tmp_path, "ab", fitting(at(0, note, "on_train_start", (0, 1))))
+    assert None not in run_nodes(tmp_path, "ab", fitting(Notes()))
     assert all(int((tmp_path / f"sent_{rank}").read_text()) > 0 for rank in range(2))
