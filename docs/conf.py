@@ -79,6 +79,13 @@ def nest_pages(app: Any, name: str, source: list[str]) -> None:
         source[0] += "\n```{toctree}\n:hidden:\n\ndata/README\n```\n"
 
 
+def link_first_page(app: Any, name: str, source: list[str]) -> None:
+    """Point links to the README's sections at the first page, which includes the README."""
+    if name.startswith("docs/"):
+        source[0] = source[0].replace("../README.md#", "../docs/index.md#")
+
+
 def setup(app: Any) -> None:
-    """Register the hook above."""
+    """Register the hooks above."""
+    app.connect("source-read", link_first_page)
     app.connect("source-read", nest_pages)
