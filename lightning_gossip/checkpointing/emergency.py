@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from fsspec.core import url_to_fs
 
 from lightning_gossip.checkpointing.disk import local_path, names_in, number_in
+from lightning_gossip.formats import NUMBERED
 from lightning_gossip.host.shutdown import SHUTDOWN_TIMEOUT
 from lightning_gossip.replica.salvage import Salvage
 
@@ -31,6 +32,9 @@ log = logging.getLogger(__name__)
 
 EMERGENCY, OUTER, TOTALS = "emergency", "outer", "totals"
 """Keys in this package's entry: the mark of an emergency checkpoint, and the state of the outer optimizer."""
+
+LACKS_SERVER = "lacks_server_state"
+"""Key in the entry of an emergency checkpoint: 1 if it lacks the state of Downpour's server, else 0."""
 
 _ANCESTORS = "ancestors"
 _FILE_NAME_PATTERN = re.compile(r"_?(?P<last>last-)?emergency-(?P<run>[0-9a-f]{8})-.*")
@@ -40,6 +44,11 @@ _STOP_NAME_PATTERN = re.compile(r"last-signal-(?P<run>[0-9a-f]{8})\..*")
 def is_emergency(path: str | os.PathLike[str]) -> bool:
     """Whether ``path`` has the name of an emergency checkpoint."""
     return _FILE_NAME_PATTERN.fullmatch(os.path.basename(path)) is not None
+
+
+def is_of_signal(path: str) -> bool:
+    """Whether ``path`` has a :func:`stop_name`."""
+    return _STOP_NAME_PATTERN.fullmatch(os.path.basename(path)) is not None
 
 
 def stop_name(run_id: str, suffix: str) -> str:
@@ -133,7 +142,8 @@ class EmergencyCheckpoints:
             writer = host if is_exclusive else f"{host}-{os.getpid()}"
             name = f"{self.prefix}{'last-' if is_last else ''}emergency-{salvage.run_id}-{writer}{self.suffix}"
             path = os.path.join(directory, name)
-            write(path, {EMERGENCY: True, OUTER: salvage.outer, TOTALS: salvage.totals, _ANCESTORS: self._ancestors})
+            entry = {EMERGENCY: True, OUTER: salvage.outer, TOTALS: salvage.totals, _ANCESTORS: self._ancestors}
+            write(path, entry | {LACKS_SERVER: int(salvage.lacks_server_state)} | NUMBERED)
         if path != self._provisional:
             self.withdraw()
         if provisional:

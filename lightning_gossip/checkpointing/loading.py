@@ -78,11 +78,12 @@ class Loaded:
 class Loading:
     """One load of the checkpoint at ``path``, on one rank."""
 
-    def __init__(self, ranks: Ranks, disk: Disk, path: str, by_rank: bool) -> None:
+    def __init__(self, ranks: Ranks, disk: Disk, path: str, by_rank: bool, source: int | None) -> None:
         self._ranks = ranks
         self._disk = disk
         self._path = path
         self._by_rank = by_rank
+        self._source = source
         self._files: dict[int, dict[str, Any] | None] = {}  # None if this disk lacks it
         self._errors: dict[int, str] = {}
         self._save_id = self._folder = ""
@@ -125,7 +126,8 @@ class Loading:
             if not isinstance(error, FileNotFoundError):
                 state = {"error": f"{type(error).__name__}: {error}"}
         states = self._ranks.gather("the checkpoint to load", state)
-        rank = next((rank for rank, each in states.items() if each), self._ranks.rank())
+        having = [rank for rank, each in states.items() if each]
+        rank = next((rank for rank in (self._source, *having) if rank in having), self._ranks.rank())
         decides = states[rank] or {}
         if "id" not in decides:
             if failure is not None and (state is not None or not decides):

@@ -188,6 +188,7 @@ class CheckpointWriter:
         replicas: bool = True,
         mapped: bool = False,
         by_rank: bool = False,
+        source: int | None = None,
     ) -> Loaded:
         """Return each rank's replica from the checkpoint of the first rank that has one, or else that checkpoint.
 
@@ -202,12 +203,13 @@ class CheckpointWriter:
             mapped: whether the checkpoint's tensors may stay on the disk until they are used.
             by_rank: whether a rank gets its own replica, and not that of its place among the members, if the same
                 ranks have saved; for loops that divide their data by rank.
+            source: the rank whose checkpoint counts, if it has one, in place of the first.
 
         Raises:
             FileNotFoundError: on all ranks, if none has the checkpoint.
         """
         self._removal.note_loaded(str(path))
-        loading = Loading(self._ranks, disk, str(path), by_rank)
+        loading = Loading(self._ranks, disk, str(path), by_rank, source)
         loaded = loading.load(refusal if replicas else None, mapped)
         if loading.decided_by != self._ranks.members()[0]:
             self._removal.keep_earlier()

@@ -28,7 +28,7 @@ def state_of(strategy: RunStrategy, checkpoints: Checkpoints) -> dict[str, Any]:
         state = {"checkpoint": checkpoints.dump(), "training": strategy.running.state_to_join()}
     trainer = strategy.module.trainer
     state |= {"metrics": results.callback_metrics(trainer), "last_saves": ranks.last_saves(trainer)}
-    state["saved"] = dict(checkpoints.saved)
+    state |= {"saved": dict(checkpoints.saved), "lineage": checkpoints.lineage}
     return state | (strategy.batches.position() if isinstance(strategy.batches, ElasticBatches) else {})
 
 
@@ -46,6 +46,7 @@ def load_state(strategy: RunStrategy, checkpoints: Checkpoints, membership: Elas
         strategy.batches.continue_at(state)
         membership.take_place_among(state["among"])
     checkpoints.saved = dict(state["saved"])
+    checkpoints.lineage = state["lineage"]
     checkpoints.entry = {"state": state["training"]}
     trainer = strategy.module.trainer
     ranks.restore_last_saves(trainer, state["last_saves"])

@@ -11,7 +11,6 @@ from lightning_gossip.coordination.stop import DeclaredLost, RunStopped
 from lightning_gossip.exchange.failure import logging_errors
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.shutdown import announcing_save
-from lightning_gossip.trainer.checkpoints.directory import without_worse_emergencies
 from lightning_gossip.trainer.internals import counters, interruptions
 from lightning_gossip.trainer.internals.hooks import is_fitting
 from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
@@ -33,7 +32,7 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
     strategy = trainer.strategy
     try:
         with (
-            interruptions.filtering_last_checkpoints(trainer, function, without_worse_emergencies),
+            interruptions.filtering_last_checkpoints(trainer, function, strategy.checkpoints.candidates_for_last),
             interrupting(strategy, patience),
         ):
             return _rerun_after_loss(function, trainer)

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+from datetime import timedelta
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -180,13 +181,40 @@ def test_a_node_saves_one_file_and_changes_no_other(tmp_path):
     assert "last.ckpt at step 6, but the node of rank 0 has a newer checkpoint" in logs_of(tmp_path, 0)
 
 
+def test_last_is_the_newest_checkpoint_of_the_run_on_any_node(tmp_path):
+    train(tmp_path, "ab", at(8, send(signal.SIGKILL)), options={"overlap": True})  # its broken link shows the loss
+    _, step = emergency_in(tmp_path / "b")
+    assert step > STEPS
+    assert [rank["first"] for rank in train(tmp_path, "ab")] == [step, step]
+    assert "has a newer checkpoint" not in logs_of(tmp_path, 0)
+
+
 @pytest.mark.long
-def test_a_newer_checkpoint_on_another_node_gets_a_warning_and_can_be_named(tmp_path):
-    train(tmp_path, "ab", at(8, send(signal.SIGKILL)))
+def test_last_prefers_the_second_nodes_file_of_the_same_name(tmp_path):
+    train(tmp_path, "ab", max_epochs=1)
+    shutil.copytree(tmp_path / "a", tmp_path / "earlier")
+    train(tmp_path, "ab", max_epochs=2)
+    assert [rank["first"] for rank in train(tmp_path, ["earlier", "a"])] == [2 * STEPS] * 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", [None, "saved/epoch=0-step=6.ckpt"], ids=["another run", "an earlier checkpoint"])
+def test_an_abandoned_checkpoint_on_another_node_gets_a_warning_and_can_be_named(tmp_path, start):
+    train(tmp_path, "ab", at(16, send(signal.SIGKILL)), options={"overlap": True}, saving={"save_top_k": -1})
     path, step = emergency_in(tmp_path / "b")
-    assert [rank["first"] for rank in train(tmp_path, "ab")] == [STEPS, STEPS]
+    train(tmp_path, "a", ckpt_path=start, max_steps=10)
+    assert [rank["first"] for rank in train(tmp_path, "ab", max_steps=11)] == [10, 10]
     assert f"rank 1 has a newer checkpoint: {path} at step {step}" in logs_of(tmp_path, 0)
     assert [rank["first"] for rank in train(tmp_path, "ab", ckpt_path=Path("saved", path.name))] == [step, step]
+
+
+@pytest.mark.long
+def test_last_prefers_a_checkpoint_with_the_servers_state(tmp_path):
+    settings = {"scheme": "downpour, adagrad"}
+    soon = {"timeout": timedelta(seconds=10)}  # not a hang guard
+    train(tmp_path, "ab", at(8, send(signal.SIGKILL)), options=soon, **settings)
+    assert emergency_in(tmp_path / "b")[0].name.startswith("last-")
+    assert [rank["first"] for rank in train(tmp_path, "ab", **settings)] == [STEPS, STEPS]
 
 
 @pytest.mark.long
