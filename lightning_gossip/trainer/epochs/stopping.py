@@ -67,19 +67,17 @@ class CommonStop:
         membership.actions.note(COMMON_STOPS[name])
         return True
 
-    def before_validation(self) -> None:
+    def take_back_should_stop(self) -> None:
         """Take back a ``should_stop`` with which the script answers the signal: it would cut off the epoch."""
         if self._failure.signal:
             self._trainer.should_stop = False
 
-    def after_validation(self) -> None:
-        """If this rank has a signal, wait until its helper thread has asked for the current step."""
-        name = self._failure.signals.received
-        if name:
-            coordinator = self._membership.coordinator
-            coordinator.check()
-            self._request(name)  # again, because another request may have replaced it
-            coordinator.poll(lambda: self._membership.actions.called, coordinator.deadline())
+    def request_this_step(self) -> None:
+        """Wait until the helper thread of a rank that has a signal has asked for the current step."""
+        coordinator = self._membership.coordinator
+        coordinator.check()
+        self._request(self._failure.signals.received)  # again, because another request may have replaced it
+        coordinator.poll(lambda: self._membership.actions.called, coordinator.deadline())
 
     def after_epoch(self) -> None:
         """Stop if the common step was the last one of the epoch."""

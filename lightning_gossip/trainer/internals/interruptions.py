@@ -58,13 +58,18 @@ def save_as_on_exception(trainer: pl.Trainer, error: BaseException) -> None:
         callback.on_exception(trainer, trainer.lightning_module, error)
 
 
+def is_check_of_loop(error: BaseException) -> bool:
+    """Whether the last line of a method of Lightning's loops has raised ``error``, for ``trainer.received_sigterm``."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    return str(frame.f_globals.get("__name__")).startswith(f"{pl.__name__}.loops.")
+
+
 def despite_sigterm(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    """Call a method of Lightning's loops whose last line raises if ``trainer.received_sigterm``, and ignore that."""
+    """Call such a method, and ignore that check."""
     try:
         method(*args, **kwargs)
     except SIGTERMException as error:
-        *_, (frame, _) = traceback.walk_tb(error.__traceback__)
-        if not frame.f_globals.get("__name__", "").startswith(f"{pl.__name__}.loops."):
+        if not is_check_of_loop(error):
             raise
 
 

@@ -177,9 +177,11 @@ class HeterogeneousDecisions(EpochDecisions):
     @override
     def _end_batch(self, end: Callable[[Any], None], fetcher: Any) -> None:
         trainer, intervals = self._trainer, self._intervals
+        if trainer.should_stop:
+            self.stop.take_back_should_stop()
         if self._in_step:
             intervals.put_off_stop()
-        self.context.mode.end_batch(partial(end, fetcher))
+        self.context.mode.end_batch(partial(self._validate, end, fetcher))
         if self._in_step:
             intervals.put_off_stop()  # that of a validation
         if intervals.has_timers:
