@@ -40,6 +40,14 @@ class Edits:
             it in a hook after the step, and nothing between those two steps is an edit.
     """
 
+    _watched: dict[str, Tensor]
+    _left: Tensor | None  # the sample after the last step, until it is compared
+    _begun: Tensor | None  # the sample before the current step
+    # one entry for each parameter:
+    _limit: Tensor  # the norm of the largest change that is no edit
+    _found: Tensor
+    _was_changed: Tensor
+
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
         self.names: set[str] = set()
         self.has_updated = False
@@ -144,10 +152,8 @@ class Edits:
         self._watched = parameters
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
-        self._left: Tensor | None = None  # the sample after the last step, until it is compared
-        self._begun: Tensor | None = None  # the sample before the current step
-        # one entry for each parameter:
-        self._limit = self._sample().new_zeros(len(parameters))  # the norm of the largest change that is no edit
+        self._left = self._begun = None
+        self._limit = self._sample().new_zeros(len(parameters))
         self._epsilon = self._limit.new_tensor([torch.finfo(p.dtype).eps for p in parameters.values()])
         self._found = self._was_changed = self._limit.bool()
         self._hook.switch(on=bool(parameters))
