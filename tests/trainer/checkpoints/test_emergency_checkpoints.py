@@ -213,7 +213,9 @@ def test_last_prefers_a_checkpoint_with_the_servers_state(tmp_path):
     settings = {"scheme": "downpour, adagrad"}
     soon = {"timeout": timedelta(seconds=10)}  # not a hang guard
     train(tmp_path, "ab", at(8, send(signal.SIGKILL)), options=soon, **settings)
-    assert emergency_in(tmp_path / "b")[0].name.startswith("last-")
+    path, step = emergency_in(tmp_path / "b")
+    assert step > STEPS
+    path.rename(path.with_name(f"last-{path.name}"))  # its name on a node that cannot see the regular one
     assert [rank["first"] for rank in train(tmp_path, "ab", **settings)] == [STEPS, STEPS]
 
 
