@@ -288,5 +288,6 @@ def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_pa
         resumed = {place: rank["resumed"][place] for place in stored["saved"]}
         torch.testing.assert_close(resumed, stored["saved"], rtol=0, atol=0, check_dtype=False)
         assert write_update_rules.loss(rank["state"]) < 0.9 * before
-        if not case.startswith("mean"):  # there, timing decides the order of the pushes
+        # with the mean, timing decides the order of the pushes; and the rule of d54d805 had no damping yet
+        if not case.startswith("mean") and version != "d54d805":
             torch.testing.assert_close(rank["state"], stored["state"], rtol=0, atol=1e-4)
