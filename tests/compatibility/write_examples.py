@@ -117,6 +117,8 @@ class Exact(pl.LightningModule):
         by_step: whether the gradients also depend on the replica and on its random numbers.
     """
 
+    averaged_buffers = ("running_mean",)  # each replica keeps its own, as the stored runs did
+
     def __init__(self, by_step: bool) -> None:
         super().__init__()
         self.by_step = by_step

@@ -100,4 +100,4 @@ def test_a_loop_works_in_a_process_group_without_a_named_backend(tmp_path):
                     model[0].data += 2 * rank
         return model[0].tolist()
 
-    assert run_processes(tmp_path, 2, train) == [[3.0] * 3, [5.0] * 3], "the mean after three steps, and an own step"
+    assert run_processes(tmp_path, 2, train) == [[4.0] * 3] * 2, "the mean after four steps"
