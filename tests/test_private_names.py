@@ -45,7 +45,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.loggers.mlflow": "_run_id",
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
-        _data_fetcher _max_batches _on_evaluation_end _on_evaluation_epoch_end _on_evaluation_model_train
+        _data_fetcher _max_batches _on_evaluation_model_eval _on_evaluation_epoch_end _on_evaluation_model_train
         _evaluation_step _has_run _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
@@ -70,7 +70,7 @@ LIGHTNING: dict[str, str] = {
     """,
     "pytorch.strategies.launchers.subprocess_script": "_SubprocessScriptLauncher _call_children_scripts",
     "pytorch.strategies.parallel": "_layer_sync _parallel_devices",
-    "pytorch.strategies.strategy": "_checkpoint_io _model",
+    "pytorch.strategies.strategy": "_checkpoint_io _lightning_optimizers _model",
     "pytorch.trainer.call": "_call_callback_hooks _call_lightning_module_hook _call_strategy_hook",
     "pytorch.trainer.connectors.checkpoint_connector": "_ckpt_path _loaded_checkpoint _select_ckpt_path",
     "pytorch.trainer.connectors.data_connector": "_resolve_sampler",

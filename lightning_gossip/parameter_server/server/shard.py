@@ -189,6 +189,8 @@ class Shard:
                 self._assigners.clear()
                 for parameter, part in zip(self._parameters, values, strict=True):
                     parameter.detach().copy_(torch.where(part.isnan(), parameter.detach(), part))
+                self.version += 1
+                self.pushes[worker] += 1
             self._assigners.add(worker)
 
     def pause(self, worker: int) -> None:
