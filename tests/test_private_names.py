@@ -107,7 +107,7 @@ OF_OTHERS = """
     _abort_process_group _backward_hooks _modules _post_accumulate_grad_hooks
     _defaults _get_file_writer _sync_dist _update_count
     _getframe _make _replace
-    _choose _directory _is_shipping _membership _replaced _run _save_emergency_with
+    _arguments _choose _directory _is_shipping _membership _replaced _requeue _run _save_emergency_with
     _epoch _fork _loop _notebook _of_ _spawn _step
 """
 """What else the search finds: names of torch, torchmetrics, Python and the package itself, and parts of names."""

@@ -42,7 +42,7 @@ def has(strategy, **arguments):
 def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(version):
     everything = stored(version)
     for strategy in (*everything["strategies"], *everything.get("connected", ())):
-        assert has(strategy, load_balancing=False, evaluate="consensus", timeout=300.0)
+        assert has(strategy, load_balancing=False, evaluate="consensus", timeout=300.0)  # not a hang guard
         assert has(strategy, reduction="sum") if isinstance(strategy, DownpourStrategy) else has(strategy, overlap=True)
         assert pickle.loads(pickle.dumps(strategy)).hyperparameters == strategy.hyperparameters
         if isinstance(strategy, DiLoCoStrategy):

@@ -92,8 +92,9 @@ def test_no_tensor_is_stored_twice(tmp_path):
     large = [[t for t in arrays(file).values() if t.dtype.is_floating_point and t.nbytes >= 1024] for file in files]
     contents = [tensor.numpy().tobytes() for file in large for tensor in file]
     assert len(set(contents)) == len(contents)
-    # the two trained weights: mean and AdamW, beside the frozen one; replica, global value, momentum; replica, AdamW
-    assert list(map(len, large)) == [2 * 3 + 1, 2 * 3, 2 * 3]
+    # the two trained weights: mean and AdamW, beside the frozen one; replica, global value, momentum; replica, AdamW.
+    # Each replica also has the sample by which it finds edits.
+    assert list(map(len, large)) == [2 * 3 + 1, 2 * 3 + 1, 2 * 3 + 1]
     mean = sum(replica_of(path, rank)["module"]["4.weight"] for rank in range(2)) / 2
     torch.testing.assert_close(files[0]["module"]["4.weight"], mean, rtol=0, atol=1e-3)  # it travels in 4 bits
 

@@ -172,7 +172,9 @@ def test_without_a_lightning_optimizer_every_change_counts_as_an_update(tmp_path
 
     module = ByHand()
     nn.init.zeros_(module.layer.bias)
-    results = fit(tmp_path, module, DownpourStrategy(n_push=2, n_pull=100, reduction="sum", start_method="fork"), max_epochs=1)
+    results = fit(
+        tmp_path, module, DownpourStrategy(n_push=2, n_pull=100, reduction="sum", start_method="fork"), max_epochs=1
+    )
     assert [result["state"]["layer.bias"].item() for result in results] == [12.0, 12.0], "6 steps of each worker"
 
 

@@ -48,7 +48,8 @@ class Model(pl.LightningModule):
     def teardown(self, stage):
         sys.settrace(None)
         if self.global_rank == 0:
-            files = {name: each.__file__ for name, each in sys.modules.items() if name.startswith("lightning_gossip")}
+            ours = {name: each for name, each in sys.modules.items() if name.startswith("lightning_gossip")}
+            files = {name: each.__file__ for name, each in ours.items() if each.__spec__}  # no placeholders
             imported = sum(Path(file).read_text().count("\n") for file in files.values())
             counts = {"imported lines": imported, "called lines": sum(map(called_lines, files.values()))}
             print(json.dumps({"modules": sorted(files), **counts}), flush=True)

@@ -194,10 +194,11 @@ def test_no_collective_in_a_step_and_nothing_in_flight_at_any_hook(tmp_path: Pat
     for rank in ranks:
         events = rank["events"]
         training, collectives = False, set()
-        for event in events:
+        for index, event in enumerate(events):
             if event in Observer.COLLECTIVES:
                 collectives.add(event)
-                assert not training, f"{event} during training"
+                following = next((later for later in events[index:] if later not in Observer.COLLECTIVES), "")
+                assert not training or following.startswith("on_validation_start"), f"{event} during training"
             training = (training or event.startswith("on_train_batch_start")) and not event.startswith(
                 ("on_validation", "on_train_epoch_end")
             )

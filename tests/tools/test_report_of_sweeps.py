@@ -8,12 +8,10 @@ import subprocess
 import numpy as np
 import pandas as pd
 import pytest
-import torch
 from helpers.waiting import LIMIT
 from written_runs import DOWNPOUR, write_rank, write_run
 
 from lightning_gossip.__main__ import main
-from lightning_gossip.formats.exchanges import migrated
 from lightning_gossip.tools.report import curves, figures
 from lightning_gossip.tools.report.command import read_runs
 from lightning_gossip.tools.report.groups import group_runs
@@ -224,9 +222,3 @@ def test_the_pdf_is_as_wide_as_a_column_and_has_no_type_3_font(sweep, tmp_path):
     assert re.search(rb"/MediaBox \[ 0 0 240 ", pdf.read_bytes())
     assert b"/Type3" not in pdf.read_bytes()
     assert "Elastic gossip, period 4" in svg.read_text(encoding="utf-8")
-
-
-def test_a_resumed_run_of_an_earlier_release_continues_with_an_estimate_of_its_pulls():
-    worker = {"stats": {"pushes": 2, "pulls": 6, "bytes_sent": 200}}
-    assert migrated({"worker": worker}, torch.nn.Linear(1, 1), {})["worker"]["stats"]["bytes_received"] == 600
-    assert migrated({"stats": {"bytes_sent": 200}}, torch.nn.Linear(1, 1), {})["stats"]["bytes_received"] == 200

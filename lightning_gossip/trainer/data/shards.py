@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.trainer.data.resumed_epoch import KEY, EpochOrder
+from lightning_gossip.trainer.data.resumed_epoch import KEY, EpochOrder, SavedOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
 from lightning_gossip.trainer.internals import interruptions, loaders, methods
@@ -75,7 +75,8 @@ class BatchDistribution:
         entry = self._entry()
         if entry is not None and not self._membership.joining:
             self._skips_batches = True
-            self._order.resume(interruptions.loaded_entry(self._trainer, KEY) or {}, is_own="rng" in entry)
+            saved = interruptions.loaded_entry(self._trainer, KEY) or SavedOrder()
+            self._order.resume(saved, is_own="rng" in entry)
             self.loading.reload()  # sets the epoch of the samplers
 
     def _install(self, context: EpochContext) -> EpochDecisions:

@@ -10,10 +10,9 @@ import json
 from collections import deque
 from collections.abc import Mapping
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.distributed import Store
 
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import loaders, results
@@ -59,7 +58,7 @@ class DelayedLogs:
         return bool(self._entries)
 
     @cached_property
-    def _store(self) -> Store:
+    def _store(self) -> Any:  # torch's types lack `append`
         return self._membership.place.connect()
 
     def _position_of(self, step: int) -> int:

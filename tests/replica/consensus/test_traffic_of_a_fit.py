@@ -70,6 +70,8 @@ def case(strategy, models, long=False, **arguments):
     ],
 )
 def test_one_model_for_each_epoch(tmp_path, monkeypatch, strategy, arguments, models):
+    if strategy is not DownpourStrategy:
+        arguments = arguments | {"overlap": True}  # or the last round would leave equal replicas, which send nothing
     ranks, saved = run(tmp_path, monkeypatch, Square(), strategy(start_method="fork", **arguments))
     for seen in ranks:
         assert seen["sent"] == pytest.approx(3 * models, abs=0.02)

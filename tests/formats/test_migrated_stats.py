@@ -1,0 +1,11 @@
+"""Statistics that earlier releases did not count."""
+
+import torch
+
+from lightning_gossip.formats.exchanges import migrated
+
+
+def test_a_resumed_run_of_an_earlier_release_continues_with_an_estimate_of_its_pulls():
+    worker = {"stats": {"pushes": 2, "pulls": 6, "bytes_sent": 200}}
+    assert migrated({"worker": worker}, torch.nn.Linear(1, 1), {})["worker"]["stats"]["bytes_received"] == 600
+    assert migrated({"stats": {"bytes_sent": 200}}, torch.nn.Linear(1, 1), {})["stats"]["bytes_received"] == 200
