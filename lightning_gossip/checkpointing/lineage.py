@@ -51,4 +51,8 @@ def best_of_run(candidates: Sequence[Sequence[Any] | None], first: int) -> int:
     known = {index: Candidate(*fields) for index, fields in enumerate(candidates) if fields is not None}
     if first not in known:
         return first
-    return max((index for index in known if known[index].run == known[first].run), key=known.__getitem__)
+    own = known[first]
+    best = max((index for index in known if known[index].run == own.run), key=known.__getitem__)
+    # A partner may take one more step before it hears of a stop. Resuming there would skip this node's batch.
+    is_same_stop = not own.is_regular and known[best] == own._replace(step=own.step + 1)
+    return first if is_same_stop else best
