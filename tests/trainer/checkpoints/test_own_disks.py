@@ -200,7 +200,7 @@ class FillsUp(AtomicCheckpointIO):
 
 @pytest.mark.faults
 def test_a_full_disk_is_named_and_the_last_checkpoint_stays(tmp_path, train):
-    with pytest.raises(Exception, match=r"No space left on device: cannot write .*rank_1.pt, .* 1\d\d,\d{3} bytes"):
+    with pytest.raises(Exception, match=r"No space left on device: cannot write .*rank_1.pt, .* 8\d,\d{3} bytes"):
         train("ab", 2, plugins=[FillsUp()])
     assert [rank["first epoch"] for rank in train("ab", 2, "last")] == [1, 1]
     assert not (tmp_path / "warned").exists()
