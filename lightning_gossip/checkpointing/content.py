@@ -26,8 +26,8 @@ _SCALARS = (str, bytes, bool, int, float, complex, type(None))
 def record_of(checkpoint: Mapping[str, Any]) -> Record:
     """Return the record of ``checkpoint``, which is the same after saving and loading. It reads each tensor once.
 
-    It leaves out this package's entry. Objects other than dense tensors, arrays, numbers, strings and their containers
-    count only by being there.
+    It leaves out this package's entry. Objects other than dense tensors, arrays, numbers, strings, dicts, lists and
+    tuples count only by being there.
     """
     others = {name: value for name, value in checkpoint.items() if name != KEY}
     return {place: _described(value) for place, value in _values(others, "")}
@@ -56,7 +56,7 @@ def hash_of(record: Record) -> str:
 
 def _values(tree: Any, place: str) -> Iterator[tuple[str, Any]]:
     """Yield the values in nested containers with their places. A sequence of scalars is one value."""
-    if isinstance(tree, Mapping):
+    if isinstance(tree, dict):  # another mapping may compute its values, as a configuration of OmegaConf does
         for index, (key, value) in enumerate(tree.items()):
             name = key if isinstance(key, _SCALARS) else index  # the text of an object may contain its address
             yield from _values(value, f"{place}/{name}" if place else str(name))

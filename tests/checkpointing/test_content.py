@@ -2,7 +2,7 @@
 
 import argparse
 import copy
-from collections import defaultdict
+from collections import UserDict, defaultdict
 
 import numpy as np
 import pytest
@@ -78,3 +78,14 @@ def test_a_newer_format_is_refused_with_the_path(tmp_path, number):
     torch.save({KEY: {"format": number}}, tmp_path / "a.ckpt")
     with pytest.raises(ValueError, match=rf"a\.ckpt has format {number!r}, .* up to {FORMAT}\. Upgrade"):
         read_checkpoint(Disk(), str(tmp_path / "a.ckpt"))
+
+
+def test_a_mapping_that_computes_its_values_is_not_read():
+    """A configuration of Hydra or OmegaConf raises for a missing value, and its interpolations change between runs."""
+
+    class Configuration(UserDict):
+        def __getitem__(self, name):
+            raise LookupError(f"{name} cannot be resolved")
+
+    record = record_of({"hyper_parameters": {"cfg": Configuration(folder="${hydra:runtime.output_dir}")}})
+    assert list(record) == ["hyper_parameters/cfg"]
