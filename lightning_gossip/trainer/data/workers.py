@@ -37,7 +37,7 @@ def _restore(reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None]
 def _begin_worker(rank_pid: int, own: Callable[[int], None] | None, worker: int) -> None:
     # A worker cannot ignore SIGTERM instead, because torch ends it with that signal.
     if os.getpid() != rank_pid:  # a subclass may use threads
-        os.setpgid(0, 0)
+        os.setsid()  # a terminal would suspend a mere background group that uses it, as ffmpeg does
         threading.Thread(target=_end_with_rank, name="end-with-rank", daemon=True).start()
     if own is not None:
         own(worker)

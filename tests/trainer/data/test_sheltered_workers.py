@@ -59,3 +59,30 @@ def test_a_blocked_worker_ends_when_its_rank_is_killed(tmp_path):
     os.kill(process.pid, signal.SIGKILL)
     process.join(LIMIT)
     until(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE)
+
+
+def test_the_terminal_does_not_suspend_a_worker_that_sets_its_mode():
+    """ffmpeg does that with the standard input that it inherits from a dataset."""
+    termios = pytest.importorskip("termios")
+
+    def set_mode(samples):
+        termios.tcsetattr(0, termios.TCSANOW, termios.tcgetattr(0))
+        return samples
+
+    def rank():
+        os.setsid()
+        os.dup2(os.open(os.ttyname(terminal), os.O_RDWR), 0)
+        pytest.importorskip("fcntl").ioctl(0, termios.TIOCSCTTY, 0)
+        loader = DataLoader([0], num_workers=1, collate_fn=set_mode, timeout=LIMIT)
+        shelter_workers(loader, 0, ExitStack())
+        assert list(loader) == [[0]]
+
+    with ExitStack() as closing:
+        keyboard, terminal = os.openpty()
+        closing.callback(os.close, keyboard)
+        closing.callback(os.close, terminal)
+        process = multiprocessing.get_context("fork").Process(target=rank)
+        process.start()
+        closing.callback(process.kill)
+        process.join(2 * LIMIT)
+        assert process.exitcode == 0
