@@ -77,7 +77,8 @@ class EpochOrder:
 
     def before_iterator(self, is_positioned: bool) -> None:
         """Called before Lightning iterates new loaders; ``is_positioned``: whether they omit the trained batches."""
-        saved = self._saved
+        is_restored = any(map(loaders.leaves_position_to_script, loaders.training_loaders(self._trainer)))
+        saved = None if is_restored else self._saved
         if saved is not None and self._is_own:
             self._restore_generators(saved.get("generators", []))
         self._drawn = SavedOrder(created=self._capture())
