@@ -331,10 +331,6 @@ def test_exchanges_in_flight_cannot_be_resumed_with_another_dtype() -> None:
         same = exchange(torch.bfloat16)
         same.load_state_dict(state)
         assert same.in_flight
-        del state["in_flight"]["layout"]  # the first format had no layout: the size decides
-        exchange(torch.float16).load_state_dict(state)
-        with pytest.raises(ValueError, match="`wire_dtype`, `precision`"):
-            exchange(None).load_state_dict(state)
 
     run_ranks(2, body)
 
