@@ -2,11 +2,12 @@
 
 Every few steps, rank 0 posts the buffers that it has seen changing. Another rank copies those that differ from its own,
 and *holds* them: it restores them before each step, or its own data would pull them away again. Buffers that are equal
-on all ranks, such as a schedule, are thus never delayed. Whole numbers, such as counters, are not held either.
+on all ranks, such as a schedule, are thus never delayed. Whole numbers, such as counters, are not held either. Nor are
+buffers that move like rank 0's by themselves (:mod:`.buffer_moves`): a held sum would not fit its count.
 
 In a synchronous scheme, a rank waits for the post of its own step, so results are reproducible. Otherwise it takes the
-latest post after an exchange, and keeps its whole numbers, because each rank counts its own steps. A rank whose buffers
-are constant neither reads nor waits.
+latest post after an exchange, and keeps what it does not hold, because each rank counts its own steps. A rank whose
+buffers are constant neither reads nor waits.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_gossip.coordination.bulletin import Bulletin, Value
+from lightning_gossip.exchange.buffer_moves import BufferMoves
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.replica.checks.health import nonfinite_among
@@ -69,6 +71,7 @@ class FollowedBuffers(ExchangeWrapper):
         self._changing: set[str] = set()
         self._began_at = self._check_at = 0
         self._held: dict[str, Tensor] = {}
+        self._moves = BufferMoves()
         self._has_newer = False  # whether the module has got rank 0's buffers in another way since the last step
         self._read_after = 0  # the number of exchanges at the last read
 
@@ -83,7 +86,9 @@ class FollowedBuffers(ExchangeWrapper):
             self._has_newer = False
             self._held = {name: own.clone() for name, own in self._fitting(self._held).items()}
         if self._constant is None:
-            self._constant, self._began_at = _hashes(self._buffers()), step
+            buffers = self._buffers()
+            self._constant, self._began_at = _hashes(buffers), step
+            self._moves.begin(buffers)
         if step > 0 and step % self._interval == 0:
             with self._membership.coordinator.reaching_store():
                 self._synchronize(step, self._constant)
@@ -110,6 +115,7 @@ class FollowedBuffers(ExchangeWrapper):
             "check_at": self._check_at,
             "held": {name: value.cpu() for name, value in self._held.items()},
             "has_newer": self._has_newer,
+            "moves": self._moves.state_dict(),
         }
         return self.inner.state_dict() | {"buffers": own}
 
@@ -121,6 +127,7 @@ class FollowedBuffers(ExchangeWrapper):
         self._began_at, self._check_at = own.get("began_at", 0), own.get("check_at", 0)
         self._held = {name: value.to(self._replica.device) for name, value in own.get("held", {}).items()}
         self._has_newer = own.get("has_newer", False)
+        self._moves.load_state_dict(own.get("moves", {}))
         self._bulletin.withdraw()
         self.inner.load_state_dict(state)
 
@@ -158,11 +165,14 @@ class FollowedBuffers(ExchangeWrapper):
         differing = {name: entries[name] for name in fitting if entries[name].digest != hashes[name]}
         for name in entries.keys() - differing.keys():
             self._held.pop(name, None)
+        for name in fitting.keys() - differing.keys():
+            self._moves.note(name, fitting[name], fitting[name], is_copied=True)
         values = {name: _as_tensor(data, fitting[name]) for name, data in self._bulletin.fetch(differing).items()}
         for name in nonfinite_among(values):
             del values[name]
         for name, value in values.items():
-            if not _is_whole(value):
+            self._moves.note(name, fitting[name], value, is_copied=self._waits)
+            if not _is_whole(value) and self._moves.needs_holding(name):
                 self._held[name] = value.to(fitting[name].device)
             elif self._held.pop(name, None) is not None or self._waits:
                 self._write({name: value})

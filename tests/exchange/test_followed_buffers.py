@@ -219,6 +219,34 @@ def test_counters_count_every_step(options):
         assert list(values(seen, "whole").values()) == list(values(seen, "real").values()) == [0, *range(39)]
 
 
+@pytest.mark.parametrize("reset_every", [5, 12, 100])
+def test_a_sum_keeps_up_with_its_count(reset_every):
+    def add(module, rank, step):
+        module.total += 0.7 + rank / 100
+        module.count += 1
+
+    def body(loop):
+        means = []
+        loop.train(1)
+        for step in range(1, 41):
+            loop.train(1)
+            means.append((loop.module.total / loop.module.count).item())
+            if step % reset_every == 0:
+                loop.module.total.zero_(), loop.module.count.zero_()
+        return means
+
+    for means in in_threads({"total": torch.tensor(0.0), "count": torch.tensor(0)}, add, body):
+        assert means == pytest.approx([0.7] * 40, abs=0.011)
+
+
+def test_a_mean_that_begins_like_rank_0s_is_held_once_it_leaves_it():
+    def update(module, rank, step):
+        module.value.lerp_(torch.tensor(5.0 + rank), 0.3)
+
+    first, second = map(values, in_threads(VALUE, update, lambda loop: loop.train(84)))
+    assert second[84] == first[81]
+
+
 def test_a_schedule_that_all_ranks_compute_is_not_delayed():
     def anneal(module, rank, step):
         module.value *= 0.9
