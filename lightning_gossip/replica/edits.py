@@ -5,7 +5,8 @@ a copy of the model in each step, and version counters miss writes to ``.data``.
 before and after each step. It stays on the device, for which only :meth:`Edits.find` waits.
 
 A change is an edit if it is larger than a few of the last steps. Smaller ones belong to training: a clamp or a mask
-takes back a part of each step, and without that part the momentum would drive the weights beyond their bounds.
+takes back a part of each step, and without that part the momentum would drive the weights beyond their bounds. So
+does a change that follows every step, such as noise or the update of a teacher, from its third time on.
 """
 
 from __future__ import annotations
@@ -69,7 +70,9 @@ class Edits:
         now = self._sample()
         self._compare(now)
         if self._begun is not None:
-            self._limit = (self._limit / 2 + 2 * _norms(now - self._begun)).nan_to_num(0, 0)
+            recurring = torch.minimum(self._change, self._last_change)
+            self._limit = (self._limit / 2 + 2 * (_norms(now - self._begun) + recurring)).nan_to_num(0, 0)
+        self._last_change, self._change = self._change, torch.zeros_like(self._change)
         self._left = now
         self._begun = None
         self.has_updated = False
@@ -117,6 +120,8 @@ class Edits:
             "watched": list(self._watched),
             "left": None if self._left is None or self.has_updated else host_copy(self._left),
             "limit": host_copy(self._limit),
+            "change": host_copy(self._change),
+            "last_change": host_copy(self._last_change),
             "was_changed": self._was_changed.tolist(),
         }
 
@@ -129,6 +134,7 @@ class Edits:
         self._watch({name: parameters[name] for name in state["watched"]})
         self._left = None if state["left"] is None else state["left"].to(self._limit)
         self._limit = state["limit"].to(self._limit)
+        self._change, self._last_change = state["change"].to(self._limit), state["last_change"].to(self._limit)
         self._was_changed = self._found.new_tensor(state["was_changed"])
 
     def forget(self) -> None:
@@ -154,6 +160,7 @@ class Edits:
         self._views: list[Tensor] = []
         self._left = self._begun = None
         self._limit = self._sample().new_zeros(len(parameters))
+        self._change = self._last_change = self._limit  # the norms of the script's changes after the last two steps
         self._epsilon = self._limit.new_tensor([torch.finfo(p.dtype).eps for p in parameters.values()])
         self._found = self._was_changed = self._limit.bool()
         self._hook.switch(on=bool(parameters))
@@ -176,6 +183,7 @@ class Edits:
         # the step may have swapped the weights back, as Hugging Face's does with a schedule-free optimizer's
         lasting = torch.minimum(change, self._excess(now, self._left))
         self._found = self._found | (lasting > self._limit)
+        self._change = torch.maximum(self._change, lasting)
         self._was_changed = self._was_changed | (change > 0)
         self._left = None
 

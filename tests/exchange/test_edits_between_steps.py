@@ -12,6 +12,8 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from lightning_gossip.replica.edits import Edits
+
 pytestmark = pytest.mark.forks
 
 WEIGHTS = torch.tensor([5.0, -3.0, 0.7, 11.0], dtype=torch.float64)
@@ -210,3 +212,32 @@ def test_weights_that_differ_between_ranks_end_at_their_mean(tmp_path):
             assert "diloco" not in scheme or own == pytest.approx(mean, abs=1e-9)
 
     run_processes(tmp_path, 2, body)
+
+
+def test_a_change_after_every_step_is_a_part_of_training():
+    student, teacher = nn.Linear(3, 1, bias=False), nn.Linear(3, 1, bias=False)
+    edits = Edits(lambda: {"teacher": teacher.weight})
+    found = []
+    for step in range(30):
+        edits.begin_step()
+        edits.end_step()
+        teacher.weight.data.lerp_(student.weight.data, 0.05)
+        if step in (20, 21):
+            teacher.weight.data.add_(10)
+        if edits.find(["teacher"]):
+            found.append(step)
+        edits.names.clear()
+    assert found == [0, 1, 20, 21]
+
+
+def test_downpour_pulls_although_the_script_edits_before_each_pull_arrives(tmp_path):
+    class Edited(Descends):
+        def on_train_start(self):
+            self.trainer.strategy.exchange.edits.find = lambda names: {"layer.bias"}
+
+        def on_train_epoch_end(self):
+            recorded(self)["pulls"] = self.trainer.strategy.exchange.stats.pulls
+
+    strategy = strategy_of("downpour, every step")
+    ranks = fit(tmp_path, Edited(), strategy, max_epochs=2, limit_val_batches=0)
+    assert all(rank["pulls"] > 2 for rank in ranks)
