@@ -38,6 +38,12 @@ def successors(rank: int, ranks: Iterable[int], count: int = WATCHED) -> list[in
     return sorted((other for other in ranks if other != rank), key=lambda other: (other < rank, other))[:count]
 
 
+def neighbors(rank: int, world_size: int) -> list[int]:
+    """Return the ranks that ``rank`` watches (:func:`watched_by`), and those that watch it."""
+    reach = WATCHED if is_large(world_size) else world_size
+    return sorted({(rank + distance) % world_size for distance in range(-reach, reach + 1)} - {rank})
+
+
 def watched_by(rank: int, ranks: Iterable[int], world_size: int) -> list[int]:
     """Return those of ``ranks`` whose heartbeats ``rank`` checks while it waits for all of them.
 

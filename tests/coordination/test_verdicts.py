@@ -13,8 +13,8 @@ import torch
 from helpers.waiting import TIMEOUT, until
 from torch.distributed import HashStore
 
+from lightning_gossip.coordination import processes
 from lightning_gossip.coordination.barrier import publish_step
-from lightning_gossip.coordination.elastic import failure_detection
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import server
@@ -49,7 +49,7 @@ def start(monkeypatch):
 
         def start(rank, host=None, incarnation=0):
             process = process_id.own_process() if host is None else f"{host}|{incarnation}|0"
-            monkeypatch.setattr(failure_detection, "own_process", lambda: process)
+            monkeypatch.setattr(processes, "own_process", lambda: process)
             coordinator = ElasticCoordinator(lambda: store, rank, 3, TIMEOUT, FaultTolerance(), incarnation)
             return stack.enter_context(closing(coordinator))
 
@@ -78,8 +78,8 @@ def port_opened_before():
     """Give the next rank a port that is open already."""
     ready = lifelines.Lifelines("127.0.0.1")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failure_detection, "Lifelines", lambda host: ready)
-        patch.setattr(failure_detection, "gloo_addresses", lambda: ["127.0.0.1"])
+        patch.setattr(processes, "Lifelines", lambda host: ready)
+        patch.setattr(processes, "gloo_addresses", lambda: ["127.0.0.1"])
         yield
 
 
@@ -111,25 +111,25 @@ def test_a_loss_has_the_step_of_the_rank_that_notices_it_and_one_cause(by_link):
 def test_a_replacement_at_the_port_of_a_killed_rank_is_admitted(start, monkeypatch):
     donor, killed = start(0), start(2, "another host")
     await_looks(donor)
-    host, port = killed._lifelines.address.split()
-    killed._lifelines.close()
+    host, port = killed._processes.lifelines.address.split()
+    killed._processes.lifelines.close()
     until(lambda: donor.lost)
     create = socket.create_server
     monkeypatch.setattr(socket, "create_server", lambda _, **options: create((host, int(port)), **options))
     replacement = start(2, "another host", incarnation=1)
-    assert replacement._lifelines.address == killed._lifelines.address
+    assert replacement._processes.lifelines.address == killed._processes.lifelines.address
     replacement.ask()
     until(lambda: donor.candidate == (2, 1))
 
 
 def test_the_connection_to_a_rank_is_closed_when_it_is_lost_for_any_reason(start):
     watcher, *_ = start(0), start(1, "another host"), start(2, "a third host")
-    until(lambda: len(watcher._lifelines._lines) == 2)
-    lines = dict(watcher._lifelines._lines)
+    until(lambda: len(watcher._processes.lifelines._lines) == 2)
+    lines = dict(watcher._processes.lifelines._lines)
     watcher._declare(watcher._store, 2, 0, "no sign of life")
     until(lambda: lines["2.0"].fileno() < 0)
     await_looks(watcher)
-    assert watcher._lifelines._lines == {"1.0": lines["1.0"]}
+    assert watcher._processes.lifelines._lines == {"1.0": lines["1.0"]}
 
 
 def test_a_rank_that_lost_its_donor_keeps_its_actions_and_hears_requests(monkeypatch):
