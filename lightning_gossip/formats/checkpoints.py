@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -96,12 +96,31 @@ def is_hugging_face_replica(name: str) -> bool:
     return name.startswith("replica_")
 
 
-def hugging_face_replica(folder: Path, rank: int, world_size: int) -> dict[str, Any] | None:
-    """Return a rank's replica from a checkpoint of Hugging Face's Trainer without an index, as 0.3.0 wrote it."""
-    file = folder / f"replica_{rank}_of_{world_size}.pt"
-    return torch.load(file, map_location="cpu", weights_only=True) if file.exists() else None
+def hugging_face_replica(
+    read: Callable[[], Entry], folder: Path, rank: int, world_size: int, gather: Callable[[bool], list[bool]]
+) -> Entry:
+    """Return a rank's replica from a checkpoint of Hugging Face's Trainer; a collective. 0.3.0 wrote no index of them.
+
+    Args:
+        read: returns the replica by the index.
+        folder, rank, world_size: the checkpoint, and the place of this process.
+        gather: returns a value of each rank.
+
+    Raises:
+        FileNotFoundError: if there is no index, and some rank has no file of 0.3.0 either.
+    """
+    try:
+        return read()
+    except FileNotFoundError:
+        file = folder / f"replica_{rank}_of_{world_size}.pt"
+        if not all(gather(file.exists())):
+            raise
+    return dict(torch.load(file, map_location="cpu", weights_only=True))
 
 
-def hugging_face_emergency() -> Entry:
-    """Return the entry of an emergency checkpoint of Hugging Face's Trainer that has no file for it, as in 0.5."""
-    return {"emergency": True}
+def hugging_face_emergency(read: Callable[[], Entry]) -> Entry:
+    """Return the entry of an emergency checkpoint of Hugging Face's Trainer. 0.5 wrote no file to ``read`` it from."""
+    try:
+        return read()
+    except FileNotFoundError:
+        return {"emergency": True}
