@@ -211,7 +211,7 @@ def test_a_run_ends_with_a_good_model_or_stops_with_the_cause_and_resumes(tmp_pa
     healthy = {rank: loss for rank, loss in enumerate(losses) if rank != case.rank}
     if has_stopped := None in healthy.values():
         assert not case.elastic, "two healthy ranks are enough"
-        cause = f"rank {case.rank}, which gave no sign of life" if case.dies else CAUSES[case.fault]
+        cause = f"rank {case.rank}, whose process is gone" if case.dies else CAUSES[case.fault]
         assert cause is not None
         assert all(cause in logs_of(folder, rank) for rank, loss in healthy.items() if loss is None)
         losses = run(folder, without_fault)
