@@ -31,6 +31,7 @@ REPLACED = {
         "on_advance_end": "263c66ee",
     },
     "loops/optimization/automatic.py": {"_training_step": "5ff353f4"},
+    "../fabric/utilities/distributed.py": {"reset": "b1a32d25"},
     "trainer/connectors/signal_connector.py": {
         "_sigterm_notifier_fn": "9db84af4",
         "_slurm_sigusr_handler_fn": "fb4ed045",

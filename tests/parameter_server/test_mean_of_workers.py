@@ -61,7 +61,9 @@ def test_a_server_state_loads_in_either_precision(saves, loads):
             parameters = {"theta": nn.Parameter(torch.ones(5, dtype=torch.bfloat16))}
             with closing(server.client(rank, reduction=reduction, server_optimizer=torch.optim.Adam)) as client:
                 client.start(parameters, loaded)
-                parameters["theta"].data += loaded is None
+                if loaded is None:
+                    parameters["theta"].data += 1
+                    client.end_step(parameters)
                 client.finish(parameters)
                 return client.server_state()
 
