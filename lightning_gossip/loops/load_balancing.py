@@ -22,7 +22,8 @@ from lightning_gossip.batches.batch_queue import BatchQueue
 from lightning_gossip.batches.data_shard import DataShard, ShardedBatches
 from lightning_gossip.batches.learning_rates import LearningRateCheck
 from lightning_gossip.batches.queue_client import QueueClient
-from lightning_gossip.batches.sampler import EpochOrder, check_mark, drawn, mark_of, padded, put_source, source_of
+from lightning_gossip.batches.sampler import EpochOrder, check_mark, drawn, mark_of, padded
+from lightning_gossip.batches.source import put_source, source_of
 from lightning_gossip.coordination.store.server import set_once
 from lightning_gossip.exchange.startup_checks import Comparison, of_loader
 from lightning_gossip.host.attributes import changed

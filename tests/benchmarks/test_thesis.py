@@ -250,7 +250,7 @@ def test_without_a_network_it_says_which_files_to_put_where(tmp_path, monkeypatc
 
     monkeypatch.setattr("common.image_data.CACHE", tmp_path)
     monkeypatch.setattr("common.image_data.Source.dataset", unreachable)
-    with pytest.raises(SystemExit, match=r"put train-images-idx3-ubyte, .* into .*MNIST.raw"):
+    with pytest.raises(SystemExit, match=r"(?s)MNIST.raw.*put the unpacked files train-images-idx3-ubyte, .* there"):
         benchmark("--table", "mnist-short")
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 from typing_extensions import override
 
-from lightning_gossip.batches.sampler import length_of, put_source, source_of
+from lightning_gossip.batches.source import length_of, put_source, source_of
 from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
 from lightning_gossip.trainer.epochs.logged_values import align, fingerprint

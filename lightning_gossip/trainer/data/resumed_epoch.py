@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_gossip.batches.sampler import length_of, put_source, source_of
+from lightning_gossip.batches.source import length_of, put_source, source_of
 from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.names import pl

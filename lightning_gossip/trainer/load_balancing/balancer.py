@@ -19,15 +19,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_gossip.batches.batch_queue import BatchQueue, QueuePosition
 from lightning_gossip.batches.queue_client import QueueClient
-from lightning_gossip.batches.sampler import (
-    BalancedBatchSampler,
-    check_mark,
-    count_batches,
-    draw_epoch,
-    mark_of,
-    put_source,
-    source_of,
-)
+from lightning_gossip.batches.sampler import BalancedBatchSampler, check_mark, count_batches, draw_epoch, mark_of
+from lightning_gossip.batches.source import put_source, source_of
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.internals import loaders, uneven
 from lightning_gossip.trainer.internals.names import pl, rank_zero_warn

@@ -11,7 +11,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
-from lightning_gossip.batches.sampler import length_of, place_in
+from lightning_gossip.batches.sampler import place_in
+from lightning_gossip.batches.source import length_of
 from lightning_gossip.trainer.data.batch_sizes import BatchSizes
 from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
 from lightning_gossip.trainer.data.samplers import ResumedBatches

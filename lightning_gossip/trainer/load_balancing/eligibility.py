@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from lightning_gossip.batches.sampler import divider_of, length_of, mark_of_draws, shares_in_turn, source_of
+from lightning_gossip.batches.sampler import divider_of, mark_of_draws, shares_in_turn
+from lightning_gossip.batches.source import length_of, source_of
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.trainer.internals import loaders
 from lightning_gossip.trainer.internals.names import pl

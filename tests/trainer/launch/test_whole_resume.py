@@ -73,7 +73,8 @@ def events(folder, what, rank=None):
 def stop_and_resume(folder, **settings):
     """Run until the signal and then to the end; return the names of the files that the first run has left."""
     code, printed = run(folder, **settings)
-    assert code == (1 if settings.get("signal") == "SIGINT" else 143), printed
+    raises = settings.get("signal") == "SIGINT" or settings.get("to") == "rank"  # a forked rank's exit is an error
+    assert code == (1 if raises else 143), printed
     names = [path.name for path in folder.glob("saved/*.ckpt")]
     code, printed = run(folder, **settings | {"point": "", "hangs": False})
     assert code == 0, printed
