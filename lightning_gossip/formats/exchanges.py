@@ -53,7 +53,9 @@ def _from_unnumbered(state: State, module: nn.Module, arguments: Mapping[str, An
 
 def _worker(worker: State, module: nn.Module) -> State:
     trainable = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-    return {"names": trainable, "averaged": []} | worker | {"stats": _with_bytes_received(worker.get("stats", {}))}
+    # up to 0.9, a pull could leave a rounding error between the parameters and their base
+    missing = {"names": trainable, "averaged": [], "is_exact": False}
+    return missing | worker | {"stats": _with_bytes_received(worker.get("stats", {}))}
 
 
 def _with_bytes_received(stats: State) -> State:

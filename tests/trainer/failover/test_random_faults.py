@@ -63,7 +63,7 @@ class Case:
 
     @property
     def dies(self):
-        """Whether SIGTERM comes before Lightning handles it. Without a launcher, the others then see only silence."""
+        """Whether SIGTERM comes before Lightning handles it, so that the rank cannot tell the others the cause."""
         return self.fault == "sigterm" and self.hook in ("setup", "on_fit_start") and not self.elastic
 
 
@@ -168,7 +168,7 @@ def run(folder, case, mark=None):
             strategy=strategy_of(
                 case.scheme,
                 start_method="popen",
-                timeout=LOST_AFTER if case.dies else TIMEOUT,
+                timeout=TIMEOUT,
                 progress_timeout=TIMEOUT,
                 **options,
             ),
