@@ -166,7 +166,7 @@ SUSPECT = {
     "then terminated": ([at(7, spike, ranks=(1,)), at(10, preempt)], {"options": {"min_replicas": 1}}, "because rank"),
     "NaN statistics": ([at(8, spoil_statistics), at(8, spike)], {}, "running_var' has NaN"),
     "save_on_exception": ([at(8, spoil_statistics), at(8, spike)], {"saving": {"save_on_exception": True}}, "has NaN"),
-    "half an update": ([at(8, interrupt_optimizer)], {}, "interrupted an update"),
+    "half an update": ([at(8, interrupt_optimizer, ranks=BOTH)], {}, "interrupted an update"),
     "unknown swap": (
         [at(12, scale_weights, "on_validation_start", BOTH), preempt_all(12, "on_validation_batch_start")],
         {},

@@ -249,6 +249,8 @@ def test_after_a_kill_in_a_save_all_resume_from_one_save(tmp_path, train, file, 
         train("ab", 3, saving=saving, plugins=[Kills(file, after)])
     epoch = torch.load(tmp_path / "a/saved/last.ckpt", weights_only=True)["epoch"] + 1
     assert epoch == (2 if (file, after) == ("last.ckpt", True) else 1)
+    for emergency in tmp_path.rglob("*emergency-*"):  # the survivor's would be newer
+        emergency.unlink()
     assert_continues(train("ab", 3, "last", saving=saving), unbroken, epoch)
     assert save_ids(tmp_path / "a") == referred(tmp_path / "a") <= save_ids(tmp_path / "b")
     # a save of which node 0 has no trace could be that of a lost node, so node 1 keeps it
