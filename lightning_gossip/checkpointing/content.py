@@ -59,7 +59,7 @@ def _values(tree: Any, place: str) -> Iterator[tuple[str, Any]]:
     if isinstance(tree, dict):  # another mapping may compute its values, as a configuration of OmegaConf does
         for index, (key, value) in enumerate(tree.items()):
             name = key if isinstance(key, _SCALARS) else index  # the text of an object may contain its address
-            yield from _values(value, f"{place}/{name}" if place else str(name))
+            yield from _values(value, f"{place}/{name!s}" if place else str(name))
     elif isinstance(tree, list | tuple) and not all(type(value) in _SCALARS for value in tree):
         for index, value in enumerate(tree):
             yield from _values(value, f"{place}/{index}")

@@ -48,6 +48,8 @@ class Edits:
     _limit: Tensor  # the norm of the largest change that is no edit
     _found: Tensor
     _was_changed: Tensor
+    _change: Tensor
+    _last_change: Tensor
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
         self.names: set[str] = set()
