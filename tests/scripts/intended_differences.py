@@ -241,4 +241,6 @@ INTENDED = [
     ),
     Change("Downpour averages its workers' updates", lambda s: not s["reduction"], "-warning: Downpour's server sums"),
     Change("The analysis of scripts for load", lambda s: s["load_balancing"], "-warning: With `load_balancing=True`"),
+    Change("continue after an emergency checkpoint, from the values", lambda s: s["interruption"], ".exchanges"),
+    Change("gets the mean over the ranks back", lambda s: s["ema"] and not s.is_loop, ".weights"),
 ]
