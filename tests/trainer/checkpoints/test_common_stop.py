@@ -52,7 +52,8 @@ def check_same_bits(folder, disks, *faults, **settings):
     ],
 )
 def test_node_0_gets_the_checkpoint_and_a_later_one_replaces_all_files(tmp_path, disks, settings):
-    [regular], lone = check_same_bits(tmp_path, disks, at(STEPS + 2, preempt, ranks=(len(disks) - 1,)), **settings)
+    # in the first epoch, so that a rank which is ahead cannot make the last step the common one
+    [regular], lone = check_same_bits(tmp_path, disks, at(2, preempt, ranks=(len(disks) - 1,)), **settings)
     assert regular.is_relative_to(tmp_path / "a")
     assert [path.relative_to(tmp_path).parts[0] for path in lone] == sorted(set(disks) - {"a"})
     assert list(tmp_path.rglob("last-signal-*")) + emergencies(tmp_path) == []
