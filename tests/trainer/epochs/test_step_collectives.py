@@ -126,7 +126,7 @@ def test_a_rank_that_waits_for_one_without_batches_raises_an_error(tmp_path, mon
     let_the_wait_last(monkeypatch, SECONDS)
     strategy, module = downpour(timeout=timedelta(seconds=SECONDS)), Contrastive(10, own_group, 120)
     expected = (
-        rf"Rank 1 waited {SECONDS} s .*`batch_idx` 30 for rank 0, which has no batches left .*`load_balancing=False`"
+        rf"Rank 1 waited {SECONDS} s .*`batch_idx` 30 for rank 0, which has no batches left .*`load_balancing=True`"
     )
     with pytest.raises(Exception, match=expected):
         train(tmp_path, module, strategy, devices=2, max_epochs=1, callbacks=[FallsBehind(20, 30)])
