@@ -153,9 +153,9 @@ class Orthogonalizer(ExchangeWrapper):
         """Continue from :meth:`state_dict`. Without its entry, as on a rank that rejoins, U starts at 0."""
         self._exchange.load_state_dict(state)
         self.forget_updates()
-        own = state.get("orthogonalizer", {})
-        self._damping = {key: host_copy(value) for key, value in own.get("damping", {}).items()}
-        if own:
+        self._damping = {}
+        if own := state.get("orthogonalizer"):
+            self._damping = {key: host_copy(value) for key, value in own["damping"].items()}
             self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in own["origins"]}
             saved = {name: own["origins"][name] for name in self._parameters}
             self._origins.arrange(saved)

@@ -110,7 +110,7 @@ class OuterState:
         return {"starts": for_saving(self.global_parameters), "velocities": for_saving(self.velocities)}
 
     def load_state_dict(self, state: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
-        """Continue from a state that :meth:`state_dict` returned; momentum that is missing starts at 0.
+        """Continue from a state that :meth:`state_dict` returned. If that run had no momentum, it starts at 0.
 
         Args:
             state: saved state.

@@ -40,6 +40,8 @@ def _from_unnumbered(state: State, module: nn.Module, arguments: Mapping[str, An
     state = {"consensus": "", "copies": {}, "trained": [], "owned": []} | state
     if "stats" in state:
         state["stats"] = _with_bytes_received(state["stats"])
+    if "orthogonalizer" in state:
+        state["orthogonalizer"] = {"damping": {}} | state["orthogonalizer"]
     in_flight = state.get("in_flight")
     if "worker" in state:
         state["worker"] = _worker(state["worker"], module)
