@@ -19,6 +19,7 @@ from lightning.pytorch.loggers import CSVLogger
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_gossip.coordination import watchdog
+from lightning_gossip.host.hung_thread import current_frame, module_of
 
 pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
@@ -140,13 +141,24 @@ def test_a_custom_loop_continues_too(tmp_path, hangs):
 
 
 @pytest.mark.long
-def test_a_rank_that_waits_for_its_sibling_in_the_backward_pass_is_not_blamed(tmp_path):
-    def shorten(trainer):  # rank 2 reaches its limit first
-        trainer.strategy.running.membership._watchdog._limit = 1.0 + trainer.global_rank
-        if trainer.global_rank == 3:
-            forever()
+def test_a_rank_that_waits_for_its_sibling_in_the_backward_pass_is_not_blamed(tmp_path, monkeypatch):
+    sibling_is_overdue, advance = multiprocessing.Event(), watchdog.Watchdog.advance
 
+    def in_turn(self, seconds):
+        """Let rank 2 exceed `progress_timeout` in the backward pass, and only then rank 3."""
+        progress = self._progress()
+        if self._rank == 2 and self._stalled >= LIMIT:
+            sibling_is_overdue.set()
+        elif self._rank == 2 and progress.step == 3:
+            is_in_backward = module_of(current_frame(progress.thread)).startswith("torch.autograd")
+            seconds = LIMIT if is_in_backward else seconds
+        elif self._rank == 3 and sibling_is_overdue.is_set():
+            seconds = LIMIT
+        return advance(self, seconds)
+
+    monkeypatch.setattr(watchdog.Watchdog, "advance", in_turn)
     options = {"replica_size": 2, "progress_timeout": TIMEOUT}
-    run_nodes(tmp_path, "aabb", fitting(at(2, shorten, "on_before_backward", (2, 3)), options=options))
+    run_nodes(tmp_path, "aabb", fitting(at(2, lambda _: forever(), "on_before_backward", (3,)), options=options))
+    assert sibling_is_overdue.is_set()
     for rank in range(3):
         assert "rank 3 stopped at step 3: it has made no progress" in logs_of(tmp_path, rank)
