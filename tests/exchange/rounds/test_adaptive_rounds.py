@@ -33,6 +33,7 @@ LR, ROWS, BATCH = 0.02, 360, 3
 X, Y = (part.numpy() for part in regression(ROWS).tensors)
 NUMBERED = TensorDataset(*regression(ROWS).tensors, torch.arange(ROWS))
 OPTIONS: dict[str, Any] = {"period": "auto", "start_method": "fork", "timeout": TIMEOUT}
+BALANCED = OPTIONS | {"load_balancing": True}
 OUTER = {"outer_lr": 0.7, "outer_momentum": 0.5, "outer_warmup": 40, "wire_dtype": None}
 
 
@@ -131,9 +132,7 @@ def train(folder: Path, module: Paced, strategy: Any, **options: Any) -> list[di
 
 def test_a_fit_at_unequal_speeds_equals_its_replay(tmp_path: Path) -> None:
     with steps_lasting(1, 2):
-        ranks = train(
-            tmp_path, Paced(0.01, 0.01), LocalSGDStrategy(**OPTIONS, load_balancing=True), val_check_interval=0.5
-        )
+        ranks = train(tmp_path, Paced(0.01, 0.01), LocalSGDStrategy(**BALANCED), val_check_interval=0.5)
     check(ranks)
     assert sorted(row for rank in ranks for rows in rank["batches"] for row in rows) == sorted(2 * list(range(ROWS)))
     assert len(ranks[0]["batches"]) > len(ranks[1]["batches"])
@@ -169,7 +168,7 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> None:
     ids=["validations", "elastic"],
 )
 def test_parts_in_turn_equal_their_replay(tmp_path: Path, own: Any, options: Any) -> None:
-    ranks = train(tmp_path, Paced(0.005, 0.01), LocalSGDStrategy(**OPTIONS, **own), **options)
+    ranks = train(tmp_path, Paced(0.005, 0.01), LocalSGDStrategy(**BALANCED, **own), **options)
     check(ranks)
     assert {eighth for entry in ranks[0]["record"] for eighth in range(*entry.get("range", [0]))} == set(range(8))
 
@@ -215,7 +214,7 @@ class Watched(Paced):
 def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model(tmp_path: Path) -> None:
     saving = ModelCheckpoint(tmp_path, "saved", enable_version_counter=False)
     options = {"callbacks": [saving], "enable_checkpointing": True}
-    ranks = train(tmp_path, Watched(0.003, 0.01), LocalSGDStrategy(**OPTIONS, wire_dtype="int4"), **options)
+    ranks = train(tmp_path, Watched(0.003, 0.01), LocalSGDStrategy(**BALANCED, wire_dtype="int4"), **options)
     state = torch.load(tmp_path / "saved.ckpt")["state_dict"]
     for rank in ranks:
         np.testing.assert_array_equal(rank["ends"], ranks[0]["ends"])
@@ -229,9 +228,9 @@ def test_a_validation_makes_a_round_after_which_all_replicas_are_the_saved_model
 @pytest.mark.parametrize(
     ("strategy", "options", "rests"),
     [
-        (LocalSGDStrategy, {}, 2),
-        (LocalSGDStrategy, {"val_check_interval": 0.5}, 4),
-        (partial(LocalSGDStrategy, load_balancing=False), {"val_check_interval": 20}, 6),
+        (partial(LocalSGDStrategy, load_balancing=True), {}, 2),
+        (partial(LocalSGDStrategy, load_balancing=True), {"val_check_interval": 0.5}, 4),
+        (LocalSGDStrategy, {"val_check_interval": 20}, 6),
         (LocalSGDStrategy, {"limit_val_batches": 0}, 0),
         (partial(LocalSGDStrategy, evaluate="replica"), {}, 0),
         (partial(DiLoCoStrategy, **OUTER), {}, 0),
@@ -272,7 +271,7 @@ def test_other_validations_leave_the_replicas_apart(tmp_path: Path, strategy: An
 @pytest.mark.long
 @pytest.mark.parametrize("elastic", [{}, {"min_replicas": 1}], ids=str)
 def test_diloco_on_three_ranks_equals_its_replay(tmp_path: Path, elastic: dict[str, int]) -> None:
-    check(train(tmp_path, Paced(0.02, 0.01, 0.04), DiLoCoStrategy(**OPTIONS, **OUTER, **elastic)), 0.7, 0.5, 40)
+    check(train(tmp_path, Paced(0.02, 0.01, 0.04), DiLoCoStrategy(**BALANCED, **OUTER, **elastic)), 0.7, 0.5, 40)
 
 
 @pytest.mark.long
@@ -284,7 +283,7 @@ def test_diloco_on_three_ranks_equals_its_replay(tmp_path: Path, elastic: dict[s
     ],
     ids=["of Lightning", "of torch"],
 )
-@pytest.mark.parametrize("load_balancing", [None, False])
+@pytest.mark.parametrize("load_balancing", [True, False])
 def test_rounds_take_place_with_a_collective_in_every_step(tmp_path: Path, each_step: Any, load_balancing: Any) -> None:
     ranks = train(
         tmp_path, Paced(0.0, 0.015, each_step=each_step), LocalSGDStrategy(**OPTIONS, load_balancing=load_balancing)
@@ -401,7 +400,7 @@ def test_bad_arguments_are_named(strategy: Any, options: dict[str, Any], message
 @pytest.mark.long
 @pytest.mark.usefixtures("parts")
 def test_parts_continue_without_a_killed_rank_and_with_its_successor(tmp_path: Path) -> None:
-    strategy = LocalSGDStrategy(**OPTIONS, min_replicas=1, restarts=1)
+    strategy = LocalSGDStrategy(**BALANCED, min_replicas=1, restarts=1)
     first, joined, last = train(tmp_path, UntilRejoined(0.01, 0.02, 0.03), strategy, max_epochs=50, limit_val_batches=0)
     for rank in (joined, last):
         np.testing.assert_array_equal(rank["global"], first["global"])
@@ -535,7 +534,7 @@ def test_rounds_know_how_near_the_end_of_the_training_is(tmp_path, limit, epoch,
             return super().training_step(batch, batch_idx)
 
     val = DataLoader(regression(), 4) if "val_check_interval" in limit else None
-    strategy = LocalSGDStrategy(**OPTIONS, load_balancing=True)
+    strategy = LocalSGDStrategy(**BALANCED)
     ranks = fit(tmp_path, Counts(), strategy, train=DataLoader(regression(40), 1), val=val, **limit)
     left = sorted(each for rank in ranks for each in rank[epoch])
     assert len(left) == batches
