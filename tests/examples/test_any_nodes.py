@@ -56,7 +56,7 @@ def test_finetuning_on_nodes_with_different_standard_libraries(tmp_path, nodes):
     options = f"--period auto --wire-dtype auto --model {tiny_model(tmp_path / 'model')} --context 16 --text-bytes 8000"
     summary, _ = train_on_nodes(tmp_path, nodes, "finetune.py", f"{options} --devices 1 --num-nodes {nodes}")
     assert summary["ranks"] == list(range(nodes))
-    assert summary["consensus_test_loss"] < 5.5, "uniform predictions have a loss of 5.55"
+    assert summary["consensus_held_out_loss"] < 5.5, "uniform predictions have a loss of 5.55"
     tokens = [tuple(torch.load(file).tolist()) for file in tmp_path.glob("node_*/tokens-*.pt")]
     assert (len(tokens), len(set(tokens))) == (nodes, 1)
 
