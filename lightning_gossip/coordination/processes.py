@@ -41,7 +41,7 @@ class Processes:
 
     def listen(self) -> None:
         """Open the port at which other hosts watch this process; :meth:`publish` it afterwards."""
-        self.lifelines = Lifelines(gloo_addresses()[0])
+        self.lifelines = _open_port()
 
     def started(self, store: Store, names: Sequence[str]) -> list[str]:
         """Return those of ``names`` that have published their processes. Many are read at once, when all have."""
@@ -75,26 +75,37 @@ class Processes:
         if self.lifelines is None or self.shares_host(store, name):
             has_ended = self._is_gone(process)
         else:
-            has_ended = self._is_cut(store, self.lifelines, name)
+            address = self._address(store, name)
+            has_ended = bool(address) and self.lifelines.is_gone(name, address)
         return has_ended and not store.check([f"gone/{name}"])
 
     def watch(self, store: Store, own_name: str, names: Sequence[str]) -> None:
         """Keep lifelines with those of ``names`` on other hosts, which do the same; call it a few times a second."""
         for name in self.started(store, names):
             if not self.shares_host(store, name):
-                if self.lifelines is None:  # a run on one host needs no port
-                    self.listen()
-                    self.publish(store, own_name)
-                self.is_gone(store, name)  # a lifeline only shows the end of a process that it has reached
+                self._reach(store, own_name, name)
         if self.lifelines is not None:
             self.lifelines.accept()
 
-    def _is_cut(self, store: Store, lifelines: Lifelines, name: str) -> bool:
+    def _reach(self, store: Store, own_name: str, name: str) -> None:
+        """Keep a lifeline to a process on another host. It shows only the end of a process that it has reached."""
+        if self.lifelines is None:  # a run on one host needs no port
+            self.lifelines = _open_port()
+            self.publish(store, own_name)
+        if address := self._address(store, name):
+            self.lifelines.reach(name, address)
+
+    def _address(self, store: Store, name: str) -> str:
+        """Return the address of a process's lifeline; empty if it has not published one."""
         if name not in self._addresses and (address := value_of(store, f"lifeline/{name}")) is not None:
             self._addresses[name] = address.decode()
-        return name in self._addresses and lifelines.is_gone(name, self._addresses[name])
+        return self._addresses.get(name, "")
 
     def close(self) -> None:
         """Close the lifelines: to other hosts, this process has ended."""
         if self.lifelines is not None:
             self.lifelines.close()
+
+
+def _open_port() -> Lifelines:
+    return Lifelines(gloo_addresses()[0])

@@ -54,6 +54,11 @@ class Lifelines:
 
     def is_gone(self, name: str, address: str) -> bool:
         """Whether the process ``name``, which has this :attr:`address`, has ended since an earlier call reached it."""
+        self.reach(name, address)
+        return name in self._gone
+
+    def reach(self, name: str, address: str) -> None:
+        """Begin or renew the connection to a process, and note if it has ended; call it now and then."""
         host, port = address.split()
         with self._lock, suppress(OSError):  # such as no free descriptor, which says nothing about that process
             while name not in self._gone and self._listener.fileno() >= 0:
@@ -72,7 +77,6 @@ class Lifelines:
                 if not is_connected and result not in _CLOSED:  # an ending process may close its port last
                     self._reached.discard(name)
                     break
-        return name in self._gone
 
     def close(self) -> None:
         """Close the port and all connections: to the others, this process has ended."""

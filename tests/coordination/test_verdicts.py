@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.waiting import TIMEOUT, until
-from torch.distributed import HashStore
+from torch.distributed import DistNetworkError, HashStore
 
 from lightning_gossip.coordination import processes
 from lightning_gossip.coordination.barrier import publish_step
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import server
-from lightning_gossip.host import lifelines, process_id
+from lightning_gossip.host import addresses, lifelines, process_id
 from lightning_gossip.membership.elastic import ElasticMembership
 from lightning_gossip.membership.fixed import FrontEnd, Place
 from lightning_gossip.membership.process_groups import OwnGroup
@@ -190,3 +190,15 @@ def test_the_owner_of_shared_memory_lives_although_it_cannot_be_seen(monkeypatch
         assert remote.owner_lives
     own.close()
     assert not remote.owner_lives
+
+
+def test_a_rank_that_cannot_reach_the_store_leaves_no_port(monkeypatch):
+    def connect():
+        raise DistNetworkError("the store is gone")
+
+    with closing(lifelines.Lifelines("127.0.0.1")) as opened:
+        monkeypatch.setattr(processes, "Lifelines", lambda host: opened)
+        with pytest.raises(DistNetworkError):
+            ElasticCoordinator(connect, 1, 3, TIMEOUT, FaultTolerance())
+        host, port = opened.address.split()
+        assert (host, int(port)) not in addresses.listening()
