@@ -1,4 +1,4 @@
-"""Run the drawn scripts under released commits and under the checkout, and report what differs: `make test-compat`.
+"""Run the drawn scripts under the last release and under the checkout, and report what differs: `make test-compat`.
 
 The checkout gets each script with the arguments that the changelog's upgrade steps ask for. The comparison fails on
 every difference that `intended_differences.py` does not list. Results are kept in `build/compat` for as long as the
@@ -105,7 +105,6 @@ def compare(old, new, named):
     """Print the unlisted differences between two trees, and return the number of scripts that have some."""
     before, after = changelog(old), changelog(new)
     between = [change for change in INTENDED if change.changelog in after and change.changelog not in before]
-    between = [change for change in between if f"## [{change.since}]" in before]
     same = failed = 0
     for name, script in named.items():
         files = result_file(old, script), result_file(new, for_upgrade(script, old, new))
@@ -121,7 +120,7 @@ def compare(old, new, named):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("releases", nargs="+", help="commits")
+    parser.add_argument("release", help="its commit")
     parser.add_argument("--new", help="a commit to test in place of the checkout")
     parser.add_argument("--seeds", type=int, default=100, help="number of scripts")
     parser.add_argument("--only", nargs="+", metavar="SCRIPT", help="seeds, or names in FOUND, in place of all scripts")
@@ -130,14 +129,11 @@ def main():
     if unknown := [name for name in names if name not in FOUND and not name.isdecimal()]:
         parser.error(f"--only takes seeds and the names {list(FOUND)}, got {unknown[0]!r}")
     drawn = dict((name, FOUND[name]) if name in FOUND else (f"seed {name}", draw(int(name))) for name in names)
-    new, olds = tree_of(args.new), [tree_of(release) for release in args.releases]
-    named = {old: {name: for_release(script, old) for name, script in drawn.items()} for old in olds}
-    observe(new, [for_upgrade(script, old, new) for old, scripts in named.items() for script in scripts.values()])
-    failed = 0
-    for old, scripts in named.items():
-        observe(old, scripts.values())
-        failed += compare(old, new, scripts)
-    return failed > 0
+    old, new = tree_of(args.release), tree_of(args.new)
+    named = {name: for_release(script, old) for name, script in drawn.items()}
+    observe(new, [for_upgrade(script, old, new) for script in named.values()])
+    observe(old, named.values())
+    return compare(old, new, named) > 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The training scripts that `script_options.py` describes. They use only the public interface of release 0.5.0."""
+"""The training scripts that `script_options.py` describes. They use only the public interface of the last release."""
 
 import os
 import signal
