@@ -49,7 +49,7 @@ class SavedOrder(TypedDict, total=False):
     indices: list[Tensor | None]
 
 
-class EpochOrder:
+class OrderRecorder:
     """Records the order of each epoch of one rank's ``fit``, and repeats that of a resumed one."""
 
     def __init__(self, trainer: pl.Trainer, closing: ExitStack) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.trainer.data.resumed_epoch import KEY, EpochOrder, SavedOrder
+from lightning_gossip.trainer.data.resumed_epoch import KEY, OrderRecorder, SavedOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
 from lightning_gossip.trainer.internals import interruptions, loaders, methods
@@ -53,7 +53,7 @@ class BatchDistribution:
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
         self._is_first_loader = True
         self._skips_batches = False
-        self._order = EpochOrder(trainer, run.closing)
+        self._order = OrderRecorder(trainer, run.closing)
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
         )

@@ -264,13 +264,13 @@ def test_unsupported_loaders_use_fixed_shards(tmp_path: Path, name: str) -> None
 
 @pytest.mark.cases("few", "sampler")
 @pytest.mark.parametrize("name", UNSUPPORTED)
-def test_dealt_true_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
+def test_load_balancing_with_an_unsupported_loader_is_an_error(tmp_path: Path, name: str) -> None:
     with pytest.raises(Exception, match=f"`load_balancing=True` needs .* but .*{UNSUPPORTED[name][1]}"):
         train(tmp_path, Unsupported(name), downpour(load_balancing=True), devices=2, max_epochs=1)
 
 
 @pytest.mark.long
-def test_dealt_true_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
+def test_load_balancing_with_data_of_each_rank_is_an_error(tmp_path: Path) -> None:
     options: dict[str, Any] = {"devices": 2, "max_epochs": 1, "use_distributed_sampler": False}
     assert batches(train(tmp_path, Walk(24), downpour(load_balancing=None), **options), 0) == [12, 12]
     with pytest.raises(
@@ -292,6 +292,6 @@ def test_bad_arguments(strategy: Any) -> None:
     assert strategy().hyperparameters == strategy(load_balancing=None).hyperparameters == values | {"epoch_ends": "all"}
 
 
-def test_dealt_true_on_a_single_rank(tmp_path: Path) -> None:
+def test_load_balancing_on_a_single_rank(tmp_path: Path) -> None:
     results = train(tmp_path, Walk(24), downpour(load_balancing=True), devices=1, max_epochs=2)
     assert batches(results, 1) == [12]
