@@ -86,7 +86,7 @@ class Costs(Callback):
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._seconds = state_dict["seconds"]
-        self.bytes_sent = state_dict.get("bytes_sent", 0)  # older checkpoints do not have this value
+        self.bytes_sent = state_dict["bytes_sent"]
 
 
 def train_and_test(

@@ -11,6 +11,7 @@ _RECORDED = (
     *("strategy", "overlap", "period", "delay", "fragments"),
     *("outer_lr", "outer_momentum", "outer_warmup", "reduction", "load_balancing"),
 )
+_ADVICE = "The checkpoint was written with other arguments. To continue as before, pass `{}`."
 
 
 def recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -25,14 +26,9 @@ def how_to_continue(stored: Mapping[str, Any], present: Mapping[str, Any]) -> st
         stored: this package's entry in the checkpoint, or the state of an exchange.
         present: the arguments of the resumed run.
     """
-    saved, are_known = arguments_of(stored, present)
+    saved, advice = arguments_of(stored, present, _ADVICE)
     other = {name: value for name, value in saved.items() if present.get(name, value) != value}
     if not other or "strategy" in other:  # no argument makes one algorithm continue another
         return ""
     listed = ", ".join(f"{name}={value!r}" for name, value in other.items())
-    if are_known:
-        return f"The checkpoint was written with other arguments. To continue as before, pass `{listed}`."
-    return (
-        "The checkpoint was written by a release with other defaults. If your script relied on them, pass"
-        f" `{listed}` to continue as before."
-    )
+    return advice.format(listed)

@@ -86,6 +86,22 @@ def _differences(one: Any, other: Any, place: str) -> Iterator[str]:
         yield place
 
 
+def position_without_record(
+    counters: Mapping[str, int], done: int, steps_at: Callable[[int], int], logged_at: Callable[[int], int]
+) -> dict[str, int]:
+    """Return the position in a load-balanced epoch. Up to 0.3, a checkpoint had only its queue, so ``done`` is not 0.
+
+    The file cannot be migrated by itself, because it lacks the epoch's length and ``accumulate_grad_batches``.
+
+    Args:
+        counters: Lightning's ``steps``, ``logged`` and ``batches`` now. The result has those of the epoch's start.
+        done: the number of DDP's batches before the queue begins.
+        steps_at, logged_at: return how far ``global_step`` and the loggers' step advance in a number of batches.
+    """
+    advanced = {"steps": steps_at(done), "logged": logged_at(done), "batches": done}
+    return {name: count - advanced[name] for name, count in counters.items()} | {"done": done}
+
+
 def first_rank(recorded: int | None) -> int:
     """Return the rank that wrote the checkpoint of a replica file. Up to 0.4, the file did not record it."""
     return recorded or 0

@@ -14,22 +14,28 @@ _DILOCO = _GOSSIP | {"outer_momentum": (0.5, 0.9)}
 _DOWNPOUR: Defaults = {"reduction": ("mean", "sum")}
 _DILOCO_UP_TO_0_3: Defaults = {"period": (15, 100), "wire_dtype": ("int4", None), "outer_warmup": (300, 0)}
 
+_ADVICE = (
+    "The checkpoint was written by a release with other defaults. If your script relied on them, pass `{}` to continue"
+    " as before."
+)
 
-def arguments_of(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[Mapping[str, Any], bool]:
-    """Return the arguments of the run that saved ``stored``, and whether they are known.
 
-    If they are not, the script is assumed to be unchanged: where it now has today's default, it had the earlier one.
+def arguments_of(stored: Mapping[str, Any], present: Mapping[str, Any], advice: str) -> tuple[Mapping[str, Any], str]:
+    """Return the arguments of the run that saved ``stored``, and the advice to pass them.
+
+    Without a record, the script is assumed to be unchanged: where it now has today's default, it had the earlier one.
 
     Args:
         stored: this package's entry in a checkpoint or a replica file, or the state of an exchange.
         present: the arguments of the run that continues.
+        advice: the text for recorded arguments, with ``{}`` in place of their list.
     """
     state = stored.get("state", stored)
     if "arguments" in state:
-        return state["arguments"], True
+        return state["arguments"], advice
     defaults = _changed_defaults(state, present)
     assumed = {name: earlier for name, (today, earlier) in defaults.items() if present.get(name) == today}
-    return assumed | ({"load_balancing": True} if stored.get("dealing") else {}), False
+    return assumed | ({"load_balancing": True} if stored.get("dealing") else {}), _ADVICE
 
 
 def _changed_defaults(state: Mapping[str, Any], present: Mapping[str, Any]) -> Defaults:

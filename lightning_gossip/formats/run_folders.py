@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -20,3 +21,11 @@ def at_common_steps(tables: list[pd.DataFrame]) -> list[pd.DataFrame]:
     steps = np.array([table["step"] for table in tables])
     are_apart = (steps.max(axis=0)[:-1] < steps.min(axis=0)[1:]).all()
     return [table.assign(step=steps.max(axis=0)) for table in tables] if are_apart else tables
+
+
+def received_tag(tag: str, logged: Collection[str]) -> str:
+    """Return ``tag``, that of the bytes received, or a substitute if it is not among the ``logged`` ones.
+
+    Up to 0.11, only the bytes sent were logged. Among peers, their mean over the ranks is the same.
+    """
+    return tag if tag in logged else "gossip/bytes_sent"

@@ -18,7 +18,7 @@ from tbparse import SummaryReader
 from tensorboard.backend.event_processing.event_file_loader import RawEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 
-from lightning_gossip.formats.run_folders import at_common_steps
+from lightning_gossip.formats.run_folders import at_common_steps, received_tag
 from lightning_gossip.tools.logged_steps import Record, at_updates, evaluated_models, without_abandoned
 
 _EVENT_FILES = "*tfevents*"
@@ -175,9 +175,8 @@ class Run:
         return f"gossip/{name}" if f"gossip/{name}" in self.tags else f"downpour/{name}"
 
     def received_tag(self) -> str:
-        """Return the tag whose mean over the ranks is the bytes received. Among peers, it equals the bytes sent."""
-        tag = self.monitor_tag("bytes_received")
-        return tag if tag in self.tags else "gossip/bytes_sent"
+        """Return the tag whose mean over the ranks is the bytes received."""
+        return received_tag(self.monitor_tag("bytes_received"), self.tags)
 
     def validation_tag(self, quantity: str, *, consensus: bool = False) -> str | None:
         """Return the tag of a validation quantity; see :func:`choose_tag`."""

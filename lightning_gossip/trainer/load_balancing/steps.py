@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
+from lightning_gossip.formats.checkpoints import position_without_record
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals import loaders, uneven
 from lightning_gossip.trainer.internals.names import pl
@@ -98,21 +99,12 @@ class TrainingSteps:
         return self._position
 
     def _first_position(self, epoch: int) -> _Position:
-        """Return the position at which this rank enters an epoch.
-
-        That is the epoch's start, unless it resumes from a checkpoint of a release that did not store the position.
-        """
+        """Return the position at which this rank enters an epoch."""
         own = counts.counts_of(self._trainer)
-        claimed_before = self._balancer.queue.begun(None) if self._balancer.is_open else 0
-        done = self._in_steps(claimed_before)
         finished_batches = own.batches - int(loaders.is_in_batch(self._trainer))
-        return _Position(
-            epoch=epoch,
-            steps=own.steps - self._steps_at(done),
-            logged=own.logged - self._windows(done),
-            batches=finished_batches - done,
-            done=done,
-        )
+        counters = {"steps": own.steps, "logged": own.logged, "batches": finished_batches}
+        done = self._in_steps(self._balancer.queue.begun(None)) if self._balancer.is_open else 0
+        return _Position(epoch, **position_without_record(counters, done, self._steps_at, self._windows))
 
     def _catch_up(self) -> None:
         """Move on to the position of ``global_step``, and count the checkpoints and validations up to it as done."""
