@@ -16,6 +16,7 @@ import torch
 from helpers.checkpoint_files import KEY, replica_file, replica_of, stored
 from helpers.forked_ranks import run_processes
 from helpers.schemes import SCHEMES
+from helpers.waiting import LIMIT
 from torch import nn
 
 from lightning_gossip import DiLoCo, LocalSGD
@@ -176,6 +177,7 @@ def die_at(killed, number, log, rank):
 
     def save(self, *arguments, original=LocalSGD.save, **state):
         if state["step"] == 5:
+            disk._FLUSH = LIMIT  # a slow write would add calls of `fsync`, and shift the numbers
             for name in CHANGES:
                 setattr(os, name, counted(name, getattr(os, name)))
         original(self, *arguments, **state)
