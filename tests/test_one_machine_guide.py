@@ -17,6 +17,7 @@ from lightning_gossip.__main__ import main
 
 @pytest.mark.long
 @pytest.mark.launches
+@pytest.mark.timeout(12 * LIMIT)
 def test_the_ring_leaves_replicas_furthest_apart_for_the_same_bytes(tmp_path):
     pytest.importorskip("sklearn")
     event_files = pytest.importorskip("lightning_gossip.tools.event_files")
@@ -27,7 +28,7 @@ def test_the_ring_leaves_replicas_furthest_apart_for_the_same_bytes(tmp_path):
         [sys.executable, "compare.py"], cwd=tmp_path, env=environment, start_new_session=True
     ) as script:
         try:
-            assert script.wait(4 * LIMIT) == 0
+            assert script.wait(9 * LIMIT) == 0  # nine trainings
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(script.pid, signal.SIGKILL)
