@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 from helpers.forked_fit import Linear
 from helpers.forked_ranks import run_processes
-from helpers.waiting import until
+from helpers.waiting import LIMIT, until
 from plain_training import RANKS, copied, made, train
 from torch.distributed import TCPStore
 from torch.nn.parallel import DistributedDataParallel
@@ -37,7 +37,7 @@ from lightning_gossip.coordination.store.server import serve_store
 pytestmark = pytest.mark.forks
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plain_members.py"
-LONG = 120.0  # seconds
+LONG = 4 * LIMIT  # seconds for a whole training
 
 
 @pytest.mark.cases("elastic")
