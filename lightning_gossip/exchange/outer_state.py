@@ -1,6 +1,6 @@
 """State of the outer step: the global parameters after the last round, and the momentum.
 
-It takes the host memory of two copies of the exchanged parameters, or one without momentum.
+It takes the memory of two copies of the exchanged parameters, or one without momentum.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, host_copy, host_empty
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, copies_on, copy_one, empty_on, flattened
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.outer import OuterStep, Rows
@@ -36,9 +36,10 @@ def uncopied() -> Iterator[None]:
 
 
 def for_saving(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return copies of host tensors for a ``state_dict``, or the same memory within :func:`uncopied`."""
-    copy = host_copy if _copies.get() else Tensor.detach
-    return {name: copy(tensor) for name, tensor in tensors.items()}
+    """Return copies in host memory for a ``state_dict``. Within :func:`uncopied`, tensors there are not copied."""
+    shared = {} if _copies.get() else {name: tensor.detach() for name, tensor in tensors.items() if tensor.is_cpu}
+    copies = copies_on(HOST, {name: tensor for name, tensor in tensors.items() if name not in shared})
+    return {**tensors, **shared, **copies}
 
 
 class Cut(Mapping[str, Tensor]):
@@ -67,14 +68,17 @@ class OuterState:
     Args:
         step: outer step that is made with the pseudo-gradients.
         widens: whether the state of parameters that are narrower than float32 is kept in float32.
+        home: where the state is kept.
     """
 
-    def __init__(self, step: OuterStep, widens: bool = True) -> None:
+    def __init__(self, step: OuterStep, widens: bool = True, home: torch.device = HOST) -> None:
         self.step = step
+        self.home = home
         self._widens = widens
         self.global_parameters: dict[str, Tensor] = {}
         self.velocities: dict[str, Tensor] = {}
         self._tracked: dict[str, Tensor] = {}  # the parameters to which the global values belong
+        self._flat: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
 
     def new_among(self, exchanged: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters without a global value: new ones, and those that replace one of the same name."""
@@ -86,10 +90,24 @@ class OuterState:
         """Add new parameters of ``exchanged``, with their current values and zero momentum."""
         for name, parameter in self.new_among(exchanged).items():
             self._tracked[name] = parameter
+            self._flat = None
             dtype = wide(parameter.dtype) if self._widens else parameter.dtype
-            self.global_parameters[name] = host_copy(parameter, dtype)
+            self.global_parameters[name] = copy_one(empty_on(self.home, parameter.shape, dtype), parameter)
             if self.step.momentum > 0:
-                self.velocities[name] = host_empty(parameter.shape, dtype).zero_()
+                self.velocities[name] = empty_on(self.home, parameter.shape, dtype).zero_()
+
+    def keep_on(self, device: torch.device) -> None:
+        """Keep the state in the memory of ``device`` from now on."""
+        self.home = device
+        self._flat = None
+        self.global_parameters = copies_on(device, self.global_parameters)
+        self.velocities = copies_on(device, self.velocities)
+
+    def flat(self) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
+        """Return 1-D views of the global parameters and of the momentum."""
+        if self._flat is None:
+            self._flat = flattened(self.global_parameters), flattened(self.velocities)
+        return self._flat
 
     def of(self, parameters: Mapping[str, Tensor]) -> OuterState:
         """Return the state that fits ``parameters``: this one, or views of it for a :class:`Cut`."""
@@ -130,6 +148,7 @@ class OuterState:
         self.global_parameters = {}
         self.velocities = {}
         self._tracked = {}
+        self._flat = None
         self.track_new({name: parameters[name] for name in global_parameters})
         for kept, saved in ((self.global_parameters, global_parameters), (self.velocities, state["velocities"])):
             for name in kept.keys() & saved.keys():

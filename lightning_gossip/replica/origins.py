@@ -1,7 +1,7 @@
-"""Copies of weights in host memory that follow an exchange's moves, so that θ − origin is the replica's own update.
+"""Copies of weights that follow an exchange's moves, so that θ − origin is the replica's own update.
 
-For a GPU, the copies are pinned and lie next to each other. Its stream fetches a stretch of them, changes it and writes
-it back, so the host neither waits nor computes.
+If they are in host memory and the weights on a GPU, the copies are pinned and lie next to each other. Its stream
+fetches a stretch of them, changes it and writes it back, so the host neither waits nor computes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, empty_bytes
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, batches, chunk_size, empty_bytes
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.replica.updates import Move
 from lightning_gossip.transport.pinned_memory import host_bytes
@@ -28,11 +28,12 @@ class Origins:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
+        self._home = HOST
         self._tensors: dict[str, Tensor] = {}
         self._places: dict[str, tuple[Tensor, int]] = {}  # the buffer of the tensor's dtype, and the offset in it
         self._streams: dict[torch.device, Any] = {}  # whose copies may still run
 
-    def on_host(self) -> Mapping[str, Tensor]:
+    def by_name(self) -> Mapping[str, Tensor]:
         """Wait for the devices' copies, and return the origins by name."""
         while self._streams:
             self._streams.popitem()[1].synchronize()
@@ -41,20 +42,31 @@ class Origins:
     def arrange(self, weights: Mapping[str, Tensor]) -> None:
         """Make room for exactly these weights. The origins of new ones are uninitialized."""
         kinds = {name: (weight.shape, wide(weight.dtype)) for name, weight in weights.items()}
-        if kinds == {name: (origin.shape, origin.dtype) for name, origin in self._tensors.items()}:
-            return
-        old = self.on_host()
+        if kinds != self._kinds():
+            self._allocate(kinds)
+
+    def keep_on(self, device: torch.device) -> None:
+        """Keep the origins in the memory of ``device`` from now on."""
+        self._home = device
+        self._allocate(self._kinds())
+
+    def _kinds(self) -> dict[str, tuple[torch.Size, torch.dtype]]:
+        return {name: (origin.shape, origin.dtype) for name, origin in self._tensors.items()}
+
+    def _allocate(self, kinds: Mapping[str, tuple[torch.Size, torch.dtype]]) -> None:
+        old = self.by_name()
         self._tensors = {}
         self._places = {}
-        allocate = empty_bytes if self._device.type == "cpu" else host_bytes
+        allocate = empty_bytes if self._device.type == self._home.type else host_bytes
         for dtype in dict.fromkeys(dtype for _, dtype in kinds.values()):
             sizes = {name: shape.numel() for name, (shape, own) in kinds.items() if own == dtype}
             with torch.inference_mode(False):  # it outlives a validation
                 buffer = allocate(sum(sizes.values()) * dtype.itemsize, self._device).view(dtype)
             for name, part in zip(sizes, buffer.split(list(sizes.values())), strict=True):
-                self._tensors[name] = part.view(weights[name].shape)
+                shape, _ = kinds[name]
+                self._tensors[name] = part.view(shape)
                 self._places[name] = buffer, int(part.storage_offset())
-                if name in old and old[name].shape == weights[name].shape:
+                if name in old and old[name].shape == shape:
                     self._tensors[name].copy_(old[name])
 
     @torch.no_grad()
@@ -74,8 +86,8 @@ class Origins:
     @contextmanager
     def changed(self, batch: Batch, device: torch.device, reads: bool = True) -> Iterator[list[Tensor]]:
         """Yield chunks of the origins on ``device``, 1-D, and write them back. Adjacent ones share a copy."""
-        if device.type == "cpu":
-            origins = self.on_host()
+        if device.type == self._home.type:
+            origins = self.by_name()
             yield [origins[name].view(-1)[where] for name, where in batch]
             return
         self._streams[device] = torch.get_device_module(device).current_stream(device)
@@ -129,7 +141,7 @@ class MoveWithOrigins(Move):
     def add(self, batch: Batch, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
         """See :meth:`Move.add`."""
         if chunks[0].is_cpu and self._rounds_alike:  # with few calls, because a chunk is only as large as the cache
-            origins = self._origins.on_host()
+            origins = self._origins.by_name()
             for (name, where), chunk, move in zip(batch, chunks, moves, strict=True):
                 chunk.add_(move, alpha=alpha)
                 if name in self._starts:
@@ -154,12 +166,12 @@ class MoveWithOrigins(Move):
             with self._origins.changed(places, chunks[0].device) as origins:
                 torch._foreach_add_([*chunks, *map(Tensor.view_as, origins, weights)], [*moves, *own], alpha=alpha)
         else:
-            with self.changing(batch, chunks):
+            with self._changing(batch, chunks):
                 super().add(batch, chunks, moves, alpha)
 
     @contextmanager
-    def changing(self, batch: Batch, chunks: Sequence[Tensor]) -> Iterator[None]:
-        """See :meth:`Move.changing`."""
+    def _changing(self, batch: Batch, chunks: Sequence[Tensor]) -> Iterator[None]:
+        """Add to the origins what the context changes in ``chunks``, after its rounding."""
         places, [weights] = self._with_origin(batch, chunks)
         if not places:
             yield

@@ -96,6 +96,15 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
     return {name: hashed.digest() for name, hashed in found.items()}
 
 
+@torch.no_grad()
+def are_finite(tensors: Iterable[Tensor]) -> bool:
+    """Whether no element is NaN or infinite; usually with one wait for the device."""
+    floats = [tensor for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
+    sums = [tensor.sum(dtype=wide(tensor.dtype)).abs() for tensor in floats]
+    # a sum may also overflow
+    return not sums or bool(torch.stack(sums).isfinite().all()) or all(bool(t.isfinite().all()) for t in floats)
+
+
 def sample(tensor: Tensor) -> Tensor:
     """Return a copy of up to 256 elements, 1-D, evenly spread; none if the tensor is no ordinary array."""
     return (

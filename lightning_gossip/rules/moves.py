@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -23,7 +22,3 @@ class Move:
     def subtract(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
         """Subtract ``alpha`` times ``moves`` from ``chunks``; see :meth:`add`."""
         self.add(batch, chunks, moves, -alpha)
-
-    def changing(self, batch: Places, chunks: Sequence[Tensor]) -> AbstractContextManager[None]:
-        """Return the context for any other change of ``chunks``."""
-        return nullcontext()

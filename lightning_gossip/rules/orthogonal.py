@@ -136,7 +136,7 @@ def momentum_factor(momentum: float) -> float:
 
 def initial_damping(block: Tensor) -> Tensor:
     """Return the first state of :func:`damp` for a block: its strength, followed by a sample of its last correction."""
-    state = block.new_zeros(1 + len(range(0, block.numel(), _stride(block.numel()))))
+    state = block.new_zeros(1 + len(range(0, block.numel(), _stride(block.numel()))), device="cpu")
     state[0] = 1
     return state
 

@@ -68,11 +68,21 @@ class OuterStep:
         """Whether the learning rate is 1 and the momentum 0, so that the step does not modify the change."""
         return self.lr == 1 and self.momentum == 0
 
+    @property
+    def moves_by_momentum(self) -> bool:
+        """Whether gossip's step moves a replica by γ v, so that the move needs no memory of its own."""
+        return self.lr == 1 and self.momentum > 0
+
+    @property
+    def absorbed(self) -> float:
+        """The part of a mixing that is added to the momentum, (1 − γ) / η."""
+        return (1 - self.momentum) / self.lr
+
     def at(self, step: int) -> OuterStep:
         """Return the outer step for the round of a training step, which differs from this one during the warm-up.
 
-        It is for :meth:`descend` and :meth:`propose`. :meth:`absorb` does not change in the warm-up, so that mixings of
-        ranks at different steps sum to zero, too.
+        It is for :meth:`descend` and :meth:`propose`. :attr:`absorbed` does not change in the warm-up, so that mixings
+        of ranks at different steps sum to zero, too.
         """
         if step >= self.warmup:
             return self
@@ -86,31 +96,40 @@ class OuterStep:
         Args:
             theta: changed in place by the same amount as a, unless it is None.
             start: global parameters a, changed in place.
-            velocity: v, changed in place; None without momentum, also in :meth:`propose` and :meth:`absorb`.
+            velocity: v, changed in place; None without momentum.
             gradient: Δ, the mean over replicas of a − θ_i; overwritten.
         """
-        direction = self._look_ahead(velocity, gradient)
+        direction = gradient
+        if velocity is not None:
+            velocity.mul_(self.momentum).add_(gradient)
+            direction.add_(velocity, alpha=self.momentum)
         start.add_(direction, alpha=-self.lr)
         if theta is not None:
             theta.add_(direction, alpha=-self.lr)
 
     @torch.no_grad()
-    def propose(self, theta: Tensor, start: Tensor, velocity: Tensor | None, out: Tensor | None = None) -> Tensor:
-        """Return y = a + η (Δ + γ v) with Δ = θ − a, in ``out`` if given, after v ← γ v + Δ in place."""
-        direction = self._look_ahead(velocity, torch.sub(theta, start, out=out))
-        return torch.add(start, direction, alpha=self.lr, out=direction)
+    def propose(
+        self, theta: list[Tensor], starts: list[Tensor], velocities: list[Tensor], moves: list[Tensor] | None = None
+    ) -> None:
+        """Make gossip's step in place: v ← γ v + Δ with Δ = θ − a, and a ← y = θ + (η − 1) Δ + η γ v.
 
-    @torch.no_grad()
-    def absorb(self, mixed: Tensor, theta: Tensor, start: Tensor, velocity: Tensor | None) -> None:
-        """Apply the mixing c, ``mixed``, to a replica: θ ← θ + c, a ← a + c, v ← v + (1 − γ) c / η, in place."""
-        theta.add_(mixed)
-        start.add_(mixed)
-        if velocity is not None:
-            velocity.add_(mixed, alpha=(1 - self.momentum) / self.lr)
-
-    def _look_ahead(self, velocity: Tensor | None, delta: Tensor) -> Tensor:
-        """Return Δ + γ v, written to ``delta``, after v ← γ v + Δ in place."""
-        if velocity is None:
-            return delta
-        velocity.mul_(self.momentum).add_(delta)
-        return delta.add_(velocity, alpha=self.momentum)
+        Args:
+            theta: the parameters θ, which do not change.
+            starts: their global parameters a.
+            velocities: their momentum v; empty without momentum.
+            moves: receives y − θ. It is not needed with :attr:`moves_by_momentum`.
+        """
+        torch._foreach_sub_(starts, theta)  # −Δ
+        if velocities:
+            torch._foreach_mul_(velocities, self.momentum)
+            torch._foreach_sub_(velocities, starts)
+        if moves is None and velocities and self.lr == 1:
+            torch._foreach_copy_(starts, theta)
+            torch._foreach_add_(starts, velocities, alpha=self.momentum)
+            return
+        torch._foreach_mul_(starts, 1 - self.lr)
+        if velocities:
+            torch._foreach_add_(starts, velocities, alpha=self.lr * self.momentum)
+        if moves is not None:
+            torch._foreach_copy_(moves, starts)
+        torch._foreach_add_(starts, theta)

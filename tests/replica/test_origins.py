@@ -31,7 +31,7 @@ def test_origins_that_equal_their_weights_stay_exactly_equal(dtype, layout, rows
     batch = [(name, slice(0, tensor.numel())) for name, tensor in moved.items()]
     MoveWithOrigins(origins, weights, moved).add(batch, list(moved.values()), moves, 0.3)
     torch.testing.assert_close(list(moved.values()), expected, atol=0.04 if dtype.itemsize == 2 else 1e-6, rtol=0)
-    assert all(torch.equal(origins.on_host()[name], weight.float()) for name, weight in weights.items())
+    assert all(torch.equal(origins.by_name()[name], weight.float()) for name, weight in weights.items())
 
 
 def test_the_move_of_another_replica_with_the_same_names_is_ignored():
@@ -43,5 +43,5 @@ def test_the_move_of_another_replica_with_the_same_names_is_ignored():
 def test_origins_keep_their_values_when_others_come_and_go():
     origins = origins_of({"old": torch.zeros(2, 2), "kept": torch.eye(3)})
     origins.arrange({"kept": torch.ones(3, 3), "new": torch.ones(4, 2).double()})
-    assert origins.on_host().keys() == {"kept", "new"}
-    assert torch.equal(origins.on_host()["kept"], torch.eye(3))
+    assert origins.by_name().keys() == {"kept", "new"}
+    assert torch.equal(origins.by_name()["kept"], torch.eye(3))

@@ -32,7 +32,7 @@ def test_a_single_replica_makes_the_same_step_as_diloco() -> None:
     ours, theirs, replica, velocity, other = (torch.zeros(7, dtype=torch.float64) for _ in range(5))
     for _ in range(10):
         movement = torch.randn(7, generator=generator, dtype=torch.float64)
-        ours = outer.propose(ours + movement, ours, velocity)
+        outer.propose([ours + movement], [ours], [velocity])
         outer.descend(replica, theirs, other, -movement)
         torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-12)
 

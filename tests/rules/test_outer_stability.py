@@ -66,17 +66,17 @@ class Replicas:
 
     def propose(self, rows: slice) -> None:
         for outer, theta, start, velocity in self.by_momentum(rows):
-            proposal = outer.propose(theta, start, velocity)
-            theta.copy_(proposal)
-            start.copy_(proposal)
+            outer.propose([theta], [start], [velocity])
+            theta.copy_(start)
 
     def mix(self, rows: slice, laplacian: Tensor) -> None:
         all_mixed = -ALPHA * laplacian @ self.theta[..., rows, :]
         for mixed, (outer, theta, start, velocity) in zip(all_mixed, self.by_momentum(rows), strict=True):
+            theta += mixed
+            start += mixed
             if self.scheme == "rule":
-                outer.absorb(mixed, theta, start, velocity)
+                velocity += outer.absorbed * mixed
                 continue
-            outer.absorb(mixed, theta, start, None)
             velocity += -ALPHA * laplacian @ velocity if self.scheme == "mixed" else mixed / outer.lr
 
     def by_momentum(self, rows: slice) -> Iterator[tuple[OuterStep, Tensor, Tensor, Tensor]]:
@@ -186,12 +186,10 @@ def test_the_momentum_repeats_only_a_part_of_a_mixing() -> None:
     """Check the docstring's sum (γ² + γ³ + …)(1 − γ) c = γ² c, for a replica without further training or mixing."""
     for gamma in (0.5, 0.9, 0.99):
         outer = OuterStep(0.7, gamma)
-        theta, start, velocity, mixed = (torch.full((1,), x, dtype=torch.float64) for x in (0.0, 0.0, 0.0, 1.0))
-        outer.absorb(mixed, theta, start, velocity)
+        theta, start, velocity, mixed = (torch.full((1,), x, dtype=torch.float64) for x in (1, 1, outer.absorbed, 1))
         for _ in range(5000):
-            proposal = outer.propose(theta, start, velocity)
-            theta.copy_(proposal)
-            start.copy_(proposal)
+            outer.propose([theta], [start], [velocity])
+            theta.copy_(start)
         torch.testing.assert_close(theta, 1 + gamma**2 * mixed, rtol=0, atol=1e-9)
 
 

@@ -131,10 +131,11 @@ class Gossip(Exchange):
         if outer.is_plain:
             return self._mix(step, [node.weights for node in self.nodes])
         for node, (start, velocity) in self._outer_states.items():
-            start.copy_(outer.at(step).propose(node.weights, start, velocity))
+            outer.at(step).propose([node.weights], [start], [velocity])
         mixed = self._mix(step, [start for start, _ in self._outer_states.values()])
-        for node, state in self._outer_states.items():
-            outer.absorb(mixed[node], node.weights.clone(), *state)
+        for node, (start, velocity) in self._outer_states.items():
+            start.add_(mixed[node])
+            velocity.add_(mixed[node], alpha=outer.absorbed)
         return {node: start - node.weights for node, (start, _) in self._outer_states.items()}
 
     def _mix(self, step: int, snapshots: list[Tensor]) -> Moves:

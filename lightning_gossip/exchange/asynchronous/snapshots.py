@@ -68,10 +68,10 @@ class CurrentParameters:
         """Device of the parameters."""
         return HOST if self.stream is None else self.stream.device
 
-    def pack(self, buffer: FlatBuffer) -> None:
-        """Write the snapshot to ``buffer``."""
+    def pack(self, buffer: FlatBuffer, values: Mapping[str, Tensor] | None = None) -> None:
+        """Write the snapshot to ``buffer``; with ``values``, such as those after an outer step, in place of its own."""
         with encoding(self.key):
-            buffer.pack(self.tensors, self.anchor.tensors)
+            buffer.pack(values or self.tensors, self.anchor.flat)
 
 
 @dataclass(frozen=True)
@@ -103,14 +103,9 @@ class Snapshot:
 
 
 class Buffers:
-    """Host memory for the snapshots of one rank, by their purpose, and one snapshot's memory on a GPU.
+    """Host memory for the snapshots of one rank, by their purpose, and one snapshot's memory on a GPU."""
 
-    Args:
-        stages: whether the snapshot for this rank's exchange passes through the GPU's memory.
-    """
-
-    def __init__(self, stages: bool) -> None:
-        self._stages = stages
+    def __init__(self) -> None:
         self._on_host: dict[Hashable, FlatBuffer] = {}
         self._spare: deque[FlatBuffer] = deque(maxlen=_SPARE)
         self._staging: Staging | None = None
@@ -140,7 +135,7 @@ class Buffers:
         buffer = self.on_host(key, current)
         layout = current.layout
         device = current.device
-        if key != OWN or not self._stages or device == HOST:
+        if key != OWN or device == HOST:
             with beside_training(device, after=current.stream):
                 write(buffer)
             return Snapshot(current, buffer)

@@ -4,28 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from lightning_gossip.exchange.gossip.outer import Proposal
 from lightning_gossip.replica.snapshots.anchor import Anchor
-from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, chunk_size
+from lightning_gossip.replica.snapshots.chunks import HOST, chunk_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
 from lightning_gossip.rules import mixing
 from lightning_gossip.rules.moves import Move
 from lightning_gossip.transport.interface import Posted
-
-
-class Decoded(NamedTuple):
-    """The values of the snapshots, 1-D, for the range ``where`` of the elements of one parameter."""
-
-    name: str
-    where: slice
-    own: Tensor
-    received: list[Tensor]
 
 
 @dataclass(kw_only=True)
@@ -40,8 +32,8 @@ class InFlight:
         posted: running transfers; None if ``received`` belongs to this rank, as a copy or from a checkpoint.
         received: partners' snapshots in ascending rank, with the same shape as ``own``; none until they have arrived.
         partner: smallest rank of the partners, -1 for none; known after arrival.
-        proposal: result of this rank's own outer step; None without outer steps. With outer steps, an exchange exists
-            and is applied in every round, even without a partner.
+        proposal: this rank's own outer step, until it is applied; None without outer steps. With outer steps, an
+            exchange exists and is applied in every round, even without a partner.
         received_from: ranks of the snapshots in ``received``.
         partner_step: the latest step of the partners' snapshots, if ranks have their own step counters.
         anchor: the weights from which the snapshots encode differences (:mod:`~.snapshots.anchor`).
@@ -57,7 +49,7 @@ class InFlight:
     posted: Posted | None = None
     received: list[Tensor] = field(default_factory=list)
     partner: int = -1
-    proposal: FlatBuffer | None = None
+    proposal: Proposal | None = None
     received_from: tuple[int, ...] = ()
     partner_step: int = 0
     anchor: Anchor = field(default_factory=Anchor)
@@ -74,22 +66,8 @@ class InFlight:
         """Return the decoded values of ``snapshots``, which belong to this exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
-    def decoded(self, received: Sequence[Tensor]) -> Iterator[Decoded]:
-        """Yield the values of :meth:`open` chunk by chunk, on the parameters' device; each is valid until the next."""
-        anchor = self.anchor.tensors
-        snapshots = [FlatBuffer(self.layout, snapshot).chunks(self.device) for snapshot in (self.own, *received)]
-        for chunks in zip(*snapshots, strict=True):
-            batches, values = zip(*chunks, strict=True)
-            batch = batches[0]
-            first_name, _ = batch[0]
-            if anchor and first_name in self.layout.encoded:
-                anchored = Chunks(self.device).read_all(anchor, batch)
-                for of_snapshot in values:
-                    torch._foreach_add_(of_snapshot, anchored)
-            for (name, where), own, *theirs in zip(batch, *values, strict=True):
-                yield Decoded(name, where, own, theirs)
-
     @torch.no_grad()
+    @overlapped()
     def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:
         """Mix ``received`` into the parameters. If a difference is not finite, mix nothing in and return False."""
         if self.staged is not None:
@@ -103,7 +81,9 @@ class InFlight:
             is_encoded = segment.names[0] in self.layout.encoded
             if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):
                 return False  # a payload's scales tell that without decoding it
-        if not (is_mixed := mixing.subtract_differences(self._chunks(received, scratch), alpha, move)):
+        with overlapped():  # what `move` has changed on the host must be there before it is read again
+            is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move)
+        if not is_mixed:
             mixing.roll_back(self._chunks(received, scratch), alpha, move)
         return is_mixed
 

@@ -55,20 +55,28 @@ def precisions(tensors: Mapping[str, Tensor], reference: Mapping[str, Tensor], c
     add one more round to the global parameters, on a link on which anything wider would take too long.
     """
     found = dict.fromkeys(tensors, EXACT)
+    starts: dict[str, Tensor] = {}
+
+    def note(name: str, values: Tensor) -> None:
+        starts[name] = values.to(torch.float64, copy=True)
 
     def decide(name: str, has_finer: bool, values: Tensor) -> None:
         own = values.double()
-        start = sample(reference[name]).cpu().double()
+        start = starts[name]
         distance = float((own - start).norm())
         norm = float(own.norm())
         if distance <= _EXACT_ABOVE * norm:
             found[name] = FINER if has_finer and distance > _FINER_ABOVE * norm else WIRE
 
+    if codec is None:
+        return found
+    known = {name: t for name, t in tensors.items() if name in reference and reference[name].shape == t.shape}
+    rounded = [name for name, t in known.items() if t.numel() >= _LEAST and codec.applies_to(t.dtype)]
     with overlapped():
-        for name, tensor in tensors.items():
-            fits = name in reference and reference[name].shape == tensor.shape and tensor.numel() >= _LEAST
-            if fits and codec is not None and codec.applies_to(tensor.dtype):
-                to_host(sample(tensor), partial(decide, name, finer_codec(codec) != codec))
+        for name in rounded:
+            to_host(sample(reference[name]), partial(note, name))
+        for name in rounded:
+            to_host(sample(tensors[name]), partial(decide, name, finer_codec(codec) != codec))
     return found
 
 

@@ -27,14 +27,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import INT8, WireDtype, codec_for, name_of
-from lightning_gossip.replica.snapshots.chunks import HOST, host_copy
-from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.tensors import digest
-from lightning_gossip.rules.mixing import is_finite
+from lightning_gossip.replica.snapshots.chunks import HOST, copies_on, flattened
+from lightning_gossip.replica.tensors import are_finite, digests
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +46,7 @@ OLD = 100
 
 @dataclass(frozen=True, eq=False)
 class Anchor:
-    """An anchor by the parameters' names, in host memory, or none."""
+    """An anchor by the parameters' names, or none."""
 
     tensors: Mapping[str, Tensor] = field(default_factory=dict)
 
@@ -56,8 +55,17 @@ class Anchor:
         """A hash of the values; 0 for none."""
         if not self.tensors:
             return 0
-        digests = b"".join(digest(value) for _, value in sorted(self.tensors.items()))
-        return int.from_bytes(hashlib.blake2b(digests, digest_size=7).digest(), "big")
+        hashes = b"".join(value for _, value in sorted(digests(self.tensors).items()))
+        return int.from_bytes(hashlib.blake2b(hashes, digest_size=7).digest(), "big")
+
+    @cached_property
+    def flat(self) -> dict[str, Tensor]:
+        """1-D views of the values."""
+        return flattened({name: value.contiguous() for name, value in self.tensors.items()})
+
+    def on_host(self) -> dict[str, Tensor]:
+        """Return the values in host memory. They never change, so those that are there need no copy."""
+        return {**self.tensors, **copies_on(HOST, {name: c for name, c in self.tensors.items() if not c.is_cpu})}
 
 
 class CurrentAnchor:
@@ -71,6 +79,7 @@ class CurrentAnchor:
         self._codec = codec_for(wire_dtype)
         self.used = self._codec is not None and self._codec.needs_anchor
         self.value = Anchor()
+        self._home = HOST
         self._name = name_of(wire_dtype)
         self._is_known = True  # False after a resume without an anchor: the replicas have no values in common
         self._rounds = 0  # since the anchor was renewed
@@ -85,7 +94,7 @@ class CurrentAnchor:
         if self.used and self._is_known:
             new = {name: p for name, p in exchanged.items() if name not in self.value.tensors}
             if new:
-                self.value = Anchor({**self.value.tensors, **_copies(new)})
+                self.value = Anchor({**self.value.tensors, **copies_on(self._home, new)})
 
     def note_round(self, rank: int) -> None:
         """Count a round of this rank; rank 0 warns when the anchor is old."""
@@ -102,9 +111,9 @@ class CurrentAnchor:
         """Use the current values of the ``exchanged`` parameters, the same on all ranks, if they are finite."""
         if not self.used:
             return
-        new = _copies({name: p for name, p in parameters.items() if name in exchanged})
-        if all(map(is_finite, new.values())):
-            self.value = Anchor(new)
+        new = {name: p for name, p in parameters.items() if name in exchanged}
+        if are_finite(new.values()):
+            self.value = Anchor(copies_on(self._home, new))
             self._is_known = True
             self._rounds = 0
 
@@ -114,9 +123,14 @@ class CurrentAnchor:
         self._is_known = True
         self._rounds = 0
 
+    def keep_on(self, device: torch.device) -> None:
+        """Keep the anchor in the memory of ``device`` from now on."""
+        self._home = device
+        self.value = Anchor(copies_on(device, self.value.tensors))
+
     def state_dict(self) -> dict[str, Tensor] | None:
-        """Return the anchor's values; None without an anchor."""
-        return dict(self.value.tensors) if self.used and self._is_known else None
+        """Return the anchor's values in host memory; None without an anchor."""
+        return self.value.on_host() if self.used and self._is_known else None
 
     def load_state_dict(self, state: Mapping[str, Any] | None, parameters: Mapping[str, Tensor]) -> None:
         """Continue with the anchor of :meth:`state_dict`, or without one.
@@ -129,9 +143,4 @@ class CurrentAnchor:
         if self.used:
             self._is_known = state is not None
             present = {name: c for name, c in (state or {}).items() if name in parameters}
-            self.value = Anchor({name: c.to(HOST, parameters[name].dtype) for name, c in present.items()})
-
-
-@overlapped()
-def _copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {name: host_copy(p) for name, p in tensors.items()}
+            self.value = Anchor({name: c.to(self._home, parameters[name].dtype) for name, c in present.items()})

@@ -18,6 +18,7 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, chunk_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
+from lightning_gossip.replica.snapshots.uploads import Uploads
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
 
@@ -35,7 +36,6 @@ class EncodedSegment(Segment):
 
     @override
     def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
-        tensors = {name: tensors[name].detach() for name in self.names}
         # the CPU encodes only if both are on the host
         device = tensors[self.names[0]].device if payload.device == HOST else payload.device
         for chunk, (values, scratch) in self._with_buffers(2, device):
@@ -79,10 +79,15 @@ class EncodedSegment(Segment):
         self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
     ) -> Iterator[mixing.Chunk]:
         device = tensors[self.names[0]].device
-        with overlapped():
+
+        def decoded(payload: Tensor, values: Tensor) -> Tensor:
+            self.codec.decode_into(uploads.fetch(payload).view(len(values), -1), values)
+            return values
+
+        with Uploads(device) as uploads:
             for chunk, (difference, mine, other) in self._with_buffers(3, device):
-                self._decode(own, chunk.where, mine)
-                theirs = (self._decode(payload, chunk.where, other) for payload in received)  # one at a time
+                decoded(own[chunk.where], mine)
+                theirs = (decoded(payload[chunk.where], other) for payload in received)  # one at a time
                 with Chunks(device) as chunks:
                     theta = chunks.changed_all(tensors, chunk.batch)
                     yield mixing.Chunk(theta, chunk.batch, mine, theirs, difference, chunk.views, is_checked=True)

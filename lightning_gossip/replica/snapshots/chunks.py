@@ -1,6 +1,6 @@
 """Arithmetic on the parameters' device with tensors in host memory, one chunk at a time.
 
-A replica may fill its device, so other copies of the model stay on the host. One core of the host would need seconds to
+A replica may fill its device, so other copies of the model may have to stay on the host. One core would need seconds to
 compute with them, so chunks of a fixed size are brought to the device, and results are written back::
 
     with overlapped():
@@ -8,22 +8,24 @@ compute with them, so chunks of a fixed size are brought to the device, and resu
             with Chunks(device) as chunks:
                 torch._foreach_add_(chunks.changed_all(on_host, batch), chunks.read_all(parameters, batch))
 
-The CPU takes the same path. There a chunk is a view, and small enough to stay in the cache.
+Tensors that are on the device already take the same path, and their chunks are views. Those of the CPU are small enough
+to stay in its cache.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from math import prod
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.host_copies import to_device, to_host, write_back
+from lightning_gossip.replica.snapshots.host_copies import overlapped, to_device, to_host, write_back
 from lightning_gossip.transport.gpu import selected
 
 Tensors = Mapping[Any, Tensor] | Sequence[Tensor]
@@ -58,8 +60,9 @@ def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
     batch = list[tuple[str, slice]]()
     size = 0
     for name, tensor in tensors.items():
-        for start in range(0, tensor.numel(), most):
-            stop = min(start + most, tensor.numel())
+        numel = tensor.numel()
+        for start in range(0, numel, most):
+            stop = min(start + most, numel)
             if size + stop - start > most:
                 yield batch
                 batch, size = [], 0
@@ -67,6 +70,28 @@ def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
             size += stop - start
     if batch:
         yield batch
+
+
+def batches_by_dtype(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
+    """Yield :func:`batches` that have one dtype each.
+
+    In torch 2.9 and 2.10, CUDA's ``_foreach_copy_`` writes mixed targets wrongly:
+    https://github.com/pytorch/pytorch/issues/173383
+    """
+    for alike in _by_dtype(tensors):
+        yield from batches(alike, most)
+
+
+def _by_dtype(tensors: Mapping[str, Tensor]) -> Iterable[dict[str, Tensor]]:
+    groups: dict[torch.dtype, dict[str, Tensor]] = {}
+    for name, tensor in tensors.items():
+        groups.setdefault(tensor.dtype, {})[name] = tensor
+    return groups.values()
+
+
+def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return 1-D views of contiguous tensors, to be kept: a view takes as long as an operation on a small tensor."""
+    return {name: tensor.view(-1) for name, tensor in tensors.items()}
 
 
 class Chunks:
@@ -104,16 +129,20 @@ class Chunks:
 
     def read_all(self, tensors: Tensors, batch: Batch) -> list[Tensor]:
         """As :meth:`read`, for all chunks of a batch."""
-        return list(to_device([self._flat(tensors[key], where, False) for key, where in batch], self.device))
+        chunks = [self._flat(tensors[key], where, False) for key, where in batch]
+        return chunks if self._are_there(chunks) else list(to_device(chunks, self.device))
 
     def changed_all(self, tensors: Tensors, batch: Batch, reads: bool = True) -> list[Tensor]:
         """As :meth:`changed` for all chunks of a batch; as :meth:`overwritten` without ``reads``."""
         chunks = [self._flat(tensors[key], where, True) for key, where in batch]
-        if all(chunk.device == self.device for chunk in chunks):
+        if self._are_there(chunks):
             return chunks
         copies = to_device(chunks, self.device) if reads else [torch.empty_like(p, device=self.device) for p in chunks]
         self._writes.append(partial(write_back, chunks, copies))
         return list(copies)
+
+    def _are_there(self, chunks: Sequence[Tensor]) -> bool:
+        return set(map(attrgetter("device"), chunks)) <= {self.device}
 
     def _flat(self, tensor: Tensor, where: slice, is_written: bool) -> Tensor:
         """Return a chunk on the tensor's own device."""
@@ -124,18 +153,16 @@ class Chunks:
                 self._writes.append(
                     partial(to_host, tensor, rows.copy_) if rows.is_cpu else partial(rows.copy_, tensor)
                 )
-        return tensor.view(-1)[where]
+        if tensor.ndim != 1:
+            tensor = tensor.view(-1)
+        return tensor if where.start == 0 and where.stop == tensor.numel() else tensor[where]
 
 
 @torch.no_grad()
 def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
     """Write to ``targets`` the sources with their names and shapes; between the host and a device, in chunks."""
     devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
-    # in torch 2.9 and 2.10, CUDA writes mixed targets wrongly: https://github.com/pytorch/pytorch/issues/173383
-    by_dtype: dict[torch.dtype, dict[str, Tensor]] = {}
-    for name, target in targets.items():
-        by_dtype.setdefault(target.dtype, {})[name] = target
-    for alike in by_dtype.values():
+    for alike in _by_dtype(targets):  # see `batches_by_dtype`
         if len(devices) == 1:
             torch._foreach_copy_(list(alike.values()), [sources[name] for name in alike])
             continue
@@ -207,3 +234,14 @@ def host_empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
 def host_copy(tensor: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return a contiguous copy of an ordinary tensor in host memory, in ``dtype`` if given."""
     return copy_one(host_empty(tensor.shape, dtype or tensor.dtype), tensor)
+
+
+def empty_on(device: torch.device, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    """Return an uninitialized, contiguous tensor on the host or on a device."""
+    return host_empty(shape, dtype) if device == HOST else torch.empty(shape, dtype=dtype, device=device)
+
+
+@overlapped()
+def copies_on(device: torch.device, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return contiguous copies of ordinary tensors, on the host or on a device."""
+    return {name: copy_one(empty_on(device, t.shape, t.dtype), t) for name, t in tensors.items()}

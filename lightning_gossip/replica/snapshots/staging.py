@@ -21,9 +21,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import Chunks, ranges
+from lightning_gossip.replica.snapshots.chunks import ranges
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
+from lightning_gossip.replica.snapshots.uploads import Uploads
 from lightning_gossip.rules.mixing import sum_of_differences
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.interface import Staged
@@ -83,10 +84,10 @@ class Staging:
         device = snapshot.storage.device
         finite = list[bool]()
         # allocate on the copy stream too: the training stream may still write to memory that it has just freed
-        with selected(self.device), self._streams.stream(self._stream), overlapped():
+        with selected(self.device), self._streams.stream(self._stream), overlapped(), Uploads(device) as uploads:
             for own, *others in zip(snapshot.segments, *map(snapshot.layout.split, received), strict=True):
                 for where in ranges(own.numel(), device):
-                    theirs = (Chunks(device).read(other, where) for other in others)
+                    theirs = (uploads.fetch(other[where]) for other in others)
                     own[where] = sum_of_differences(own[where], theirs, torch.empty_like(own[where]))
                     to_host(own[where].isfinite().all(), lambda found: finite.append(bool(found)))
         return all(finite)
