@@ -1,7 +1,7 @@
 """Applies :mod:`~lightning_gossip.rules.orthogonal` to a replica during a run (``orthogonalize``).
 
 The update U is never accumulated, because that would touch every weight in every step. Instead, each matrix has an
-*origin* in host memory, with U = θ − origin. Changes that do not come from a training step are kept out of U:
+*origin*, with U = θ − origin. Changes that do not come from a training step are kept out of U:
 
 * An exchange moves the origin together with the weights.
 * A matrix that is overwritten between two steps, or healed, starts again with U = 0.
@@ -134,6 +134,11 @@ class Orthogonalizer(ExchangeWrapper):
             unchanged = {name: p for name, p in self._parameters.items() if _version(p) == self._versions[name]}
             self._hashes = dict.fromkeys(self._parameters, "overwritten") | _hashes(unchanged)
 
+    def keep_on(self, device: torch.device) -> None:
+        """Keep the origins, and the state of the exchange, in the memory of ``device`` from now on."""
+        self._origins.keep_on(device)
+        self.inner.keep_on(device)
+
     def forget_updates(self) -> None:
         """Release the origins. The next step starts with U = 0."""
         self._parameters = {}
@@ -145,7 +150,7 @@ class Orthogonalizer(ExchangeWrapper):
         """Add the origins, hashes of the weights to which they belong, and the state of the damping."""
         state = self._exchange.state_dict()
         self.before_swap()
-        origins = {name: alone_in_storage(origin) for name, origin in self._origins.on_host().items()}
+        origins = {name: alone_in_storage(o) if o.is_cpu else o for name, o in self._origins.by_name().items()}
         own = {"origins": for_saving(origins), "hashes": dict(self._hashes), "damping": for_saving(self._damping)}
         return state | {"orthogonalizer": own}
 
@@ -225,7 +230,7 @@ class Orthogonalizer(ExchangeWrapper):
     def _stacks(self) -> Iterator[tuple[float, list[_Block]]]:
         """Yield the blocks that are corrected together, with the factor for their optimizer's momentum."""
         momenta = momenta_of(self._optimizers())
-        origins = self._origins.on_host()
+        origins = self._origins.by_name()
         heaviest = max(momenta.values(), default=0.0)  # for a parameter whose optimizer updates a float32 copy of it
         alike: dict[tuple[float, torch.device, torch.dtype, torch.Size], list[_Block]] = {}
         for name, p in self._parameters.items():
@@ -281,7 +286,8 @@ class Orthogonalizer(ExchangeWrapper):
 def _updates(weights: Sequence[Tensor], origins: Sequence[Tensor]) -> Tensor:
     """Return the stack of the blocks' U on their device, without the updates of outliers."""
     stack = torch.stack(list(weights))
-    updates = torch.stack(list(origins)).contiguous() if stack.is_cpu else stacked_on(stack.device, origins)
+    is_there = origins[0].device == stack.device
+    updates = torch.stack(list(origins)).contiguous() if is_there else stacked_on(stack.device, origins)
     return orthogonal.clear_outliers(torch.sub(stack, updates, out=updates), stack)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from lightning_gossip.exchange.followed_buffers import follow_buffers
+from lightning_gossip.exchange.placement import place_state
 from lightning_gossip.exchange.run import Attach
 from lightning_gossip.exchange.watched_edits import watch_edits
 from lightning_gossip.loops.fixed_ranks import FixedRanks
@@ -47,4 +48,5 @@ def select_features(min_replicas: int | None, lost_after: timedelta, size: int, 
         features.attachments.append(share_replica)
     features.attachments.append(follow_buffers)
     features.attachments.append(watch_edits)
+    features.attachments.append(place_state)
     return features

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from lightning_gossip.exchange.followed_buffers import follow_buffers
+from lightning_gossip.exchange.placement import place_state
 from lightning_gossip.exchange.run import Attach
 from lightning_gossip.exchange.watched_edits import watch_edits
 from lightning_gossip.replica.sharding import sharded_layers
@@ -74,6 +75,7 @@ def select_features(strategy: RunStrategy) -> Features:
     if options.ddp.get("broadcast_buffers", True):
         features.attachments.append(follow_buffers)
     features.attachments.append(watch_edits)
+    features.attachments.append(place_state)
     if is_sharded:
         from lightning_gossip.trainer.replica_size.checkpoints import ShardedTensors
 

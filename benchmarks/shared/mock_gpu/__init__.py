@@ -59,9 +59,19 @@ class Accelerator(CPUAccelerator):
 
 def take_peak() -> int:
     """Return the most bytes that this process had on the device since the last call; within :func:`run`."""
-    now, peak = (ctypes.c_int64.in_dll(ctypes.CDLL(library()), name) for name in ("allocated_bytes", "peak_bytes"))
-    most, peak.value = peak.value, now.value
+    peak = _counter("peak_bytes")
+    most, peak.value = peak.value, _counter("allocated_bytes").value
     return most
+
+
+def set_memory(total: int, of_others: int = 0) -> None:
+    """Set the bytes that the device reports to have, and those that other processes hold; within :func:`run`."""
+    module = getattr(torch, NAME)
+    module.mem_get_info = lambda device=None: (total - of_others - module.memory_reserved(), total)
+
+
+def _counter(name: str) -> ctypes.c_int64:
+    return ctypes.c_int64.in_dll(ctypes.CDLL(library()), name)
 
 
 def use_chunks_of(numel: int) -> None:
@@ -162,6 +172,9 @@ def _load(built: Path) -> None:
     module = ModuleType(f"torch.{NAME}")
     vars(module).update(
         streams.install() | memory.install(),
+        memory_reserved=lambda device=None: _counter("allocated_bytes").value,
+        max_memory_reserved=lambda device=None: _counter("peak_bytes").value,
+        get_per_process_memory_fraction=lambda device=None: 1.0,
         is_available=lambda: True,
         device_count=lambda: 1,
         current_device=lambda: 0,
@@ -173,6 +186,7 @@ def _load(built: Path) -> None:
         set_rng_state=lambda *_: None,
     )
     torch._register_device_module(NAME, module)
+    set_memory(2**36)
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
     torch.set_num_threads(1)
     torch.autograd.set_multithreading_enabled(False)  # autograd may have counted the devices before this one came

@@ -73,6 +73,7 @@ class Tracer(TorchDispatchMode):
         used_by_host(reads, False)
         used_by_host(writes, True)
         result = func(*args, **kwargs)
+        count("bytes on the host", sum(tensor.nbytes for tensor in reads if tensor.is_cpu))
         if not changed:  # the allocating stream may still use new memory
             writes += _tensors(result if isinstance(result, tuple) else [result])
         if any(map(is_there, reads + writes)):

@@ -1,0 +1,73 @@
+"""Decides whether the state that a round touches lives on the replica's GPU, as an optimizer's does, or on the host.
+
+That state is gossip's outer state and anchor, the origins of ``orthogonalize``, and Downpour's base. The GPU computes
+with it in both places, so they give the same bits. From the host, it crosses the bus in each round while the GPU idles.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.exchange.host_memory import Footprint, needed_bytes
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.wrapper import ExchangeWrapper
+from lightning_gossip.replica.snapshots.chunks import HOST
+
+STEPS = 3
+"""Steps before the decision. The second one is the first with both the optimizer's state and activations."""
+
+
+def place_state(run: Run) -> None:
+    """Wrap the exchange of a replica on a GPU, if it has such state."""
+    if run.replica.device.type != "cpu" and run.exchanges and needed_bytes(run.scheme, run.replica).movable:
+        _Placement.attach(run)
+
+
+def room_on(device: torch.device, needed: Footprint) -> float:
+    """Return the bytes that the state may take: half of those that training leaves, because later steps may need more.
+
+    What other processes hold counts twice, because they may be ranks that make the same decision.
+    """
+    runtime = torch.get_device_module(device)
+    free, total = runtime.mem_get_info(device)
+    of_others = total - free - runtime.memory_reserved(device)
+    allowed = min(total - 2 * of_others, total * runtime.get_per_process_memory_fraction(device))
+    return max(0.0, float(allowed - runtime.max_memory_reserved(device) - needed.device) / 2)
+
+
+class _Placement(ExchangeWrapper):
+    """Lies outside the wrappers that hold state. It decides again if unfrozen parameters change the peak memory."""
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(run)
+        self._scheme = run.scheme
+        self._steps = 0
+        self._frozen: list[Tensor] = []  # while the state is on the GPU
+
+    def begin_step(self) -> None:
+        if any(p.requires_grad for p in self._frozen):
+            self._steps = 0
+            self._frozen = []
+            self.inner.keep_on(HOST)
+        self.inner.begin_step()
+
+    def end_step(self) -> None:
+        self.inner.end_step()
+        self._steps += 1
+        if self._steps == STEPS:
+            self._decide()
+
+    def _decide(self) -> None:
+        replica = self._replica
+        trained = self._exchange.trained.names
+        needed = needed_bytes(self._scheme, replica, trained)
+        room = 0.0 if replica.shares_device else room_on(replica.device, needed)
+        has_room = needed.movable <= room
+        if has_room:
+            self.inner.keep_on(replica.device)
+            self._frozen = [p for name, p in replica.parameters().items() if not (p.requires_grad or name in trained)]
+        if self._membership.place.rank == self._membership.members[0]:
+            where = f"on {replica.device}" if has_room else "in host memory, which slows each exchange"
+            why = "Ranks share the GPU" if replica.shares_device else f"The GPU can spare {room / 1e6:,.0f} MB"
+            replica.announce(f"The exchange keeps {needed.movable / 1e6:,.1f} MB of state {where}. {why}.")

@@ -1,0 +1,302 @@
+"""The state of a round lives on a GPU that has room, and on the host otherwise; the results are the same."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+import pytest
+import torch
+from gpu_fits import Network, states, train
+from helpers.forked_fit import Recorder, fit
+from helpers.on_device import Accelerator, counts, device, needs_mock_gpu, on_device, take_peak
+from lightning.pytorch.callbacks import BaseFinetuning
+from test_waits import Flat
+from torch.utils.data import DataLoader
+
+from benchmarks.shared import mock_gpu
+from benchmarks.shared.mock_gpu import streams
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip.exchange.host_memory import Footprint
+from lightning_gossip.exchange.placement import room_on
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.replica.snapshots import chunks
+from lightning_gossip.replica.snapshots.uploads import Uploads
+from lightning_gossip.rules import orthogonal
+from lightning_gossip.transport.pinned_memory import host_bytes
+
+pytestmark = [pytest.mark.device, needs_mock_gpu]
+
+FULL, EMPTY = 0, 2**36
+"""Bytes that the device reports to have."""
+
+RECIPE = {"period": 4, "delay": 3, "wire_dtype": "int8"}
+OUTER = RECIPE | {"outer_momentum": 0.8}
+
+
+def gossip(**options):
+    return ElasticGossipStrategy(start_method="fork", **options)
+
+
+def downpour(**options):
+    return DownpourStrategy(start_method="fork", n_push=4, n_pull=4, **options)
+
+
+def with_memory(total, function, **options):
+    def call():
+        mock_gpu.set_memory(total)
+        return function()
+
+    return on_device(call, **options)
+
+
+# -- counts ------------------------------------------------------------------------------------------------------------
+
+SCALE = 64
+"""Tensors and chunks are this many times smaller, which keeps the numbers of calls."""
+
+
+def resnet_50():
+    """Yield the shapes of its 161 tensors, with an eighth of the channels."""
+    convolutions, channels = [(8, 3, 7, 7)], 8
+    for width, blocks in ((8, 3), (16, 4), (32, 6), (64, 3)):
+        convolutions.append((4 * width, channels, 1, 1))
+        for _ in range(blocks):
+            convolutions += (width, channels, 1, 1), (width, width, 3, 3), (4 * width, width, 1, 1)
+            channels = 4 * width
+    for shape in convolutions:
+        yield from (shape, shape[:1], shape[:1])
+    yield from ((125, channels), (125,))
+
+
+SIZE = 4 * sum(torch.Size(shape).numel() for shape in resnet_50())
+
+
+class Matrices(Flat):
+    def __init__(self):
+        super().__init__([])
+        self.weights.extend(map(torch.randn, resnet_50()))
+
+    def training_step(self, batch, batch_idx):
+        for p in self.weights if batch_idx == 0 else ():
+            p.grad = torch.randn_like(p, device="cpu").to(p.device) * (1 + self.global_rank)
+        self.optimizers().step()
+        if isinstance(self.trainer.strategy, DownpourStrategy):
+            self.trainer.strategy.exchange.discard()  # waits for a pull, which this step then applies
+
+
+class OneRound(Recorder):
+    """Counts what the exchange does in the training thread in four steps, and the device's peak in them."""
+
+    FIRST = 13  # they include the push or the snapshot of step 16, and `orthogonalize` before it
+
+    def setup(self, trainer, module, stage):
+        self.total = Counter()
+        for name in ("begin_step", "end_step"):
+            setattr(Run, name, self.counting(getattr(Run, name)))
+
+    def counting(self, function):
+        def counted(*args):
+            before = counts["training"].copy()
+            function(*args)
+            self.total += counts["training"] - before
+
+        return counted
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        if batch_idx == self.FIRST:
+            self.total.clear()
+            take_peak()
+        if batch_idx == self.FIRST + 4:
+            bus = sum(number for name, number in self.total.items() if "bytes to" in name)
+            self.seen = {"bus": bus / SIZE, "host": self.total["bytes on the host"] / SIZE}
+            self.seen |= {"waits": self.total["waits"], "peak": take_peak() / SIZE}
+
+    def on_fit_end(self, trainer, module):
+        torch.save(self.seen, self.folder / f"rank_{trainer.global_rank}.pt")
+
+
+def one_round(folder, strategy, total=EMPTY):
+    def counted():
+        orthogonal._SAMPLE //= SCALE
+        options = {"accelerator": Accelerator(), "recorder": OneRound(folder), "max_epochs": 1}
+        return fit(folder, Matrices(), strategy, train=DataLoader(torch.zeros(2 * 20)), **options)
+
+    found = with_memory(total, counted, piece=chunks.DEVICE_CHUNK // SCALE)
+    return {name: max(rank[name] for rank in found) for name in found[0]}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param(RECIPE, marks=pytest.mark.long, id="plain"),
+        pytest.param(OUTER, marks=pytest.mark.long, id="outer step"),
+        pytest.param(RECIPE | {"orthogonalize": True}, marks=pytest.mark.long, id="orthogonalize"),
+        pytest.param(OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}, id="all"),
+        pytest.param(OUTER | {"orthogonalize": 2}, marks=pytest.mark.long, id="all, 8 bits"),
+        pytest.param(OUTER | {"outer_lr": 0.7}, marks=pytest.mark.long, id="outer_lr"),
+    ],
+)
+def test_with_room_a_round_of_gossip_moves_one_model_size_and_waits_20_times(tmp_path, options):
+    found = one_round(tmp_path, gossip(**options))
+    assert 0 < found["bus"] <= 1, found
+    assert found["host"] <= 1, found
+    assert found["waits"] <= 20, found
+
+
+@pytest.mark.long
+def test_mixing_after_the_step_moves_a_snapshot_each_way_of_which_training_sends_one(tmp_path):
+    found = one_round(tmp_path, gossip(period=4))
+    assert found["bus"] == pytest.approx(1, abs=0.01), found
+    assert found["host"] < 0.01, found
+    assert found["waits"] <= 20, found
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wire_dtype", [None, "int4"])
+@pytest.mark.parametrize(("total", "sizes"), [(EMPTY, 2), (FULL, 3)], ids=["with room", "full"])
+def test_the_training_thread_of_downpour_makes_no_pass_on_the_host(tmp_path, total, sizes, wire_dtype):
+    found = one_round(tmp_path, downpour(wire_dtype=wire_dtype), total)
+    assert 1 <= found["bus"] <= sizes + 0.01, found
+    assert found["host"] < 0.01, found
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reason", ["full", "shared"])
+def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
+    options = OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}
+    strategy = gossip(**options, replicas_per_node=2 if reason == "shared" else None)
+    found = one_round(tmp_path, strategy, FULL if reason == "full" else EMPTY)
+    weights_and_gradients, snapshot, in_chunks = 2, 0.14, 64e6 / SCALE / SIZE
+    assert found["peak"] <= weights_and_gradients + snapshot + in_chunks, found
+    assert found["waits"] <= 40, found
+
+
+def test_a_chunk_is_copied_while_the_one_before_it_is_in_use():
+    def copy_and_use():
+        source = host_bytes(4 * 64, device()).fill_(1)
+        total = torch.zeros(64, dtype=torch.uint8, device=device())
+        computing = streams.current_stream()
+        behind = []
+        with Uploads(device()) as uploads:
+            for chunk in source.split(64):
+                there = uploads.fetch(chunk)
+                behind.append(computing.clock[computing.number] - uploads._copied.clock[computing.number])
+                total += there
+        return behind, total
+
+    behind, total = on_device(copy_and_use)
+    assert behind[2:] == [1, 1], "the copy has not waited for the last kernel"
+    assert total.tolist() == [4] * 64
+
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+CASES = {
+    "all": lambda: gossip(**OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}),
+    "outer_lr, exact": lambda: gossip(period=2, outer_lr=0.7, outer_momentum=0.5),
+    "outer_lr, 16 bits": lambda: gossip(period=2, delay=1, outer_lr=0.7, wire_dtype="bfloat16"),
+    "local sgd": lambda: LocalSGDStrategy(start_method="fork", period=2, orthogonalize=True),
+}
+
+
+def assert_same(found, expected):
+    """Compare nested states, whose tensors must be on the host."""
+    if isinstance(expected, dict):
+        assert found.keys() == expected.keys()
+        for key in expected.keys() - {"stats"}:  # which has times
+            assert_same(found[key], expected[key])
+    elif isinstance(expected, list):
+        for pair in zip(found, expected, strict=True):
+            assert_same(*pair)
+    elif isinstance(expected, torch.Tensor):
+        assert found.dtype == expected.dtype
+        assert torch.equal(found, expected)
+    else:
+        assert found == expected
+
+
+class States(Recorder):
+    def on_train_epoch_end(self, trainer, module):
+        state = trainer.strategy.running.state_dict()
+        assert all(tensor.is_cpu for tensor in torch.utils._pytree.tree_leaves(state) if torch.is_tensor(tensor))
+        self.seen["exchange"] = state
+
+
+@pytest.mark.cases("all")
+@pytest.mark.parametrize("case", CASES)
+def test_both_places_give_the_same_weights_and_states_and_resume_each_other(tmp_path, case):
+    def run(name, total, path=None):
+        folder = tmp_path / name
+        folder.mkdir()
+        options = {"recorder": States(folder), "ckpt_path": path}
+        return with_memory(total, lambda: train(folder, CASES[case](), rows=8 * 9, **options))
+
+    on_host = run("host", FULL)
+    for other in (run("device", EMPTY), run("resumed", EMPTY, tmp_path / "host" / "epoch=0.ckpt")):
+        assert_same(states(other), states(on_host))
+        for part in ("outer", "anchor", "orthogonalizer", "in_flight"):
+            assert_same(*([rank["exchange"].get(part) for rank in ranks] for ranks in (other, on_host)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wire_dtype", [None, "int8"])
+def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, wire_dtype):
+    class Compares(Recorder):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            pending = trainer.strategy.exchange._pending
+            pending.drain()
+            if pending.update._base_on_device is not None:
+                [there], [here] = pending.update._base_on_device.segments, pending.update.base.segments
+                self.seen.setdefault("equal", []).append(torch.equal(there.cpu(), here))
+            if batch_idx == 5:  # an edit
+                torch.nn.init.ones_(module.layer[2].weight)
+
+    ranks = on_device(lambda: train(tmp_path, downpour(wire_dtype=wire_dtype), rows=96, recorder=Compares(tmp_path)))
+    assert all(len(rank["equal"]) > 20 and all(rank["equal"]) for rank in ranks), [rank["equal"] for rank in ranks]
+
+
+# -- the decision ------------------------------------------------------------------------------------------------------
+
+
+def test_the_state_may_take_half_of_what_the_peak_the_snapshot_and_other_processes_leave():
+    def rooms():
+        torch.empty(1000, dtype=torch.uint8, device=device())
+        needed = Footprint(device=100, training=0, checkpoint=0, locked=0, movable=0)
+        found = []
+        for total, of_others in ((3100, 0), (3100, 500), (1000, 0)):
+            mock_gpu.set_memory(total, of_others)
+            found.append(room_on(device(), needed))
+        return found
+
+    assert on_device(rooms) == [1000, 500, 0]
+
+
+@pytest.mark.long
+def test_the_decision_is_shown_and_made_again_when_layers_are_unfrozen(tmp_path):
+    class Unfreezes(BaseFinetuning):
+        def freeze_before_training(self, module):
+            self.freeze(module.layer[2])
+
+        def finetune_function(self, module, epoch, optimizer):
+            if epoch == 1:
+                mock_gpu.set_memory(FULL)
+                self.make_trainable(module.layer[2])
+
+    class Homes(Recorder):
+        def on_train_batch_end(self, trainer, *_):
+            state = trainer.strategy.exchange._outer_gossip.state
+            self.seen.setdefault("on host", []).append({v.is_cpu for v in state.velocities.values()})
+
+    def run():
+        logger = logging.getLogger("lightning.pytorch")
+        logger.addHandler(logging.FileHandler(tmp_path / "log"))
+        logger.setLevel(logging.INFO)
+        return train(tmp_path, gossip(**OUTER), Network(), 32, recorder=Homes(tmp_path), callbacks=[Unfreezes()])
+
+    for rank in on_device(run):
+        assert rank["on host"] == [{True}] * 2 + [{False}] * 2 + [{True}] * 4
+    first, second = (line for line in (tmp_path / "log").read_text().splitlines() if "The exchange keeps" in line)
+    assert "of state on " in first
+    assert "in host memory" in second
+    assert "can spare 0 MB" in second
