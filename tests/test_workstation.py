@@ -40,7 +40,7 @@ def test_forked_ranks_have_one_thread_if_openmp_cannot_pause(tmp_path):
     assert threads_of(tmp_path, "without_pause") == {"fit_0": 1, "fit_1": 1, "test_0": 1, "test_1": 1}
 
 
-@pytest.mark.cases("one")
+@pytest.mark.cases("unchanged")
 @pytest.mark.parametrize("threads", ["one", "unchanged"])
 def test_a_forked_process_forks_ranks_with_one_thread(tmp_path, threads):
     assert threads_of(tmp_path, "in_a_fork", threads) == {"fit_0": 1, "fit_1": 1}

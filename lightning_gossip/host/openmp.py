@@ -9,7 +9,8 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,20 @@ def prepare_fork(target: Callable[..., Any]) -> Callable[..., Any]:
         pause(_PAUSE_SOFT)
     keeps_threads = pause is not None or not torch.backends.openmp.is_available()
     return partial(_in_child, keeps_threads, target)
+
+
+@contextmanager
+def one_thread_in_a_fork() -> Iterator[None]:
+    """Compute on one thread meanwhile if this process is a fork, and so may lack OpenMP's threads."""
+    if not is_fork():
+        yield
+        return
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 def _torchs(name: str) -> Any:
