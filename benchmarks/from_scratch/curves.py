@@ -20,7 +20,12 @@ PLAIN_NODE = ("alone", "alone-outer")
 ORTHOGONALIZED_NODE = ("alone-orthogonalized", "alone-outer-orthogonalized")
 """The single nodes. A speedup is over the faster one of a pair."""
 
-SLOWER, SHORTEST = 1.5, 45.0
+ONE_MODEL, NO_EXCHANGE, LIMIT = "one-model", "no-exchange", "limit"
+"""The limit of two nodes is not a run: it learns from a batch as the first does, at the speed of the second."""
+
+BEST_PEER = "power-sgd"
+
+SLOWER, SHORTEST = 1.5, 24.0
 
 
 def curves(rows: list[Row], method: str, link: str = "") -> list[list[Row]]:
@@ -44,9 +49,29 @@ def is_slower(point: Row, alone: list[Row]) -> bool:
     return float(point["seconds"]) >= max(SHORTEST, SLOWER * to_target(alone, target=float(point["accuracy"])))
 
 
-def fastest_time(of_seed: list[Row], nodes: Iterable[str], target: float) -> float:
-    """Return the seconds in which the fastest of these single nodes reaches ``target``; infinite if none does."""
-    return min((to_target(curve, target=target) for node in nodes for curve in curves(of_seed, node)), default=math.inf)
+def steady_rate(curve: list[Row]) -> float:
+    """Return the batches per second after the first turn, which includes the start of ``fit``."""
+    batches, seconds = (float(curve[-1][column]) - float(curve[0][column]) for column in ("batches", "seconds"))
+    return batches / seconds
+
+
+def with_limit(rows: list[Row]) -> list[Row]:
+    """Return ``rows`` and the curves of ``LIMIT``, for each seed and link that has both of its runs."""
+    limits = []
+    for timed in grouped(find(rows, {"method": NO_EXCHANGE}), "seed", "link"):
+        first = timed[0]
+        if len(timed) == 1:  # cut off before it had a steady rate
+            continue
+        for row in find(rows, {"method": ONE_MODEL, "seed": first["seed"]}):
+            seconds = float(first["seconds"]) + (float(row["batches"]) - float(first["batches"])) / steady_rate(timed)
+            limits.append(row | {"method": LIMIT, "link": first["link"], "seconds": str(seconds)})
+    return rows + limits
+
+
+def fastest_time(of_seed: list[Row], methods: Iterable[str], target: float, link: str = "") -> float:
+    """Return the seconds in which the fastest method reaches ``target``, alone or on ``link``; infinite if none does."""
+    runs = (curve for method in methods for where in {"", link} for curve in curves(of_seed, method, where))
+    return min((to_target(curve, target=target) for curve in runs), default=math.inf)
 
 
 def speedups(rows: list[Row], method: str, link: str, *baselines: str, target: float = TARGET) -> list[float]:
@@ -56,7 +81,7 @@ def speedups(rows: list[Row], method: str, link: str, *baselines: str, target: f
     """
     ratios = []
     for curve in curves(rows, method, link):
-        fastest = fastest_time(find(rows, {"seed": curve[0]["seed"]}), baselines, target)
+        fastest = fastest_time(find(rows, {"seed": curve[0]["seed"]}), baselines, target, link)
         if math.isfinite(fastest):
             ratios.append(fastest / to_target(curve, target=target))
     return ratios

@@ -24,13 +24,14 @@ from typing import Any
 import lightning.pytorch as pl
 import psutil
 import torch
+from common.command_line import Nobody
 from common.tensor_data import Labelled
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.from_scratch.curves import ORTHOGONALIZED_NODE, PLAIN_NODE
+from benchmarks.from_scratch.curves import NO_EXCHANGE, ONE_MODEL, ORTHOGONALIZED_NODE, PLAIN_NODE
 from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.ddp_hooks import power_sgd
 from benchmarks.shared.namespaces import Network
@@ -58,11 +59,13 @@ class TimedMethod:
         label: its name in tables and plots.
         strategy: returns its strategy.
         momentum: the momentum of SGD.
+        batches: how many of the task's batches a node trains on in one step.
     """
 
     label: str
     strategy: Callable[[], Any]
     momentum: float = 0.9
+    batches: int = 1
 
 
 _BETWEEN_NODES = {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share no memory
@@ -77,6 +80,7 @@ _outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_INT4)
 _downpour = partial(LINES["downpour-between"], timeout=TIMEOUT)
 _ddp = partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)
 _alone = partial(ElasticGossipStrategy, period=8, overlap=True, timeout=TIMEOUT)
+_no_exchange = partial(ElasticGossipStrategy, period=8, peers=Nobody(), **_BETWEEN_NODES)
 _alone_outer = partial(_alone, outer_momentum=_outer.keywords["outer_momentum"])
 METHODS = {
     "alone": TimedMethod("one node", lambda: "auto"),
@@ -85,6 +89,8 @@ METHODS = {
     "alone-outer-orthogonalized": TimedMethod(
         "one node, outer momentum, orthogonalize=2", partial(_alone_outer, orthogonalize=2), momentum=0.0
     ),
+    ONE_MODEL: TimedMethod("one model with both nodes' batches", _alone_outer, momentum=0.0, batches=2),
+    NO_EXCHANGE: TimedMethod("two nodes that never exchange", _no_exchange, momentum=0.0),
     "elastic-outer": TimedMethod("gossip, outer momentum", _outer, momentum=0.0),
     "elastic-outer-int8": TimedMethod("gossip, outer momentum, int8", partial(_outer, **_INT8), momentum=0.0),
     "elastic-plain": TimedMethod("gossip", partial(_elastic, orthogonalize=False)),
@@ -99,7 +105,7 @@ METHODS = {
     "pull": TimedMethod("gossiping SGD, orthogonalize=True", _pull),
 }
 
-ALONE = (*PLAIN_NODE, *ORTHOGONALIZED_NODE)
+ALONE = (*PLAIN_NODE, *ORTHOGONALIZED_NODE, ONE_MODEL)
 
 
 @dataclass(frozen=True)
@@ -176,7 +182,7 @@ class Training:
     @property
     def batches(self) -> int:
         """The batches that all nodes together have trained on."""
-        return int(self._steps.sum())
+        return self._method.batches * int(self._steps.sum())
 
     @property
     def has_diverged(self) -> bool:
@@ -236,8 +242,9 @@ class Training:
             default_root_dir=folder,
         )
         module = Classifier(self._task, self.run.lr, self._method.momentum, partial(self._after_step, rank))
+        batch_size = self._method.batches * self._task.batch_size
         try:
-            trainer.fit(module, DataLoader(TensorDataset(*data), self._task.batch_size, shuffle=True))
+            trainer.fit(module, DataLoader(TensorDataset(*data), batch_size, shuffle=True))
         except NotFinite:  # a result of tuning, as a NaN is under DDP
             self._not_finite.fill_(True)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.from_scratch.curves import NO_EXCHANGE
 from benchmarks.from_scratch.timed_runs import ALONE, METHODS, TASK, TimedRun, training
 from benchmarks.shared.recommended import SGD_LR
 from benchmarks.shared.rows import append, find, read
@@ -19,8 +20,12 @@ TUNED_WITH = {
     "elastic-outer-int8": "elastic-outer",
     "elastic-outer-orthogonalized": "elastic-outer",
     "alone-outer-orthogonalized": "alone-outer",
+    NO_EXCHANGE: "elastic-outer",
 }
-"""Between two ranks, the first pair computes the same. ``orthogonalize`` has changed no other method's best rate."""
+"""Between two ranks, the first pair computes the same. ``orthogonalize`` has changed no other method's best rate.
+
+Of two nodes that never exchange, only the speed counts.
+"""
 
 
 def best_lr(score: Callable[[float], float], lr: float = FIRST_LR) -> float:

@@ -1,6 +1,6 @@
 """Wall-clock time until AlexNet reaches 60 and 65 % on CIFAR-10: one node against two, with one core each.
 
-    make benchmark  # one seed of gossip, Downpour and one node; at 100 Mbit/s as root, otherwise on loopback
+    make benchmark  # one seed of gossip, Downpour, one node and the limit; at 100 Mbit/s as root, else on loopback
     sudo python -m benchmarks.from_scratch.two_nodes --all --tune --data-dir DIR --results-dir logs/results
     python -m benchmarks.from_scratch.two_nodes --table  # print and plot the stored results
 
@@ -25,6 +25,10 @@ import torch
 from benchmarks import RESULTS
 from benchmarks.from_scratch import tuning
 from benchmarks.from_scratch.curves import (
+    BEST_PEER,
+    LIMIT,
+    NO_EXCHANGE,
+    ONE_MODEL,
     ORTHOGONALIZED_NODE,
     PLAIN_NODE,
     TARGET,
@@ -34,6 +38,7 @@ from benchmarks.from_scratch.curves import (
     median_curve,
     speedups,
     to_target,
+    with_limit,
 )
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.from_scratch.timed_runs import (
@@ -51,15 +56,31 @@ from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
-SHORT = [*ALONE, "elastic-outer", "downpour-plain", "elastic-outer-orthogonalized", "downpour"]
-BASELINES = ["ddp", "power-sgd"]
-HEAD = ("method", "link", "lr", "reached", "seconds", "batches", "speedup", "vs node with orthogonalize")
+SHORT = [
+    *("alone-outer", "elastic-outer", "downpour-plain", ONE_MODEL, NO_EXCHANGE),
+    *("alone-outer-orthogonalized", "elastic-outer-orthogonalized"),
+]
+BASELINES = ["ddp", BEST_PEER]
+SEEDS = [3, 4, 5]
+LIMITED = ("elastic-outer", "elastic-outer-int8", "elastic-plain", "downpour-plain", *BASELINES)
+"""The methods that have a share of the limit. With ``orthogonalize``, a model learns more from a batch."""
+
+LABELS = {name: method.label for name, method in METHODS.items()} | {LIMIT: "the limit of two nodes"}
+HEAD = (
+    *("method", "link", "lr", "reached", "seconds", "batches"),
+    *("speedup", "of the limit", "vs PowerSGD", "vs orthogonalized node"),
+)
 TUNING = "time_to_accuracy_tuning.csv"
 TURN = 8.0
 """Seconds for which a run trains while the others are suspended. It is evaluated after each turn."""
+TURN_BATCHES = 512
+"""The turn of ``ONE_MODEL``, about as many as gossip's. Only its batches count, so it can run on a busy host."""
+RATE_TURNS = 5
+"""The turns of ``NO_EXCHANGE``, of which only the speed counts."""
 
 PLOTTED = {
     "alone": ("One node", "0.1"),
+    LIMIT: ("The limit of two nodes", "0.5"),
     "elastic-outer": ("Gossip with outer momentum", COLOURS[0]),
     "downpour-plain": ("Downpour", COLOURS[1]),
     "power-sgd": ("DDP with PowerSGD", COLOURS[3]),
@@ -81,14 +102,26 @@ def measure(runs: list[TimedRun], stored: list[Row], limit: float, data_dir: Pat
         waiting = deque(stack.enter_context(training(run, train)) for run in runs)
         while waiting:
             fit = waiting.popleft()
-            fit.advance(math.inf, min(fit.seconds + TURN, limit))
-            accuracy, method = fit.accuracy(held_out), fit.run.method
+            method = fit.run.method
+            if method == ONE_MODEL:
+                fit.advance(fit.batches + TURN_BATCHES, limit)
+            else:
+                fit.advance(math.inf, min(fit.seconds + TURN, limit))
+            accuracy = fit.accuracy(held_out)
             print(f"{fit.seconds:6.0f} s {fit.batches:6} batches {accuracy:6.1%}  {METHODS[method].label}", flush=True)
             rows.append(asdict(fit.run) | {"seconds": fit.seconds, "batches": fit.batches, "accuracy": accuracy})
-            is_behind = method == "ddp" and is_slower(rows[-1], find(stored + rows, {"method": "alone"}))
-            if not (accuracy >= TARGET or fit.has_diverged or fit.seconds >= limit or is_behind):
+            if not (fit.has_diverged or fit.seconds >= limit or _is_decided(rows[-1], stored + rows)):
                 waiting.append(fit)
     return rows
+
+
+def _is_decided(point: Row, of_seed: list[Row]) -> bool:
+    """Whether the run whose last row is ``point`` needs no further turn."""
+    if point["method"] == NO_EXCHANGE:
+        return float(point["seconds"]) >= RATE_TURNS * TURN
+    if point["method"] == "ddp" and any(is_slower(point, node) for node in _fastest_node(of_seed)):
+        return True
+    return float(point["accuracy"]) >= TARGET
 
 
 def cells(methods: list[str], links: list[str]) -> list[tuple[str, str]]:
@@ -99,19 +132,19 @@ def cells(methods: list[str], links: list[str]) -> list[tuple[str, str]]:
 
 def lines(rows: list[Row], target: float = TARGET) -> Iterator[tuple[str, ...]]:
     """Yield the cells under ``HEAD``, with the median and the range over the seeds."""
-    for method, link in cells(list(METHODS), list(LINKS)):
+    rows = with_limit(rows)
+    for method, link in cells([name for name in LABELS if name not in (ONE_MODEL, NO_EXCHANGE)], list(LINKS)):
         if not (runs := curves(rows, method, link)):
             continue
         reached = sum(math.isfinite(to_target(curve, target=target)) for curve in runs)
-        name = METHODS[method].label, LINKS.get(link, ""), runs[0][0]["lr"], f"{reached} of {len(runs)}"
+        name = LABELS[method], LINKS.get(link, ""), runs[0][0]["lr"], f"{reached} of {len(runs)}"
         if reached:
             costs = ([to_target(run, column, target) for run in runs] for column in ("seconds", "batches"))
-            ratios = (
-                speedups(rows, method, link, *nodes, target=target) for nodes in (PLAIN_NODE, ORTHOGONALIZED_NODE)
-            )
+            baselines = PLAIN_NODE, [LIMIT] if method in LIMITED else [], [BEST_PEER], ORTHOGONALIZED_NODE
+            ratios = (speedups(rows, method, link, *others, target=target) for others in baselines)
             yield *name, *(median_and_range(cost, ".0f") for cost in costs), *map(median_and_range, ratios)
         else:
-            yield *name, f"cut off after {median(float(curve[-1]['seconds']) for curve in runs):.0f}", "", "", ""
+            yield *name, f"cut off after {median(float(curve[-1]['seconds']) for curve in runs):.0f}", *[""] * 5
 
 
 def figure(rows: list[Row]) -> Figure | None:
@@ -121,7 +154,7 @@ def figure(rows: list[Row]) -> Figure | None:
     plot = new_figure(7.5, 4.2 * len(links))
     grid = plot.subplots(len(links), sharex=True, squeeze=False)
     for axes, link in zip(grid.flat, links, strict=True):
-        _draw_panel(axes, rows, link)
+        _draw_panel(axes, with_limit(rows), link)
         axes.set_title(f"AlexNet on CIFAR-10: one node against two, {LINKS[link]}")
         axes.set_xlabel("wall-clock time since the start of fit (s)")
         axes.set_ylabel("held-out accuracy (%)")
@@ -142,11 +175,14 @@ def _draw_panel(axes: Axes, rows: list[Row], link: str) -> None:
         if not runs:
             continue
         seconds, accuracies = median_curve(runs)
-        axes.plot(seconds, 100 * accuracies, "--" if method in ALONE else "-", color=colour, label=label)
+        if method in LIMITED and accuracies[-1] >= TARGET and (shares := speedups(rows, method, link, LIMIT)):
+            label += f": {median(shares):.0%} of the limit"
+        axes.plot(seconds, 100 * accuracies, {"alone": "--", LIMIT: "-."}.get(method, "-"), color=colour, label=label)
         end = seconds[-1], 100 * accuracies[-1]
         text = f"{seconds[-1]:.0f} s" if accuracies[-1] >= TARGET else "cut off"
         axes.plot(*end, "o" if accuracies[-1] >= TARGET else "x", color=colour)
-        axes.annotate(text, end, xytext=(0, 6), textcoords="offset points", ha="center", color=colour)
+        side = "right" if method == LIMIT else "center"  # gossip ends just after it
+        axes.annotate(text, end, xytext=(-6 * (method == LIMIT), 6), textcoords="offset points", ha=side, color=colour)
         lowest = min(lowest, accuracies[-1] - 0.05)
     axes.set_xlim(left=0)
     axes.set_ylim(100 * lowest, 100 * TARGET + 4)
@@ -157,10 +193,10 @@ def _draw_panel(axes: Axes, rows: list[Row], link: str) -> None:
 def main(arguments: list[str] | None = None) -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--all", action="store_true", help="default to three seeds at 100 Mbit/s, and also int8, DDP and PowerSGD")
+    add("--all", action="store_true", help="default to three seeds at 100 Mbit/s, and also DDP and PowerSGD")
     add("--methods", type=listed(one_of(METHODS)), help=f"in place of {','.join(SHORT)}")
     add("--links", type=listed(one_of(LINKS)), help="loopback, or Mbit/s; in place of 100 for root and else loopback")
-    add("--seeds", type=listed(int), help="seeds of the initial weights and the data order, in place of 0")
+    add("--seeds", type=listed(int), help=f"seeds of the initial weights and the data order, in place of {SEEDS[0]}")
     add("--seconds", type=float, default=1200.0, help="after which a run is cut off")
     add("--tune", action="store_true", help="search for the learning rates instead of using the committed search")
     add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
@@ -168,11 +204,11 @@ def main(arguments: list[str] | None = None) -> None:
     add_results_dir(parser)
     add("--table", action="store_true", help="print and plot existing results without training")
     args = parser.parse_args(arguments)
-    methods = args.methods or ([*SHORT, "elastic-outer-int8", *BASELINES] if args.all else SHORT)
+    methods = args.methods or ([*SHORT, *BASELINES] if args.all else SHORT)
     links = args.links or ["100" if args.all or os.geteuid() == 0 else "loopback"]
     search = (args.out.parent if args.tune else RESULTS) / TUNING
     with exiting():
-        for seed in () if args.table else args.seeds or range(3 if args.all else 1):
+        for seed in () if args.table else args.seeds or (SEEDS if args.all else SEEDS[:1]):
             stored = find(read(args.out), {"seed": seed})
             if not (missing := [cell for cell in cells(methods, links) if not curves(stored, *cell)]):
                 continue
@@ -180,7 +216,7 @@ def main(arguments: list[str] | None = None) -> None:
                 check_requirements()
             runs = [TimedRun(name, link, tuning.tuned_lr(name, search, args.data_dir), seed) for name, link in missing]
             print(f"Seed {seed}: {len(runs)} runs take turns of {TURN:g} s", flush=True)
-            if stored:
+            if any(row["method"] != ONE_MODEL for row in stored):
                 print("Its stored runs take no part. To compare all side by side, pass a new --results-dir.")
             append(args.out, measure(runs, stored, args.seconds, args.data_dir), digits=5)
     for target in TARGETS:
