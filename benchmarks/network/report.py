@@ -60,7 +60,7 @@ def print_tables(folder: Path, kinds: Iterable[str]) -> None:
 def _show_rates(rows: Sequence[Row], steps: Steps, rate: float) -> None:
     payload, sent, use = (whole_rounds(rows, SETUPS, name) for name in ("payload_mb", "network_mb", "link_use"))
     of_steps = ("step, ms", "quartiles", "steps/s", "to none", "quartiles", "to DDP's")
-    head = ("set-up", *of_steps, "payload, MB", "link, %", "alone, %")
+    head = ("set-up", *of_steps, "sent, MB", "link, %", "alone, %")
     table = []
     for name in SETUPS:
         low, step, high = quartiles(steps[name])
