@@ -194,24 +194,33 @@ def _thesis_curve(row: str) -> list[rows.Row]:
 
 def timed(method: str, percent: int, pick: Any = median, column: str = "seconds") -> float:
     """Return the seconds until AlexNet reaches an accuracy at 100 Mbit/s, by default the median over seeds."""
-    runs = curves.curves(_file("time_to_accuracy"), method, _link_of(method))
+    runs = curves.curves(_timed_rows(), method, _link_of(method))
     return pick(curves.to_target(run, column, percent / 100) for run in runs)
 
 
 def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "plain") -> float:
-    """Return how many times longer the fastest of the nodes in ``_NODES[over]`` needs, by default the median."""
-    nodes = _NODES[over]
-    return pick(curves.speedups(_file("time_to_accuracy"), method, _link_of(method), *nodes, target=percent / 100))
+    """Return how many times longer the method ``over`` needs, or the fastest of ``_NODES[over]``."""
+    others = _NODES.get(over, (over,))
+    return pick(curves.speedups(_timed_rows(), method, _link_of(method), *others, target=percent / 100))
 
 
-def timed_node(percent: int, pick: Any = median, kind: str = "plain") -> float:
-    """Return the seconds of each seed's faster single node, by default their median."""
-    seeds = scratch_ratios.grouped(_file("time_to_accuracy"), "seed")
-    fastest = [curves.fastest_time(of_seed, _NODES[kind], percent / 100) for of_seed in seeds]
-    return pick(fastest)
+def of_limit(method: str, percent: int, pick: Any = median) -> float:
+    """Return a method's speed to an accuracy in percent of the limit of two nodes, by default the median over seeds."""
+    return 100 * timed_speedup(method, percent, pick, over=curves.LIMIT)
+
+
+def timed_rate(method: str, over: str) -> float:
+    """Return the median ratio of two methods' batches per second."""
+    runs = (curves.curves(_timed_rows(), each, _link_of(each)) for each in (method, over))
+    own, other = ({run[0]["seed"]: curves.steady_rate(run) for run in each} for each in runs)
+    return median(own[seed] / other[seed] for seed in own)
 
 
 _NODES = {"momentum": ("alone",), "plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
+
+
+def _timed_rows() -> list[rows.Row]:
+    return curves.with_limit(_file("time_to_accuracy"))
 
 
 def _link_of(method: str) -> str:
@@ -283,7 +292,8 @@ FUNCTIONS = {
     for function in (
         value, middle, min, max, len, scaling, one_machine, popen_on_64, non_iid, stalls, straggler, slow_epoch, storm,
         thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet, rounded_consensus,
-        timed, timed_speedup, timed_node, step_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
+        timed, timed_speedup, timed_rate, of_limit,
+        step_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
     )
 }  # fmt: skip
 

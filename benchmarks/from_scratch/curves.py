@@ -69,7 +69,7 @@ def with_limit(rows: list[Row]) -> list[Row]:
 
 
 def fastest_time(of_seed: list[Row], methods: Iterable[str], target: float, link: str = "") -> float:
-    """Return the seconds in which the fastest method reaches ``target``, alone or on ``link``; infinite if none does."""
+    """Return the seconds of the fastest method to ``target``, alone or on ``link``; infinite if none reaches it."""
     runs = (curve for method in methods for where in {"", link} for curve in curves(of_seed, method, where))
     return min((to_target(curve, target=target) for curve in runs), default=math.inf)
 
