@@ -11,18 +11,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-import torch
 from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks import RESULTS
 from benchmarks.defaults import real_ranks, simulated
-from benchmarks.shared.options import csv_file, listed, make_parser, one_of
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.machine import use_one_thread
+from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
+from benchmarks.shared.rows import Row, append_missing, find, read
 from benchmarks.shared.tables import show, spread
 from benchmarks.shared.trainer import quieten
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
@@ -106,16 +107,11 @@ def main(arguments: list[str] | None = None) -> None:
     add = parser.add_argument
     add("--tasks", type=listed(one_of(TASKS)), default=list(TASKS), help="the models to train")
     add("--seeds", type=listed(int), default=SEEDS, help="seeds of the initial weights and the data order")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "defaults.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "defaults.csv")
     args = parser.parse_args(arguments)
     for run in () if args.table else planned(args.tasks, args.seeds):
-        if not find(read(args.out), run.key()):
-            row = run.key() | run.measure(args.data_dir)
-            append(args.out, [row], digits=5)
-            print(row, flush=True)
+        append_missing(args.out, run.key(), partial(run.measure, args.data_dir))
     show("The defaults beside DDP", HEAD, lines(read(args.out), args.tasks, args.seeds))
     if not args.table:
         report_if_all_skipped(args.out)
@@ -123,9 +119,5 @@ def main(arguments: list[str] | None = None) -> None:
 
 if __name__ == "__main__":
     quieten()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    try:
-        main()
-    finally:
-        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
+    use_one_thread()
+    main()

@@ -8,7 +8,7 @@ import numpy as np
 
 from benchmarks.downpour.tables import Runs
 from benchmarks.shared import plots
-from benchmarks.shared.plots import COLOURS, Axes, Figure
+from benchmarks.shared.plots import COLOURS, Axes, Figure, draw_band
 
 TITLES = {"mnist": "MNIST, perceptron", "cifar10": "CIFAR-10, AlexNet"}
 REFERENCES = {"cifar10": (("single process, 1.8 h", 0.695, COLOURS[0]), ("3 workers, 1.1 h", 0.67, "dimgray"))}
@@ -52,4 +52,4 @@ def _draw_runs(plot: Axes, name: str, runs: Runs, column: str, unit: float, colo
     place = x.mean(axis=0) / unit
     label = f"{name} ({len(runs)} seed{'s' * (len(runs) > 1)})"
     plot.plot(place, y.mean(axis=0), color=colour, marker=".", label=label)
-    plot.fill_between(place, y.min(axis=0), y.max(axis=0), color=colour, alpha=0.15, linewidth=0)
+    draw_band(plot, place, y.min(axis=0), y.max(axis=0), colour)

@@ -10,18 +10,18 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
-
-import torch
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch import report
 from benchmarks.from_scratch.plan import DROP_IN, planned
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.shared.options import csv_file, listed, make_parser, one_of
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import append, find, read
+from benchmarks.shared.machine import use_one_thread
+from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
+from benchmarks.shared.rows import append_missing, find, read
 from benchmarks.shared.tables import show
 
 DEFAULTS = {name: value for name, value in asdict(Case(task="")).items() if name != "task"}
@@ -36,22 +36,23 @@ def parse_case(text: str) -> Case:
         raise argparse.ArgumentTypeError(f"{text!r}: {error}") from error
 
 
+def measure(case: Case, data_dir: Path | None) -> dict[str, float]:
+    """Train, and return the results."""
+    return Simulation(TASKS[case.task], case, data_dir).run()
+
+
 def main(arguments: list[str] | None = None) -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--tasks", type=listed(one_of(TASKS)), default=list(TASKS), help="the models to train")
     add("--case", type=parse_case, action="append", help=f"a run in place of the plan, as changes to {DEFAULTS}")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "from_scratch.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "from_scratch.csv")
     args = parser.parse_args(arguments)
     cases = [replace(case, task=task) for case in args.case for task in args.tasks] if args.case else planned()
     for case in () if args.table else cases:
-        if case.task in args.tasks and not find(read(args.out), asdict(case)):
-            row = asdict(case) | Simulation(TASKS[case.task], case, args.data_dir).run()
-            append(args.out, [row], digits=5)
-            print(row, flush=True)
+        if case.task in args.tasks:
+            append_missing(args.out, asdict(case), partial(measure, case, args.data_dir))
     for task in args.tasks:
         show(task, report.HEAD, report.lines(find(read(args.out), {"task": task})))
     drop_in = [line for task in DROP_IN if task in args.tasks for line in report.drop_in_lines(task, read(args.out))]
@@ -61,9 +62,5 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    try:
-        main()
-    finally:
-        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
+    use_one_thread()
+    main()

@@ -15,8 +15,8 @@ import sys
 from pathlib import Path
 
 from benchmarks import EXAMPLES, RESULTS, ROOT
-from benchmarks.shared.options import listed, make_parser, one_of
-from benchmarks.shared.plots import COLOURS, Figure, draw, new_figure
+from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
+from benchmarks.shared.plots import COLOURS, Figure, draw, draw_band, new_figure
 from benchmarks.shared.processes import run
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
@@ -60,7 +60,7 @@ def figure(curves: list[Row]) -> Figure:
             mean, low, high = ([100 * float(row[column]) for row in rows] for column in ("mean", "min", "max"))
             gigabytes = float(rows[-1]["bytes_sent_per_rank"]) / 1e9
             axes.plot(steps, mean, color=colour, label=f"{label}, {gigabytes:.1f} GB sent per rank")
-            axes.fill_between(steps, low, high, color=colour, alpha=0.15, linewidth=0)
+            draw_band(axes, steps, low, high, colour)
     axes.set(xlabel="steps", ylabel="validation accuracy of the replicas (%)")
     axes.set_title("AlexNet on CIFAR-10, four ranks, elastic gossip with period=8")
     axes.legend(loc="lower right", frameon=False)
@@ -71,7 +71,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--runs", type=listed(one_of(OPTIONS)), default=list(OPTIONS), help="stored runs are not repeated")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
+    add_cifar10_dir(parser)
     add("--work-dir", type=Path, default=ROOT / "logs" / "from_scratch", help="for event files and checkpoints")
     add("--results", type=Path, default=RESULTS, help="folder of the rows and the plot")
     add_results_dir(parser)

@@ -25,10 +25,10 @@ from torch.utils.data import DataLoader
 from benchmarks import RESULTS
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.shared.models import leaky_mlp
-from benchmarks.shared.options import csv_file, listed, make_parser
+from benchmarks.shared.options import listed, make_parser
 from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.recommended import LINES
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.trainer import make_trainer, quieten
@@ -110,9 +110,7 @@ def main() -> None:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
     add("--seeds", type=listed(int), default=[0, 1, 2, 3, 4], help="seeds of the initial weights and the samples")
-    add("--out", type=csv_file, default=RESULTS / "gan.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, RESULTS / "gan.csv")
     args = parser.parse_args()
     torch.set_num_threads(1)
     quieten()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -20,10 +21,11 @@ from benchmarks import RESULTS
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.shared.options import csv_file, listed, make_parser, one_of
+from benchmarks.shared.machine import use_one_thread
+from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
 from benchmarks.shared.recommended import LINES
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
-from benchmarks.shared.rows import Row, append, find, read
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
+from benchmarks.shared.rows import Row, append_missing, read
 from benchmarks.shared.tables import show, spread
 from lightning_gossip.rules.orthogonal import default_gain
 from lightning_gossip.rules.outer import OuterStep
@@ -186,25 +188,17 @@ def main(arguments: list[str] | None = None) -> None:
     add = parser.add_argument
     add("--recipes", type=listed(one_of(RECIPES)), default=list(RECIPES), help="the part of the plan to measure")
     add("--seeds", type=listed(int), default=SEEDS, help="seeds of the initial weights, the data order and the pairs")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "outer_momentum.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "outer_momentum.csv")
     args = parser.parse_args(arguments)
     for run in () if args.table else planned(args.seeds):
-        if run.recipe in args.recipes and not find(read(args.out), asdict(run)):
-            row = asdict(run) | measure(run, args.data_dir)
-            append(args.out, [row], digits=5)
-            print(row, flush=True)
+        if run.recipe in args.recipes:
+            append_missing(args.out, asdict(run), partial(measure, run, args.data_dir))
     show("Final loss", (*SETTING, "seeds", "loss", "accuracy (%)"), lines(read(args.out)))
     if not args.table:
         report_if_all_skipped(args.out)
 
 
 if __name__ == "__main__":
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    try:
-        main()
-    finally:
-        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
+    use_one_thread()
+    main()

@@ -28,9 +28,9 @@ from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.wall_clock import TaskModule
 from benchmarks.second_machine.nodes import Link, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import add_cifar10_dir, at_least, listed, make_parser, one_of
 from benchmarks.shared.recommended import LINES, WITHOUT_MOMENTUM
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
@@ -116,10 +116,8 @@ def main() -> None:
     add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
     add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
     add("--seeds", type=listed(int), default=[0], help="seeds of the initial weights and the data order")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "recommended_loss.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "recommended_loss.csv")
     args = parser.parse_args()
     torch.set_num_threads(1)
     for seed, line in () if args.table else product(args.seeds, args.lines):

@@ -20,10 +20,10 @@ from common.command_line import Nobody
 from benchmarks import RESULTS
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.from_scratch.timed_runs import METHODS, TIMEOUT, TimedMethod, TimedRun, training
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import add_cifar10_dir, at_least, listed, make_parser, one_of
 from benchmarks.shared.quartiles import ratios
 from benchmarks.shared.recommended import LINES
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import show
 from lightning_gossip import ElasticGossipStrategy
@@ -78,10 +78,8 @@ def main() -> None:
     add = parser.add_argument
     add("--tasks", type=listed(one_of(TASKS)), default=["alexnet", "gpt-3m"], help="the models to train")
     add("--rounds", type=at_least(2), default=12, help="blocks of each line")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "step_cost.csv", help="stored tasks are not repeated")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "step_cost.csv")
     args = parser.parse_args()
     for task in () if args.table else args.tasks:
         if not find(read(args.out), {"task": task}):

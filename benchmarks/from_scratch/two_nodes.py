@@ -50,9 +50,9 @@ from benchmarks.from_scratch.timed_runs import (
     training,
 )
 from benchmarks.shared.namespaces import check_requirements, exiting
-from benchmarks.shared.options import csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
 from benchmarks.shared.plots import COLOURS, Axes, Figure, draw, new_figure
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
@@ -66,10 +66,8 @@ LIMITED = ("elastic-outer", "elastic-outer-int8", "elastic-plain", "downpour-pla
 """The methods that have a share of the limit. With ``orthogonalize``, a model learns more from a batch."""
 
 LABELS = {name: method.label for name, method in METHODS.items()} | {LIMIT: "the limit of two nodes"}
-HEAD = (
-    *("method", "link", "lr", "reached", "seconds", "batches"),
-    *("speedup", "of the limit", "vs PowerSGD", "vs orthogonalized node"),
-)
+HEAD = ("method", "link", "lr", "reached", "seconds", "batches")
+RATIOS = ("speedup", "share of the limit", "vs PowerSGD", "vs node with orthogonalize")
 TUNING = "time_to_accuracy_tuning.csv"
 TURN = 8.0
 """Seconds for which a run trains while the others are suspended. It is evaluated after each turn."""
@@ -131,7 +129,7 @@ def cells(methods: list[str], links: list[str]) -> list[tuple[str, str]]:
 
 
 def lines(rows: list[Row], target: float = TARGET) -> Iterator[tuple[str, ...]]:
-    """Yield the cells under ``HEAD``, with the median and the range over the seeds."""
+    """Yield the cells under ``HEAD`` and ``RATIOS``, with the median and the range over the seeds."""
     rows = with_limit(rows)
     for method, link in cells([name for name in LABELS if name not in (ONE_MODEL, NO_EXCHANGE)], list(LINKS)):
         if not (runs := curves(rows, method, link)):
@@ -144,7 +142,12 @@ def lines(rows: list[Row], target: float = TARGET) -> Iterator[tuple[str, ...]]:
             ratios = (speedups(rows, method, link, *others, target=target) for others in baselines)
             yield *name, *(median_and_range(cost, ".0f") for cost in costs), *map(median_and_range, ratios)
         else:
-            yield *name, f"cut off after {median(float(curve[-1]['seconds']) for curve in runs):.0f}", *[""] * 5
+            yield (
+                *name,
+                f"cut off after {median(float(curve[-1]['seconds']) for curve in runs):.0f}",
+                "",
+                *[""] * len(RATIOS),
+            )
 
 
 def figure(rows: list[Row]) -> Figure | None:
@@ -199,10 +202,8 @@ def main(arguments: list[str] | None = None) -> None:
     add("--seeds", type=listed(int), help=f"seeds of the initial weights and the data order, in place of {SEEDS[0]}")
     add("--seconds", type=float, default=1200.0, help="after which a run is cut off")
     add("--tune", action="store_true", help="search for the learning rates instead of using the committed search")
-    add("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
-    add("--out", type=csv_file, default=RESULTS / "time_to_accuracy.csv", help="stored runs are not repeated")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print and plot existing results without training")
+    add_cifar10_dir(parser)
+    add_results_options(parser, RESULTS / "time_to_accuracy.csv")
     args = parser.parse_args(arguments)
     methods = args.methods or ([*SHORT, *BASELINES] if args.all else SHORT)
     links = args.links or ["100" if args.all or os.geteuid() == 0 else "loopback"]
@@ -220,7 +221,9 @@ def main(arguments: list[str] | None = None) -> None:
                 print("Its stored runs take no part. To compare all side by side, pass a new --results-dir.")
             append(args.out, measure(runs, stored, args.seconds, args.data_dir), digits=5)
     for target in TARGETS:
-        show(f"Time to {target:.0%} accuracy", HEAD, lines(read(args.out), target))
+        table = list(lines(read(args.out), target))
+        show(f"Time to {target:.0%} accuracy", HEAD, (line[: len(HEAD)] for line in table))
+        show("Relative speed", (*HEAD[:2], *RATIOS), (line[:2] + line[len(HEAD) :] for line in table))
     draw({args.out.with_suffix(".png"): lambda: figure(read(args.out))}, dpi=150)
     if not args.table:
         report_if_all_skipped(args.out)

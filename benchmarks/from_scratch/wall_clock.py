@@ -25,8 +25,8 @@ from benchmarks.from_scratch.simulation import lr_schedule
 from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.options import at_least, listed, make_parser
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import show, spread
 
@@ -77,9 +77,7 @@ def main() -> None:
     add("--seeds", type=listed(int), default=[0, 1, 2], help="seeds of the initial weights and the samples")
     add("--batches", type=at_least(16), default=TASK.batches, help="number of batches of all nodes together")
     add("--step", type=float, default=0.13, help="seconds per step; must leave the shared cores time for all nodes")
-    add("--out", type=csv_file, default=RESULTS / "from_scratch_wall_clock.csv", help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, RESULTS / "from_scratch_wall_clock.csv")
     args = parser.parse_args()
     settings = {"batches": args.batches, "step": args.step}
     for seed in () if args.table else args.seeds:

@@ -20,8 +20,8 @@ import psutil
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.shared import processes
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
@@ -70,9 +70,7 @@ def main() -> None:
     add("--replicas", type=listed(at_least(2)), default=[4, 16, 64], help="numbers of replicas")
     add("--start-methods", type=listed(one_of(START_METHODS)), default=list(START_METHODS), help="start methods")
     add("--rounds", type=at_least(1), default=3, help=f"runs of each; popen above {_MOST_IMPORTS} replicas runs once")
-    add("--out", type=csv_file, default=RESULTS / "one_machine.csv", help="file of the results")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, RESULTS / "one_machine.csv")
     args = parser.parse_args()
     cells = [{"replicas": n, "start_method": method} for n in sorted(args.replicas) for method in args.start_methods]
     for key in (cell | {"round": round_} for round_ in range(0 if args.table else args.rounds) for cell in cells):

@@ -33,9 +33,9 @@ from benchmarks.scaling import report
 from benchmarks.scaling.cluster import Cluster
 from benchmarks.scaling.node import PHASES, STRATEGIES, Case, fit, warm_up
 from benchmarks.shared.namespaces import exiting
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import PORT
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from lightning_gossip.__main__ import main as command_line
 
@@ -114,9 +114,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--nodes", type=listed(at_least(2)), default=[4, 16, 64, 128], help="numbers of nodes")
     add("--strategies", type=listed(one_of(STRATEGIES)), default=list(STRATEGIES), help="leave out the others")
     add("--repeats", type=at_least(1), default=3, help="number of times that each timed run is measured")
-    add("--out", type=csv_file, default=RESULTS / "scaling.csv", help="existing rows are kept; the plot goes beside it")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print and plot existing results without training")
+    add_results_options(parser, RESULTS / "scaling.csv")
     args = parser.parse_args(arguments)
     if not args.table:
         warm_up()

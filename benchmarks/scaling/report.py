@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.shared.plots import COLOURS, Axes, Figure, draw, new_figure, panels
+from benchmarks.shared.plots import COLOURS, Axes, Figure, draw, draw_band, new_figure, panels
 from benchmarks.shared.rows import Row, find
 from benchmarks.shared.tables import median_and_range, show
 
@@ -61,4 +61,4 @@ def _curve(axes: Axes, rows: list[Row], column: str, label: str, colour: str) ->
     sizes = sorted({int(row["nodes"]) for row in rows})
     values = [[float(row[column]) for row in find(rows, {"nodes": size})] for size in sizes]
     axes.plot(sizes, list(map(np.median, values)), marker="o", label=label, color=colour)
-    axes.fill_between(sizes, list(map(min, values)), list(map(max, values)), color=colour, alpha=0.2, linewidth=0)
+    draw_band(axes, sizes, list(map(min, values)), list(map(max, values)), colour)

@@ -32,8 +32,8 @@ from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.second_machine.ratios import sooner
 from benchmarks.shared.models import keep_tokens
 from benchmarks.shared.namespaces import exiting
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.workloads import loss
@@ -142,9 +142,7 @@ def main() -> None:
         default=0.1,
         help="seconds of its step; more than this processor needs, or it has no time for rounds",
     )
-    add("--out", type=csv_file, default=FILE, help="existing rows are kept")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, FILE)
     args = parser.parse_args()
     if not args.table:
         with exiting():

@@ -39,6 +39,12 @@ def cores() -> int:
     return os.cpu_count() or 1
 
 
+def use_one_thread() -> None:
+    """Let torch compute on one thread, and without denormal numbers, which are slow on a CPU."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+
+
 def cpu() -> str:
     """Return the processor's name."""
     lines = file.read_text().splitlines() if (file := Path("/proc/cpuinfo")).exists() else []

@@ -26,6 +26,11 @@ def make_parser(module: ModuleSpec | None, description: str | None) -> argparse.
     return argparse.ArgumentParser(prog, description=description, formatter_class=_Formatter, allow_abbrev=False)
 
 
+def add_cifar10_dir(parser: argparse.ArgumentParser) -> None:
+    """Add ``--data-dir`` to a benchmark that trains on CIFAR-10."""
+    parser.add_argument("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
+
+
 def listed(convert: Callable[[str], T]) -> Callable[[str], list[T]]:
     """Return an argument type: values separated by commas, each converted by ``convert``.
 

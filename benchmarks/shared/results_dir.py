@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import RESULTS
+from benchmarks.shared.options import csv_file
 
 _STARTED = time.time()
 
@@ -40,6 +41,13 @@ def add_results_dir(parser: argparse.ArgumentParser) -> None:
         help="folder for your own results and runs, such as logs/results. Without it, the committed results are used,"
         " and only what they lack is measured",
     )
+
+
+def add_results_options(parser: argparse.ArgumentParser, file: Path) -> None:
+    """Add ``--out``, ``--results-dir`` and ``--table`` to a benchmark whose rows go to ``file`` by default."""
+    parser.add_argument("--out", type=csv_file, default=file, help="file of the rows; stored runs are not repeated")
+    add_results_dir(parser)
+    parser.add_argument("--table", action="store_true", help="show the stored results without training")
 
 
 def report_if_all_skipped(results: Path) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import csv
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,14 @@ def append(path: Path, rows: Sequence[Mapping[str, Any]], digits: int = 4) -> No
         write(path, columns, read(path), comment=comment or None)
     with path.open("a", newline="") as file:
         _write(file, columns, rows, digits)
+
+
+def append_missing(path: Path, key: Mapping[str, Any], measure: Callable[[], Mapping[str, Any]]) -> None:
+    """Unless the file has a row with the values of ``key``, measure its other columns, and append and print it."""
+    if not find(read(path), key):
+        row = {**key, **measure()}
+        append(path, [row], digits=5)
+        print(row, flush=True)
 
 
 def write(

@@ -13,9 +13,9 @@ from functools import partial
 from itertools import product
 
 from benchmarks import RESULTS
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import run_ranks
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.stragglers.training import RANKS, SETUPS, train
@@ -40,9 +40,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--setups", type=listed(one_of(SETUPS)), default=[name for name in SETUPS if name != "none"], help="strategies")
     add("--steps", type=at_least(8), default=128, help="batches of an epoch for each rank")
     add("--rounds", type=at_least(1), default=3, help="epochs of each strategy and condition")
-    add("--out", type=csv_file, default=RESULTS / "stragglers.csv", help="stored runs are not repeated")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, RESULTS / "stragglers.csv")
     args = parser.parse_args(arguments)
     for round_ in range(0 if args.table else args.rounds):
         baseline = None

@@ -16,11 +16,10 @@ from typing import Any
 import pandas as pd
 
 from benchmarks.shared import plots
-from benchmarks.shared.plots import COLOURS, Axes, Figure
+from benchmarks.shared.plots import COLOURS, Axes, Figure, draw_band
 from benchmarks.thesis.results import Results
 from benchmarks.thesis.rows import DEFAULT_ALPHA, SEED, Experiment, Row, parse
 from benchmarks.thesis.table import in_order, published
-from lightning_gossip.tools.plot_style import draw_band
 
 _METHOD_COLOURS = {"EG": COLOURS[0], "GS": COLOURS[1], "AR": COLOURS[6], "NC": "0.55", "OM": COLOURS[2]}
 _RATE_STYLES = {1 / 8: "-", 1 / 32: "--", 1 / 128: "-.", 1 / 512: ":", 1 / 2048: (0, (5, 1, 1, 1, 1, 1))}

@@ -1,28 +1,19 @@
 """The benchmark of the defaults simulates what real ranks compute with default arguments, and resumes."""
 
-import copy
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 import torch
-from helpers.waiting import LIMIT
+from helpers.simulated_ranks import assert_equals_real_ranks, points
 from torch import nn
-from torch.distributed import HashStore
 
 from benchmarks import RESULTS
 from benchmarks.defaults import __main__ as benchmark
 from benchmarks.defaults import simulated
 from benchmarks.from_scratch.simulation import Case, Simulation
-from benchmarks.from_scratch.tasks import TASKS, Labelled, Task
+from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.rows import read
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
-
-
-def points(data_dir):
-    inputs = torch.randn(100, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    return (Labelled(inputs, inputs.argmax(dim=1)),) * 2
-
 
 TINY = Task(
     model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 4)).double(),
@@ -45,24 +36,8 @@ TINY = Task(
 )
 def test_the_simulation_equals_real_ranks_with_default_arguments(loop, strategy):
     method = simulated.method_of(strategy, benchmark.settings_of(strategy), seed=0)
-    simulation, store, ranks = Simulation(TINY, Case(task="tiny"), method=method), HashStore(), simulated.RANKS
-
-    def train(rank):
-        module = copy.deepcopy(simulation.simulator.nodes[rank].model)
-        optimizer = torch.optim.SGD(module.parameters())
-        with loop(module, store=store, rank=rank, world_size=ranks, min_replicas=ranks) as run:
-            for step, samples in enumerate(simulation.batches[:, rank], 1):
-                optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
-                with run.step():
-                    optimizer.zero_grad()
-                    TINY.loss(module, *simulation.train_set.part(samples)).backward()
-                    optimizer.step()
-        return module.state_dict()
-
-    with ThreadPoolExecutor(ranks) as pool:
-        real = list(pool.map(train, range(ranks), timeout=2 * LIMIT))
-    simulation.run()
-    torch.testing.assert_close([node.model.state_dict() for node in simulation.simulator.nodes], real)
+    simulation = Simulation(TINY, Case(task="tiny"), method=method)
+    assert_equals_real_ranks(simulation, TINY, loop, partial(torch.optim.SGD, lr=TINY.lr))
 
 
 def test_only_a_strategy_with_a_changed_default_is_measured_again(tmp_path, monkeypatch):

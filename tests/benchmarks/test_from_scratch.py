@@ -1,30 +1,22 @@
 """The simulation of training from scratch: against real ranks, and against values computed by hand."""
 
-import copy
 import math
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import product
 
 import pytest
 import torch
-from helpers.waiting import LIMIT
+from helpers.simulated_ranks import assert_equals_real_ranks, points
 from torch import nn
-from torch.distributed import HashStore
 
 from benchmarks.from_scratch import outer_momentum, ratios, report
 from benchmarks.from_scratch.__main__ import main
 from benchmarks.from_scratch.plan import DROP_IN, LARGE, SMALL, planned, recommended
 from benchmarks.from_scratch.simulation import METHODS, Case, Simulation
-from benchmarks.from_scratch.tasks import TASKS, Labelled, Task
+from benchmarks.from_scratch.tasks import TASKS, Task
 from benchmarks.shared.rows import read
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
-
-
-def points(data_dir):
-    inputs = torch.randn(100, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    return (Labelled(inputs, inputs.argmax(dim=1)),) * 2
 
 
 def model():
@@ -46,25 +38,9 @@ TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_s
     ids=["local sgd", "diloco", "gossip", "gossip at every step"],
 )
 def test_simulated_nodes_equal_real_ranks(loop, settings, gain):
-    simulation, store = Simulation(TINY, Case(task="tiny", nodes=2, gain=gain, **settings)), HashStore()
-
-    def train(rank):
-        module = copy.deepcopy(simulation.simulator.nodes[rank].model)
-        optimizer = torch.optim.SGD(module.parameters())
-        place = {"store": store, "rank": rank, "world_size": 2, "min_replicas": 2}
-        with loop(module, overlap=True, orthogonalize=gain or False, **place) as run:
-            for step, samples in enumerate(simulation.batches[:, rank], 1):
-                optimizer.param_groups[0]["lr"] = TINY.lr * simulation.lr_factor(step)
-                with run.step():
-                    optimizer.zero_grad()
-                    TINY.loss(module, *simulation.train_set.part(samples)).backward()
-                    optimizer.step()
-        return module.state_dict()
-
-    with ThreadPoolExecutor(2) as pool:
-        real = list(pool.map(train, range(2), timeout=2 * LIMIT))
-    simulation.run()
-    torch.testing.assert_close([node.model.state_dict() for node in simulation.simulator.nodes], real)
+    simulation = Simulation(TINY, Case(task="tiny", nodes=2, gain=gain, **settings))
+    loop = partial(loop, overlap=True, orthogonalize=gain or False)
+    assert_equals_real_ranks(simulation, TINY, loop, partial(torch.optim.SGD, lr=TINY.lr))
 
 
 def test_the_simulated_server_loses_no_update():
@@ -148,29 +124,12 @@ def test_the_wall_clock_speedup_interpolates_the_single_nodes_steps():
 def test_the_simulated_recipe_equals_real_ranks(monkeypatch, optimizer, gain):
     monkeypatch.setitem(TASKS, "tiny", replace(TINY, optimizer=optimizer, lr=0.05, batches=4 * 44))
     run = outer_momentum.Run("tiny", "classes", 4, "outer-gain2" if gain else "outer", seed=0)
-    simulation = outer_momentum.simulation_of(run, None)
-    store = HashStore()
-
-    def train(rank):
-        module = copy.deepcopy(simulation.simulator.nodes[rank].model)
-        if optimizer is torch.optim.Adam:
-            own = torch.optim.Adam(module.parameters(), 0.025, betas=(0.0, 0.999))
-        else:
-            own = torch.optim.SGD(module.parameters(), 0.1)
-        options = {"period": 8, "delay": 3, "outer_momentum": 0.8, "orthogonalize": gain}
-        with Gossip(module, store=store, rank=rank, world_size=4, min_replicas=4, **options) as replicas:
-            for step, samples in enumerate(simulation.batches[:, rank], 1):
-                own.param_groups[0]["lr"] = own.defaults["lr"] * simulation.lr_factor(step)
-                with replicas.step():
-                    own.zero_grad()
-                    TINY.loss(module, *simulation.train_set.part(samples)).backward()
-                    own.step()
-        return list(module.parameters())
-
-    with ThreadPoolExecutor(4) as pool:
-        real = list(pool.map(train, range(4), timeout=LIMIT))
-    simulation.run()
-    torch.testing.assert_close(real, [list(node.model.parameters()) for node in simulation.simulator.nodes])
+    if optimizer is torch.optim.Adam:
+        own = partial(torch.optim.Adam, lr=0.025, betas=(0.0, 0.999))
+    else:
+        own = partial(torch.optim.SGD, lr=0.1)
+    loop = partial(Gossip, period=8, delay=3, outer_momentum=0.8, orthogonalize=gain)
+    assert_equals_real_ranks(outer_momentum.simulation_of(run, None), TINY, loop, own)
 
 
 def test_nodes_with_their_own_classes_draw_only_these():
