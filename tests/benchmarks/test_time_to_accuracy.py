@@ -46,12 +46,12 @@ def test_the_limit_has_the_batches_of_one_model_at_the_steady_speed_of_two_nodes
     rows = run("no-exchange", "100", (10, 800, 0.2), (20, 1750, 0.3), (30, 2800, 0.7))  # 2 s to start, then 100 per s
     rows += run("one-model", "", (500, 2800, 0.6), (900, 4800, 0.7))  # 3,800 batches to the target
     rows += run("one-model", "", (1, 100, 0.7), seed="1")
-    rows += run("alone-outer", "", (75, 3000, 0.65)) + run("power-sgd", "100", (125, 5000, 0.65))
+    rows += run("alone-outer", "", (80, 3000, 0.65)) + run("power-sgd", "100", (125, 5000, 0.65))
     rows += run("elastic-outer", "100", (50, 4000, 0.65)) + run("downpour", "100", (30, 2000, 0.65))
     assert [(row["seed"], float(row["seconds"])) for row in with_limit(rows)[len(rows) :]] == [("0", 30), ("0", 50)]
     table = {line[0]: line[4:9] for line in two_nodes.lines(rows)}
-    assert table["the limit of two nodes"][:3] == ("40", "3800", "1.88")
-    assert table["gossip, outer momentum"] == ("50", "4000", "1.50", "0.80", "2.50")
+    assert table["the limit of two nodes"][:3] == ("40", "3800", "2.00")
+    assert table["gossip, outer momentum"] == ("50", "4000", "1.60", "0.80", "2.50")
     assert table["Downpour, orthogonalize=True"][3] == ""
     legend = two_nodes.figure(rows).axes[0].get_legend_handles_labels()[1]
     assert legend[1:3] == ["The limit of two nodes", "Gossip with outer momentum: 80% of the limit"]
