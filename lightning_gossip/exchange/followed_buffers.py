@@ -64,6 +64,7 @@ class FollowedBuffers(ExchangeWrapper):
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
+        self._untrained = run.untrained
         self._waits = run.scheme.synchronous and not run.scheme.is_adaptive
         period = run.scheme.as_json().get("period", 1) if self._waits else 1
         self._interval = period * math.ceil(_SHORTEST_INTERVAL / period)
@@ -176,6 +177,9 @@ class FollowedBuffers(ExchangeWrapper):
                 self._held[name] = value.to(fitting[name].device)
             elif self._held.pop(name, None) is not None or self._waits:
                 self._write({name: value})
+            else:
+                continue
+            self._untrained.note_copy(name, bytes.fromhex(entries[name].digest))
 
     def _write(self, values: Mapping[str, Tensor]) -> None:
         buffers = self._fitting(values)

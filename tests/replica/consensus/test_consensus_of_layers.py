@@ -245,7 +245,7 @@ def logged(tmp_path):
     handler.close()
 
 
-@pytest.mark.long
+@pytest.mark.cases("elastic, period")
 @pytest.mark.parametrize("scheme", BY_STEPS)
 def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme, logged):
     expected = train(tmp_path, Maintained(), None, max_epochs=3)[0]
