@@ -224,7 +224,7 @@ def _timed_rows() -> list[rows.Row]:
 
 
 def _link_of(method: str) -> str:
-    return "" if method.startswith("alone") else "100"
+    return "" if method.startswith("alone") or method == curves.ONE_MODEL else "100"
 
 
 def step_cost(line: str, task: str, over: str = "ddp") -> float:
