@@ -44,10 +44,14 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip": ("ElasticGossip", _ROUNDS),
     "gossip_delay": ("ElasticGossip", _ROUNDS | {"delay": 1, "shared_memory": False}),
     "gossip_int4": ("ElasticGossip", _INT4),
-    "gossip_outer": ("ElasticGossip", _INT4 | {"outer_lr": 0.7, "outer_momentum": 0.9}),
+    "gossip_outer": ("ElasticGossip", _INT4 | {"outer_momentum": 0.8}),
     "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "load_balancing": False}),
     "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "load_balancing": False}),
 }
+WITH_ROOM = {f"{name}_with_room": SETUPS[name] for name in ("gossip_int4", "gossip_outer", "downpour")}
+"""On a device with room for the state of a round, which is in host memory in all other setups."""
+
+SETUPS |= WITH_ROOM
 _WIDTH = 256
 _M_MMAP_THRESHOLD = -3
 
@@ -59,7 +63,7 @@ def measure(setup: str, dtype: torch.dtype, layers: int) -> dict[str, float]:
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**16)  # freed tensors go back to the system
         np._core.multiarray._set_madvise_hugepage(False)  # one such page is a large part of these models
         mock_gpu.use_chunks_of(_WIDTH**2)
-        return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype))
+        return peaks(*SETUPS[setup], Layers(count, _WIDTH, dtype), has_room=setup in WITH_ROOM)
 
     small, large = (mock_gpu.run(partial(train, count), timeout=600, traced=False) for count in (layers, 2 * layers))
     trained = layers * _WIDTH**2 * dtype.itemsize

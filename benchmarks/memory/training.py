@@ -88,9 +88,11 @@ class Peaks(pl.Callback):
             torch.save(self._peaks, self._folder / "peaks.pt")
 
 
-def peaks(scheme: str, arguments: dict[str, Any], module: Layers) -> dict[str, tuple[float, float]]:
+def peaks(scheme: str, arguments: dict[str, Any], module: Layers, has_room: bool) -> dict[str, tuple[float, float]]:
     """Train within :func:`mock_gpu.run`, and return what :class:`Peaks` has found; the scheme "alone" has one rank."""
     quieten()
+    if not has_room:
+        mock_gpu.set_memory(0)
     alone, rejoins = scheme == "alone", "restarts" in arguments
     if alone:
         strategy = pl.strategies.SingleDeviceStrategy(mock_gpu.device())

@@ -153,12 +153,21 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
 
 @pytest.mark.forks
 @pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1"])
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f"])
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
 def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
     ended = write_loops.train(tmp_path, kind, resume=True)
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=0, atol=0)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("outer_int4")
+@pytest.mark.parametrize("kind", write_loops.ROUNDED)
+def test_an_outer_step_in_flight_with_rounded_snapshots_resumes(kind: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(STORED / "loops_b0994f0f.zip", tmp_path)
+    ended = write_loops.train(tmp_path, kind, resume=True)
+    torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=1e-12, atol=0)
 
 
 def check_end(run: Path, ranks: list[dict[str, dict[str, Tensor]]]) -> None:

@@ -1,8 +1,8 @@
 """Store what ``save`` writes in plain loops: ``python tests/compatibility/write_loops.py NAME``.
 
 ``stored/loops_<NAME>.zip`` gets a folder for each kind of loop, saved in the middle of a round, and ``<kind>.pt`` with
-the final replicas. No number is ever rounded, as in ``write_examples.py``. Put the package that is to write them first
-on ``PYTHONPATH``, and ``tests`` after it.
+the final replicas. Outside ``ROUNDED``, no number is ever rounded, as in ``write_examples.py``. Put the package that is
+to write them first on ``PYTHONPATH``, and ``tests`` after it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -32,6 +33,11 @@ LOOPS: dict[str, Callable[[nn.Module], Any]] = {
     ),
 }
 
+ROUNDED: dict[str, Callable[[nn.Module], Any]] = {
+    f"outer_{codec}": partial(Gossip, **ROUNDS, outer_momentum=0.8, wire_dtype=codec) for codec in ("int8", "int4")
+}
+"""Gossip's recipe, whose numbers are not exact."""
+
 
 def train(folder: Path, kind: str, resume: bool = False) -> list[dict[str, Tensor]]:
     """Train on two ranks and return their replicas. Save to ``folder/kind`` on the way, or resume from there."""
@@ -41,7 +47,7 @@ def train(folder: Path, kind: str, resume: bool = False) -> list[dict[str, Tenso
         module = nn.Linear(3, 1, bias=False, dtype=torch.float64)
         nn.init.constant_(module.weight, 0.5)
         optimizer = torch.optim.SGD(module.parameters(), lr=0.125, momentum=0.5)
-        with LOOPS[kind](module) as replicas:
+        with (LOOPS | ROUNDED)[kind](module) as replicas:
             done = replicas.load(folder / kind, optimizer=optimizer)["done"] if resume else 0
             for step in range(done + 1, STEPS + 1):
                 with replicas.step():
@@ -58,9 +64,9 @@ def train(folder: Path, kind: str, resume: bool = False) -> list[dict[str, Tenso
 if __name__ == "__main__":
     with TemporaryDirectory() as temporary:
         kept = Path(temporary)
-        for each in LOOPS:
+        for each in LOOPS | ROUNDED:
             ended = train(kept, each)
-            assert all(is_exact(value) for replica in ended for value in replica.values())
+            assert each in ROUNDED or all(is_exact(value) for replica in ended for value in replica.values())
             torch.save(ended, kept / f"{each}.pt")
         for result in kept.glob("process_*.pt"):
             result.unlink()

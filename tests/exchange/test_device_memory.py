@@ -13,7 +13,7 @@ from torch import nn
 
 import lightning_gossip
 from benchmarks import RESULTS
-from benchmarks.memory.__main__ import DTYPES, FILE, SETUPS
+from benchmarks.memory.__main__ import DTYPES, FILE, SETUPS, WITH_ROOM
 from benchmarks.memory.training import Layers, peaks
 from benchmarks.shared.rows import read
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
@@ -23,10 +23,10 @@ from lightning_gossip.exchange import host_memory as footprint
 @pytest.mark.long
 @pytest.mark.forks
 @pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("setup", [name for name in SETUPS if name != "alone"])
-def test_only_gossip_keeps_a_copy_of_the_model_on_the_device(setup, dtype):
+@pytest.mark.parametrize("setup", [name for name in SETUPS if name not in ("alone", *WITH_ROOM)])
+def test_only_gossip_keeps_a_copy_of_the_model_on_a_full_device(setup, dtype):
     module = Layers(64, 64, DTYPES[dtype])
-    found = on_device(partial(peaks, *SETUPS[setup], module), traced=False)
+    found = on_device(partial(peaks, *SETUPS[setup], module, has_room=False), traced=False)
     trained, pieces = sum(p.nbytes for p in module.parameters()), 16 * 4 * 2**11  # 64 MB with chunks of the real size
     limit = (5 if setup.startswith("gossip") else 4) * trained + pieces
     assert 4 * trained <= max(device for device, _ in found.values()) <= limit, found
@@ -38,8 +38,10 @@ def test_the_footprints_are_the_measured_ones():
         if name != "alone":
             scheme = getattr(lightning_gossip, f"{name}Strategy")(**arguments).scheme
             predicted = footprint.footprint(scheme.family, scheme.as_json(), DTYPES[row["dtype"]].itemsize)
-            assert float(row["device"]) == pytest.approx(4 + predicted.device, abs=0.05), row
-            for phase in ("training", "checkpoint") if "restarts" not in arguments else ():
+            has_room = row["setup"] in WITH_ROOM
+            on_gpu = 4 + predicted.device + has_room * predicted.movable
+            assert float(row["device"]) == pytest.approx(on_gpu, abs=0.05), row
+            for phase in () if has_room or "restarts" in arguments else ("training", "checkpoint"):
                 assert float(row[f"host_{phase}"]) == pytest.approx(getattr(predicted, phase), rel=0.2, abs=0.5), row
 
 
