@@ -82,6 +82,7 @@ RESUME = (
 )
 
 INTENDED = [
+    Change("Gossip's outer step rounds differently", lambda s: "ElasticGossip" in s.kind and s.has_outer_step, ".weights"),
     Change(
         "go on to a common step and save a regular checkpoint",
         lambda s: s["interruption"] and not s.is_loop,
