@@ -82,7 +82,11 @@ RESUME = (
 )
 
 INTENDED = [
-    Change("Gossip's outer step rounds differently", lambda s: "ElasticGossip" in s.kind and s.has_outer_step, ".weights"),
+    Change(
+        "Gossip's outer step rounds differently",
+        lambda s: "Gossip" in s.kind and (s["outer_lr"] or s["outer_momentum"]),
+        ".weights",
+    ),
     Change(
         "go on to a common step and save a regular checkpoint",
         lambda s: s["interruption"] and not s.is_loop,
