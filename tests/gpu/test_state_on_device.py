@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 import torch
 from gpu_fits import Network, states, train
-from helpers.forked_fit import Recorder, fit
+from helpers.forked_fit import Linear, Recorder, fit
 from helpers.on_device import Accelerator, counts, device, needs_mock_gpu, on_device, take_peak
 from lightning.pytorch.callbacks import BaseFinetuning
-from test_waits import Flat
+from torch import nn
 from torch.utils.data import DataLoader
 
 from benchmarks.shared import mock_gpu
@@ -72,10 +72,15 @@ def resnet_50():
 SIZE = 4 * sum(torch.Size(shape).numel() for shape in resnet_50())
 
 
-class Matrices(Flat):
+class Matrices(Linear):
     def __init__(self):
-        super().__init__([])
-        self.weights.extend(map(torch.randn, resnet_50()))
+        super().__init__()
+        del self.layer
+        self.weights = nn.ParameterList(map(torch.randn, resnet_50()))
+        self.automatic_optimization = False
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1e-3, foreach=True)
 
     def training_step(self, batch, batch_idx):
         for p in self.weights if batch_idx == 0 else ():
