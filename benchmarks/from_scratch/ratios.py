@@ -56,11 +56,6 @@ def speedup(runs: list[Row], single_node: list[Row]) -> float:
     return steps_to_reach(mean_loss(runs), single_node) / int(runs[0]["steps"])
 
 
-def wall_clock_speedup(run: Row, single_node: list[Row]) -> float:
-    """Return how many times longer a single node takes to reach the loss of a run of :mod:`.wall_clock`."""
-    return steps_to_reach(float(run["loss"]), single_node) * float(run["single_node_step"]) / float(run["seconds"])
-
-
 def gaps_to_ddp(runs: list[Row], rows: list[Row]) -> list[float]:
     """Return the relative difference of each run's loss to that of DDP with the task's learning rate and its seed."""
     same = ({name: run[name] for name in ("task", "nodes", "work", "seed")} for run in runs)

@@ -18,15 +18,16 @@ from typing import Any
 
 import lightning.pytorch as pl
 import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import RESULTS
 from benchmarks.from_scratch.plan import DROP_IN, recommended
 from benchmarks.from_scratch.ratios import gaps_to_ddp, grouped, with_ddp
-from benchmarks.from_scratch.simulation import Case
-from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.from_scratch.wall_clock import TaskModule
-from benchmarks.second_machine.nodes import Link, on_nodes, timed_fit
+from benchmarks.from_scratch.simulation import Case, lr_schedule
+from benchmarks.from_scratch.tasks import TASKS, Task
+from benchmarks.second_machine.nodes import Link, Paced, on_nodes, timed_fit
 from benchmarks.shared.namespaces import exiting
 from benchmarks.shared.options import add_cifar10_dir, at_least, listed, make_parser, one_of
 from benchmarks.shared.recommended import LINES, WITHOUT_MOMENTUM
@@ -42,6 +43,22 @@ VARIANTS = LINES | {"gossip-int4": partial(LINES["gossip-between"], wire_dtype="
 SETTING = ("line", "task", "nodes", "mbit", "work")
 PADDED_STEP = 0.05
 """Seconds of a step on a limited link, so that the bytes per step do not depend on the processor."""
+
+
+class TaskModule(Paced):
+    """A task's model with its optimizer settings, at ``lr`` times its learning rate."""
+
+    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0) -> None:
+        super().__init__()
+        self.task, self.network, self.seconds, self.lr = task, task.model(), seconds, lr * task.lr
+
+    def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
+        return self.task.loss(self.network, *batch)
+
+    def configure_optimizers(self) -> Any:
+        optimizer, steps = self.task.optimizer(self.parameters(), lr=self.lr), self.trainer.estimated_stepping_batches
+        scheduler = LambdaLR(optimizer, lambda done: lr_schedule(done + 1, steps))
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 @dataclass(frozen=True)

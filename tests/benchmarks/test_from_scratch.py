@@ -10,7 +10,7 @@ import torch
 from helpers.simulated_ranks import assert_equals_real_ranks, points
 from torch import nn
 
-from benchmarks.from_scratch import outer_momentum, ratios, report
+from benchmarks.from_scratch import outer_momentum, report
 from benchmarks.from_scratch.__main__ import main
 from benchmarks.from_scratch.plan import DROP_IN, LARGE, SMALL, planned, recommended
 from benchmarks.from_scratch.simulation import METHODS, Case, Simulation
@@ -110,13 +110,6 @@ def test_the_table_compares_with_tuned_baselines():
         "2.00",
         "–",
     )
-
-
-def test_the_wall_clock_speedup_interpolates_the_single_nodes_steps():
-    alone = [{"loss": loss, "steps": steps, "lr": "1", "seed": "0"} for loss, steps in [("3", "100"), ("1", "400")]]
-    run = {"loss": "2", "seconds": "25", "single_node_step": "0.5"}
-    assert ratios.wall_clock_speedup(run, alone) == pytest.approx(4)
-    assert math.isnan(ratios.wall_clock_speedup(run | {"loss": "0.9"}, alone))
 
 
 @pytest.mark.parametrize("gain", [False, 2])
