@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader
 from benchmarks.shared import mock_gpu
 from benchmarks.shared.mock_gpu import streams
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
-from lightning_gossip.exchange.host_memory import Footprint
 from lightning_gossip.exchange.placement import room_on
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica.snapshots import chunks
@@ -177,6 +176,12 @@ def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
     assert found["waits"] <= 40, found
 
 
+@pytest.mark.long
+def test_a_full_device_holds_no_snapshot_of_an_asynchronous_outer_step(tmp_path):
+    found = one_round(tmp_path, gossip(period=4, outer_momentum=0.8, asynchronous=True), FULL)
+    assert found["peak"] <= 2 + 64e6 / SCALE / SIZE, found
+
+
 def test_a_chunk_is_copied_while_the_one_before_it_is_in_use():
     def copy_and_use():
         source = host_bytes(4 * 64, device()).fill_(1)
@@ -267,14 +272,39 @@ def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, wire_dtype):
 def test_the_state_may_take_half_of_what_the_peak_the_snapshot_and_other_processes_leave():
     def rooms():
         torch.empty(1000, dtype=torch.uint8, device=device())
-        needed = Footprint(device=100, training=0, checkpoint=0, locked=0, movable=0)
         found = []
         for total, of_others in ((3100, 0), (3100, 500), (1000, 0)):
             mock_gpu.set_memory(total, of_others)
-            found.append(room_on(device(), needed))
+            found.append(room_on(device(), to_come=100))
         return found
 
     assert on_device(rooms) == [1000, 500, 0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("late", ["all", "second"])
+def test_an_optimizer_whose_first_update_is_late_keeps_its_room(tmp_path, late):
+    """The device has room for the state beside weights and gradients, but not beside Adam's moments too."""
+
+    class Late(Matrices):
+        def configure_optimizers(self):
+            return [torch.optim.Adam(part, foreach=False) for part in (self.weights[:9], self.weights[9:])]
+
+        def training_step(self, batch, batch_idx):
+            for p in self.weights if batch_idx == 0 else ():
+                p.grad = torch.ones_like(p)
+            for optimizer in self.optimizers()[: 2 if batch_idx > 3 else late == "second"]:
+                optimizer.step()
+
+    class Home(Recorder):
+        def on_train_end(self, trainer, module):
+            self.seen["on host"] = trainer.strategy.exchange._pending.update._base_on_device is None
+
+    def run():
+        options = {"accelerator": Accelerator(), "recorder": Home(tmp_path), "max_epochs": 1}
+        return fit(tmp_path, Late(), downpour(), train=DataLoader(torch.zeros(2 * 8)), **options)
+
+    assert all(rank["on host"] for rank in with_memory(5 * SIZE, run, traced=False))
 
 
 @pytest.mark.long
