@@ -48,7 +48,8 @@ def _from_unnumbered(state: State, module: nn.Module, arguments: Mapping[str, An
     elif isinstance(in_flight, dict):
         partners = [in_flight["partner"]] * len(in_flight["received"])  # up to 0.4, only the first one was saved
         state["in_flight"] = {"anchor": {}, "received_from": partners} | in_flight
-        state = _outer_gossip(state) if "outer" in state else _with_proposal(state, None)
+        if "outer" in state:
+            state = _outer_gossip(state)
     elif isinstance(in_flight, list):
         state = _rounds(state, module, arguments)
     return state
@@ -62,11 +63,7 @@ def _outer_gossip(state: State) -> State:
     exact = saved["own"] if saved.get("proposal") is None else saved["proposal"]
     proposed = FlatBuffer(FlatLayout(moves), exact).views
     outer = state["outer"] | {"starts": starts | proposed}
-    return _with_proposal(state | {"outer": outer}, {"moves": moves, "factor": 1.0})
-
-
-def _with_proposal(state: State, proposal: State | None) -> State:
-    return state | {"in_flight": state["in_flight"] | {"proposal": proposal}}
+    return state | {"outer": outer, "in_flight": saved | {"proposal": {"moves": moves, "factor": 1.0}}}
 
 
 def _worker(worker: State, module: nn.Module) -> State:

@@ -103,9 +103,14 @@ class Snapshot:
 
 
 class Buffers:
-    """Host memory for the snapshots of one rank, by their purpose, and one snapshot's memory on a GPU."""
+    """Host memory for the snapshots of one rank, by their purpose, and one snapshot's memory on a GPU.
 
-    def __init__(self) -> None:
+    Args:
+        stages: whether the snapshot for this rank's exchange passes through the GPU's memory.
+    """
+
+    def __init__(self, stages: bool) -> None:
+        self._stages = stages
         self._on_host: dict[Hashable, FlatBuffer] = {}
         self._spare: deque[FlatBuffer] = deque(maxlen=_SPARE)
         self._staging: Staging | None = None
@@ -135,7 +140,7 @@ class Buffers:
         buffer = self.on_host(key, current)
         layout = current.layout
         device = current.device
-        if key != OWN or device == HOST:
+        if key != OWN or not self._stages or device == HOST:
             with beside_training(device, after=current.stream):
                 write(buffer)
             return Snapshot(current, buffer)
