@@ -36,6 +36,12 @@ class Logging(Network):
         return loss
 
 
+WITH_MORE_STATE = {
+    "asynchronous, outer step, 4 bits": ("outer step", {"asynchronous": True, "wire_dtype": "int4"}),
+    "orthogonalize": ("elastic, period", {"orthogonalize": True}),
+}
+
+
 @pytest.mark.cases("elastic")
 @pytest.mark.parametrize(
     "scheme",
@@ -48,12 +54,14 @@ class Logging(Network):
         "diloco",
         "local sgd, auto",
         "downpour",
+        *WITH_MORE_STATE,
     ],
 )
 def test_closing_frees_events_and_buffers_without_the_garbage_collector(tmp_path, scheme):
     def body():
         gc.disable()
-        strategy, model = strategy_of(scheme, start_method="popen"), Logging()
+        name, options = WITH_MORE_STATE.get(scheme, (scheme, {}))
+        strategy, model = strategy_of(name, start_method="popen", **options), Logging()
         trainer = make_trainer(accelerator=Accelerator(), strategy=strategy, devices=2, max_epochs=1)
         trainer.fit(model, loader(96), loader(8))
         take_peak()

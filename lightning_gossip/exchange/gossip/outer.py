@@ -120,6 +120,7 @@ class OuterGossip:
     def reset(self) -> None:
         """Reset global parameters and momentum; the next step starts from the current parameters."""
         self.state = OuterState(self.state.step, widens=False, home=self.state.home)
+        self._moves = {}
 
     def keep_on(self, device: torch.device) -> None:
         """Keep the state in the memory of ``device`` from now on."""
