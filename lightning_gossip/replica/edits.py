@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.snapshots.chunks import host_copy
+from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 from lightning_gossip.replica.tensors import elements, wide
 from lightning_gossip.replica.updates import UpdateHook
 
@@ -99,7 +100,7 @@ class Edits:
             self._compare(now)
         self._left = now if is_between_steps else None
         self.has_updated = self._is_listed = False
-        found = set(compress(self._watched, self._found.tolist())).intersection(names)
+        found = self._flagged(self._found).intersection(names)
         if found:
             self._found = self._found & self._found.new_tensor([name not in found for name in self._watched])
         self.names |= found
@@ -113,12 +114,12 @@ class Edits:
         if self._left is None or self._begun is not None or self.has_updated:
             return False
         changed = self._excess(self._sample(), self._left) > self._limit * self._was_changed
-        return not set(compress(self._watched, changed.tolist())).isdisjoint(names)
+        return not self._flagged(changed).isdisjoint(names)
 
     def state_dict(self, written: Collection[str] = ()) -> dict[str, Any]:
         """Return the state without reading the module, in which the parameters ``written`` count as edited."""
         return {
-            "names": sorted({*self.names, *written, *compress(self._watched, self._found.tolist())}),
+            "names": sorted({*self.names, *written, *self._flagged(self._found)}),
             "watched": list(self._watched),
             "left": None if self._left is None or self.has_updated else host_copy(self._left),
             "limit": host_copy(self._limit),
@@ -144,6 +145,13 @@ class Edits:
         self.names = set()
         self.has_updated = self._is_listed = False
         self._watch({})
+
+    def _flagged(self, flags: Tensor) -> set[str]:
+        """Return the names of the watched parameters whose flag is set; one wait for a device."""
+        names: set[str] = set()
+        with overlapped():
+            to_host(flags, lambda on_host: names.update(compress(self._watched, on_host.tolist())))
+        return names
 
     def _list(self) -> None:
         trained = {n: p for n, p in self._parameters().items() if p.requires_grad or n in self._watched}
