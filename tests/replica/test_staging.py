@@ -99,13 +99,13 @@ def test_a_buffer_is_sent_only_after_the_snapshot_is_copied_to_it(
     monkeypatch.setattr(shared_memory, "lock", lambda *_: lambda: None)
 
     def snapshot(
-        self: PairwiseExchange, layout: Any, tensors: Any, buffer: Tensor, _: int
-    ) -> tuple[Tensor, None, Staged]:
+        self: PairwiseExchange, layout: Any, tensors: Any, device: Any, buffer: Tensor, _: int
+    ) -> tuple[Tensor, Staged]:
         own = pairwise.FlatBuffer.empty(layout, HOST)
         own.pack(tensors)
         buffer.zero_()
         copies.append(SlowCopy(own.storage.clone(), buffer))
-        return own.storage, None, copies[-1]
+        return own.storage, copies[-1]
 
     monkeypatch.setattr(PairwiseExchange, "_snapshot", snapshot)
 
