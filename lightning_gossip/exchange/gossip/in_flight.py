@@ -67,7 +67,6 @@ class InFlight:
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
     @torch.no_grad()
-    @overlapped()
     def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:
         """Mix ``received`` into the parameters. If a difference is not finite, mix nothing in and return False."""
         if self.staged is not None:
@@ -75,8 +74,9 @@ class InFlight:
             if summed is not None:
                 places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
                 theta = [self.parameters[name] for name in summed.views]
-                move.subtract(places, theta, list(summed.views.values()), alpha=alpha)  # the GPU has summed and checked
-                return True
+                with overlapped():
+                    move.subtract(places, theta, list(summed.views.values()), alpha=alpha)
+                return True  # the GPU has summed and checked
         for segment in self.layout.segments:
             is_encoded = segment.names[0] in self.layout.encoded
             if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):
@@ -84,7 +84,8 @@ class InFlight:
         with overlapped():  # what `move` has changed on the host must be there before it is read again
             is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move)
         if not is_mixed:
-            mixing.roll_back(self._chunks(received, scratch), alpha, move)
+            with overlapped():
+                mixing.roll_back(self._chunks(received, scratch), alpha, move)
         return is_mixed
 
     def _chunks(self, received: Sequence[Tensor], scratch: Scratch) -> Iterator[mixing.Chunk]:

@@ -15,7 +15,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, chunk_size
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, borrowed, chunk_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
 from lightning_gossip.replica.snapshots.uploads import Uploads
@@ -98,7 +98,8 @@ class EncodedSegment(Segment):
         frames = len(out) // nbytes
         at_once = self._frames_at_once(device)
         with beside_training(device), overlapped():
-            buffers = self._buffers(2, min(frames, at_once), device)
+            shape = 2, min(frames, at_once), self.codec.frame_size
+            buffers = torch.empty(shape, dtype=wide(self.dtype), device=device)
             for first in range(0, frames, at_once):
                 where = slice(first * nbytes, (first + at_once) * nbytes)
                 total, values = buffers[:, : frames - first]
@@ -119,17 +120,15 @@ class EncodedSegment(Segment):
     def _frames_at_once(self, device: torch.device) -> int:
         return max(1, chunk_size(device) // self.codec.frame_size)
 
-    def _buffers(self, count: int, frames: int, device: torch.device) -> Tensor:
-        return torch.empty(count, frames, self.codec.frame_size, dtype=wide(self.dtype), device=device)
-
     def _with_buffers(self, count: int, device: torch.device) -> Iterator[tuple[_Chunk, Sequence[Tensor]]]:
         """Yield each chunk with ``count`` buffers for its values, which the next chunk reuses."""
         if device not in self._chunks:
             self._chunks[device] = self._divide(self._frames_at_once(device))
         most = self._chunks[device][0].frames
-        buffers = self._buffers(count, most, device).unbind()
-        for chunk in self._chunks[device]:
-            yield chunk, buffers if chunk.frames == most else [values[: chunk.frames] for values in buffers]
+        with borrowed((count, most, self.codec.frame_size), wide(self.dtype), device) as stack:
+            buffers = stack.unbind()
+            for chunk in self._chunks[device]:
+                yield chunk, buffers if chunk.frames == most else [values[: chunk.frames] for values in buffers]
 
     def _divide(self, at_once: int) -> list[_Chunk]:
         """Divide the tensors into chunks of ``at_once`` frames."""

@@ -43,6 +43,8 @@ DEVICE_CHUNK = 2**20
 _ALIGNMENT = 2**21  # bytes of a huge page; the memory before the first one is never touched
 _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
+_idle: list[Tensor] = []  # see `borrowed`
+
 
 def chunk_size(device: torch.device) -> int:
     """Return the number of elements that ``device`` processes at a time."""
@@ -204,6 +206,30 @@ def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
 @cache
 def _stream(device: torch.device) -> Any:
     return torch.get_device_module(device).Stream(device)  # only one, because the allocator keeps memory for each
+
+
+@contextmanager
+def borrowed(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
+    """Yield uninitialized room for a few chunks.
+
+    A GPU's allocator keeps freed memory. The host's returns it to the system, and its page faults would take as long
+    as encoding, so the room is kept here.
+    """
+    if device != HOST:
+        yield torch.empty(shape, dtype=dtype, device=device)
+        return
+    nbytes = prod(shape) * dtype.itemsize
+    try:
+        memory = _idle.pop()
+    except IndexError:
+        memory = None
+    if memory is None or len(memory) < nbytes:
+        with torch.inference_mode(False):  # it outlives a validation
+            memory = empty_bytes(nbytes, HOST)
+    try:
+        yield memory[:nbytes].view(dtype).view(tuple(shape))
+    finally:
+        _idle.append(memory)
 
 
 def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
