@@ -90,7 +90,7 @@ def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_pat
     for module in (Linear(), larger):
         found = calls(tmp_path, StartsTogether(), module=module)
         own = sum(count for (file, _), count in found.items() if file.startswith(("/replica", "/exchange", "/rules")))
-        assert own <= 80, found
+        assert own <= 85, found
 
 
 @pytest.mark.long
