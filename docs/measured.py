@@ -216,7 +216,7 @@ def timed_rate(method: str, over: str) -> float:
     return median(own[seed] / other[seed] for seed in own)
 
 
-_NODES = {"momentum": ("alone",), "plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
+_NODES = {"plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
 
 
 def _timed_rows() -> list[rows.Row]:
