@@ -26,6 +26,7 @@ from typing import Any
 
 from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
+from benchmarks.round_cost.__main__ import round_ms
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
 
@@ -98,6 +99,11 @@ def middle(file: str, column: str, pick: Any = median, **where: Any) -> float:
     if not found:
         raise ValueError(f"no row of {file}.csv matches {where}")
     return pick([float(row[column]) for row in found])
+
+
+def round_cost(model: str, setup: str, pick: Any = median) -> float:
+    """Return the CPU time of a round of gossip in ms, by default the median over the blocks."""
+    return pick([round_ms(block) for block in _rows("round_cost", {"model": model, "setup": setup})])
 
 
 def scaling(column: str, nodes: int = 64, suite: str = "times", pick: Any = median, **where: Any) -> float:
@@ -293,7 +299,7 @@ FUNCTIONS = {
         value, middle, min, max, len, scaling, one_machine, popen_on_64, non_iid, stalls, straggler, slow_epoch, storm,
         thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet, rounded_consensus,
         timed, timed_speedup, timed_rate, of_limit,
-        step_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
+        step_cost, round_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
     )
 }  # fmt: skip
 

@@ -71,7 +71,7 @@ class TimedMethod:
 _BETWEEN_NODES = {"timeout": TIMEOUT, "shared_memory": False}  # two real nodes share no memory
 _INT8 = _BETWEEN_NODES | {"wire_dtype": "int8", "delay": 7}
 _INT4 = _BETWEEN_NODES | {"wire_dtype": "int4", "delay": 5}
-"""At 100 Mbit/s, a transfer takes 0.21 s or 0.11 s: about ten or six steps on the host of the stored runs."""
+"""At 100 Mbit/s, a transfer takes 0.21 s or 0.11 s: about ten or six steps of 20 ms."""
 
 _elastic = partial(LINES["gossip-between"], **_BETWEEN_NODES)
 _pull = partial(GossipStrategy, variant="pull", **_elastic.keywords)
