@@ -20,7 +20,7 @@ from lightning.pytorch.strategies import DDPStrategy
 
 from benchmarks import RESULTS
 from benchmarks.defaults import real_ranks, simulated
-from benchmarks.shared.machine import use_one_thread
+from benchmarks.shared.machine import one_thread
 from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
 from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append_missing, find, read
@@ -119,5 +119,5 @@ def main(arguments: list[str] | None = None) -> None:
 
 if __name__ == "__main__":
     quieten()
-    use_one_thread()
-    main()
+    with one_thread():
+        main()

@@ -21,7 +21,7 @@ from benchmarks import RESULTS
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS
-from benchmarks.shared.machine import use_one_thread
+from benchmarks.shared.machine import one_thread
 from benchmarks.shared.options import add_cifar10_dir, listed, make_parser, one_of
 from benchmarks.shared.recommended import LINES
 from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
@@ -200,5 +200,5 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
-    use_one_thread()
-    main()
+    with one_thread():
+        main()

@@ -6,6 +6,8 @@ import os
 import platform
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
@@ -39,10 +41,15 @@ def cores() -> int:
     return os.cpu_count() or 1
 
 
-def use_one_thread() -> None:
+@contextmanager
+def one_thread() -> Iterator[None]:
     """Let torch compute on one thread, and without denormal numbers, which are slow on a CPU."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)  # it also affects Python's floats in a caller that uses runpy
 
 
 def cpu() -> str:
