@@ -25,9 +25,9 @@ from torch import nn
 from benchmarks import RESULTS
 from benchmarks.from_scratch.tasks import TASKS
 from benchmarks.shared.models import square_layers
-from benchmarks.shared.options import at_least, csv_file, listed, make_parser, one_of
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import run_ranks
-from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
 from benchmarks.shared.rows import Row, append, find, read, rounds_missing
 from benchmarks.shared.side_by_side import Block, Meter, Plan, Setup, Values, run_rank
 from benchmarks.shared.tables import median_and_range, show
@@ -160,9 +160,7 @@ def main(arguments: list[str] | None = None) -> None:
     add("--models", type=listed(one_of(MODELS)), default=list(MODELS), help="the models")
     add("--setups", type=listed(one_of(SETUPS)), default=list(SETUPS), help="the codecs, also with the outer step")
     add("--rounds", type=at_least(1), default=3, help="blocks of each set-up")
-    add("--out", type=csv_file, default=RESULTS / "round_cost.csv", help="stored blocks are not repeated")
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without training")
+    add_results_options(parser, RESULTS / "round_cost.csv")
     args = parser.parse_args(arguments)
     for name in () if args.table else args.models:
         if rounds := rounds_missing(find(read(args.out), {"model": name}), args.setups, args.rounds):
