@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-import threading
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -33,16 +32,12 @@ class Link:
     Attributes:
         mbit: its rate, each way.
         round_trip_ms: added between the second node and the others.
-        loss: share of the packets that are lost there.
         burst: bytes that pass at once after a pause; None for the usual bucket.
-        all_far: whether the round trip lies between every pair of nodes.
     """
 
     mbit: float = 0
     round_trip_ms: float = 0
-    loss: float = 0
     burst: int | None = None
-    all_far: bool = False
 
 
 class Paced(pl.LightningModule):
@@ -72,7 +67,6 @@ def on_nodes(
     fit: Fit,
     steps: Sequence[float],
     link: Link,
-    falls_after: float | None = None,
     elastic: bool = False,
     strategy: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
@@ -82,7 +76,6 @@ def on_nodes(
         fit: runs on every node.
         steps: seconds of a step on each node.
         link: the bandwidth and round-trip time of each node.
-        falls_after: seconds after which the links have a quarter of their rate.
         elastic: whether the strategy has ``min_replicas=1``. A process on the first node then holds the store.
         strategy: arguments of ``LocalSGDStrategy``, beside or in place of ``period="auto", wire_dtype="int4"``.
 
@@ -93,20 +86,11 @@ def on_nodes(
     arguments = {"period": "auto", "wire_dtype": "int4", "min_replicas": 1 if elastic else None, **(strategy or {})}
     with tempfile.TemporaryDirectory() as name, Network(max(2, len(steps))) as network:
         network.set_rate(link.mbit, link.burst)
-        if link.all_far:
-            for rank in range(len(steps)):  # a round trip crosses the links of both ends twice
-                network.delay(rank, link.round_trip_ms / 4, link.loss)
-        elif link.round_trip_ms or link.loss:
-            network.delay(1, link.round_trip_ms / 2, link.loss)
+        if link.round_trip_ms:
+            network.delay(1, link.round_trip_ms / 2)
         job, nodes = partial(_rank, fit, steps, Path(name), arguments), len(steps)
         options = {"nodes": nodes, "network": network, "variables": {"TORCHELASTIC_RUN_ID": "second-machine"}}
-        fall = threading.Timer(falls_after or threading.TIMEOUT_MAX, network.set_rate, [link.mbit / 4, link.burst])
-        fall.start()
-        try:
-            results = run_ranks(nodes, job, 3600, own_store=bool(arguments["min_replicas"]), **options)
-        finally:
-            fall.cancel()
-            fall.join()
+        results = run_ranks(nodes, job, 3600, own_store=bool(arguments["min_replicas"]), **options)
     total = {"batches": sum(result["batches"] for result in results)} if "batches" in results[0] else {}
     return results[0] | total | {"seconds": max(result["seconds"] for result in results)}
 

@@ -1,4 +1,4 @@
-"""A long line between two tap devices, which delays and loses packets: ``line.py NEAR FAR MILLISECONDS LOSS``.
+"""A long line between two tap devices, which delays packets: ``line.py NEAR FAR MILLISECONDS``.
 
 It stands in for netem, which not every kernel has. It prints a line once it carries packets.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import random
 import select
 import struct
 import sys
@@ -20,29 +19,27 @@ _TAP = 0x0002 | 0x1000 | 0x4000  # without packet information, with virtio's hea
 _WHOLE_SEGMENTS = 0x01 | 0x02  # checksums and TCP's segmentation are left to the receiver
 
 
-def attach(name: str, whole_segments: bool) -> int:
+def attach(name: str) -> int:
     """Return the descriptor of a tap device. Whole segments of 64 kB save most of the processor's time."""
     end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(end, _SET_INTERFACE, struct.pack("16sH", name.encode(), _TAP))
-    fcntl.ioctl(end, _SET_OFFLOAD, _WHOLE_SEGMENTS * whole_segments)
+    fcntl.ioctl(end, _SET_OFFLOAD, _WHOLE_SEGMENTS)
     return end
 
 
-def carry(near: int, far: int, seconds: float, loss: float) -> None:
-    """Pass packets both ways, each after ``seconds``, except for a share of ``loss``."""
+def carry(near: int, far: int, seconds: float) -> None:
+    """Pass packets both ways, each after ``seconds``."""
     line: deque[tuple[float, int, bytes]] = deque()
     while True:
         for end in select.select([near, far], [], [], max(0, line[0][0] - time.monotonic()) if line else None)[0]:
             packet = os.read(end, 2**17)
-            if random.random() >= loss:
-                line.append((time.monotonic() + seconds, far if end == near else near, packet))
+            line.append((time.monotonic() + seconds, far if end == near else near, packet))
         while line and line[0][0] <= time.monotonic():
             with suppress(BlockingIOError):  # a full queue drops packets
                 os.write(*line.popleft()[1:])
 
 
 if __name__ == "__main__":
-    milliseconds, share = map(float, sys.argv[3:])
-    first, second = (attach(name, whole_segments=not share) for name in sys.argv[1:3])
+    first, second = map(attach, sys.argv[1:3])
     print("ready", flush=True)
-    carry(first, second, milliseconds / 1e3, share)
+    carry(first, second, float(sys.argv[3]) / 1e3)

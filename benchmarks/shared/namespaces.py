@@ -127,8 +127,8 @@ class Network:
                 else:
                     _run(*bucket, "pfifo_fast")
 
-    def delay(self, rank: int, milliseconds: float, loss: float = 0.0) -> None:
-        """Delay both directions of the link of ``rank``, and lose a share of its packets; once for each rank."""
+    def delay(self, rank: int, milliseconds: float) -> None:
+        """Delay both directions of the link of ``rank``; once for each rank."""
         near, far = f"near{rank}", f"far{rank}"
         script = f"""
             ip link add delay{rank} type bridge; ip link set delay{rank} up; ip link set rank{rank} master delay{rank}
@@ -136,15 +136,7 @@ class Network:
             ip tuntap add {far} mode tap; ip link set {far} master bridge txqueuelen 5000 up
         """
         _run("ip", "netns", "exec", self._switch, "bash", "-ec", script)
-        command = [
-            sys.executable,
-            "-I",
-            str(Path(__file__).with_name("line.py")),
-            near,
-            far,
-            str(milliseconds),
-            str(loss),
-        ]
+        command = [sys.executable, "-I", str(Path(__file__).with_name("line.py")), near, far, str(milliseconds)]
         line = self._start(self._switch, command, os.environ, stdout=subprocess.PIPE)
         with line.stdout or contextlib.nullcontext() as output:
             if output is None or not select.select([output], [], [], 30)[0] or not output.readline():
