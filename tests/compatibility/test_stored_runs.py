@@ -9,6 +9,7 @@ import re
 import shutil
 import zipfile
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -103,6 +104,9 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     written, written_replicas = load(tmp_path / "1.ckpt")
     for each in (saved, *replicas):
         each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
+        for index in (each[KEY].get("content", {}), each[KEY].get("references", {})):
+            for place in [place for place, value in index.items() if "data_order" in f"{place} {value}"]:
+                del index[place]  # these differ between the middle of an epoch and its end
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"
@@ -153,7 +157,7 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
 
 @pytest.mark.forks
 @pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f"])
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f", "0.12.0"])
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
 def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
@@ -162,10 +166,11 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 
 
 @pytest.mark.forks
-@pytest.mark.cases("outer_int4")
+@pytest.mark.cases("outer_int4-b0994f0f")
+@pytest.mark.parametrize("version", ["b0994f0f", "0.12.0"])
 @pytest.mark.parametrize("kind", write_loops.ROUNDED)
-def test_an_outer_step_in_flight_with_rounded_snapshots_resumes(kind: str, tmp_path: Path) -> None:
-    shutil.unpack_archive(STORED / "loops_b0994f0f.zip", tmp_path)
+def test_an_outer_step_in_flight_with_rounded_snapshots_resumes(kind: str, version: str, tmp_path: Path) -> None:
+    shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
     ended = write_loops.train(tmp_path, kind, resume=True)
     torch.testing.assert_close(ended, torch.load(tmp_path / f"{kind}.pt", weights_only=True), rtol=1e-12, atol=0)
 
@@ -286,7 +291,7 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
     [
         ("d54d805", "gossip"),
         *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
-        *((version, case) for version in ("0.9.0", "3c81d7d", "0.10.0", "0.11.0") for case in write_update_rules.CASES),
+        *product(("0.9.0", "3c81d7d", "0.10.0", "0.11.0", "0.12.0"), write_update_rules.CASES),
     ],
 )
 def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_path):

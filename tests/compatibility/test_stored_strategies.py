@@ -25,6 +25,7 @@ from lightning_gossip.trainer.registration import STRATEGIES
 
 STORED = Path(__file__).with_name("stored")
 VERSIONS = sorted(file.stem.removeprefix("strategies_") for file in STORED.glob("strategies_*"))
+SINCE_0_12 = ["0.12.0"]
 CLASSES = [getattr(lightning_gossip, name) for name in STRATEGIES.values()]
 
 
@@ -41,12 +42,17 @@ def has(strategy, **arguments):
 @pytest.mark.parametrize("version", VERSIONS)
 def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(version):
     everything = stored(version)
+    overlap, reduction, momentum = (False, "mean", 0.5) if version in SINCE_0_12 else (True, "sum", 0.9)
     for strategy in (*everything["strategies"], *everything.get("connected", ())):
         assert has(strategy, load_balancing=False, evaluate="consensus", timeout=300.0)  # not a hang guard
-        assert has(strategy, reduction="sum") if isinstance(strategy, DownpourStrategy) else has(strategy, overlap=True)
+        if isinstance(strategy, DownpourStrategy):
+            assert has(strategy, reduction=reduction)
+        else:
+            sends_during_step = has(strategy, period="auto") or strategy.hyperparameters.get("asynchronous", False)
+            assert has(strategy, overlap=overlap or sends_during_step)
         assert pickle.loads(pickle.dumps(strategy)).hyperparameters == strategy.hyperparameters
         if isinstance(strategy, DiLoCoStrategy):
-            assert has(strategy, outer_lr=0.7, outer_momentum=0.9)
+            assert has(strategy, outer_lr=0.7, outer_momentum=momentum)
     for strategy in everything.get("connected", ()):
         assert has(strategy, period=2)
         assert (strategy.num_processes, strategy.launcher is None) == (2, False)
@@ -118,10 +124,10 @@ def test_a_pickle_of_a_later_release_is_refused(make, tmp_path, as_process):
 # -- LightningCLI ---------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def configs(tmp_path, monkeypatch):
+@pytest.fixture(params=["b0994f0f", "0.12.0"])
+def configs(request, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", sys.argv[:1])
-    shutil.unpack_archive(STORED / "configs_b0994f0f.zip", tmp_path)
+    shutil.unpack_archive(STORED / f"configs_{request.param}.zip", tmp_path)
     return tmp_path
 
 
@@ -136,12 +142,13 @@ def test_a_stored_configuration_gives_the_arguments_of_its_run(configs, name):
     config = yaml.safe_load((configs / name / write_configs.VERSION / "config.yaml").read_text())
     (configs / "trainer.yaml").write_text(yaml.safe_dump({"trainer": config["trainer"]}))
     had = torch.load(configs / name / "end.pt")["arguments"]
-    had["load_balancing"] = bool(had.pop("dealt"))
+    if "dealt" in had:
+        had["load_balancing"] = bool(had.pop("dealt"))
     assert has(configured(configs / "trainer.yaml").trainer.strategy, **had)
 
 
 @pytest.mark.forks
-@pytest.mark.cases("diloco-resume", "downpour-resume")
+@pytest.mark.cases("b0994f0f-diloco-resume", "b0994f0f-downpour-resume")
 @pytest.mark.parametrize("resumes", [False, True], ids=["start", "resume"])
 @pytest.mark.parametrize("name", write_configs.RUNS)
 def test_a_stored_configuration_starts_and_resumes_its_run(configs, name, resumes):

@@ -27,7 +27,7 @@ RUNS: dict[str, tuple[str, dict[str, Any]]] = {
     "local_sgd": ("LocalSGDStrategy", {"period": 5}),
     "diloco": ("DiLoCoStrategy", {}),
     "downpour": ("DownpourStrategy", {}),
-    "balanced": ("ElasticGossipStrategy", {"dealt": True}),
+    "balanced": ("ElasticGossipStrategy", {"load_balancing": True}),
 }
 
 

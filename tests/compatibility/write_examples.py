@@ -14,7 +14,7 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 | ``0.1.0`` | a851ebe |
 | ``0.2.0`` | 1683b8c |
 | ``0.3.0`` | 8244676, the release |
-| ``0.4.0``, ``0.5.0``, ``0.6.0``, ``0.7.0``, ``0.8.0``, ``0.9.0``, ``0.11.0`` | that release |
+| ``0.4.0``, ``0.5.0``, ``0.6.0``, ``0.7.0``, ``0.8.0``, ``0.9.0``, ``0.11.0``, ``0.12.0`` | that release |
 | ``0.10.0`` | that release, and f797355 |
 | ``<version>+<commit>`` | that commit |
 
