@@ -159,7 +159,8 @@ def assert_sigterm_ended_both(ended: Ended, rank: int) -> None:
     found = ended.endings()
     assert {ending["type"] for ending in found.values()} == {"SIGTERMException"}
     assert len(found) == 2
-    assert re.search(f"rank {rank} stopped at step 1[01]: it received SIGTERM", ended.printed)
+    # the signal comes in step 11; the other rank may be one step ahead, and promises the end of its next one
+    assert re.search(f"rank {rank} stopped at step 1[123]: it received SIGTERM", ended.printed)
 
 
 @pytest.mark.long
