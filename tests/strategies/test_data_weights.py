@@ -163,7 +163,7 @@ CASES = {
     "local sgd": (SCHEMES["local sgd, delay"], OwnParameter, 1e-4, everywhere(0.5)),
     "outer step": (Scheme("ElasticGossip", LINKS | OUTER), OwnParameter, 0.025, everywhere(0.5)),
     "diloco": (Scheme("DiLoCo", OUTER | {"period": 4}), OwnParameter, 0.025, everywhere(0.5)),
-    "downpour, sum": (Scheme("Downpour", SERVER), OwnParameter, 1e-4, everywhere(1)),
+    "downpour, sum": (Scheme("Downpour", SERVER | {"reduction": "sum"}), OwnParameter, 1e-4, everywhere(1)),
     # Σ s² / (Σ s)² is 10/16 for steps at a ratio of 3 to 1
     "downpour, mean": (Scheme("Downpour", SERVER | {"reduction": "mean"}), Worker, 0.05, [EQUAL, EQUAL, (0.625,) * 2]),
     # a rank counts by the square root of its samples
