@@ -11,6 +11,7 @@ import warnings
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from helpers.checkpoint_files import KEY, replica_file, replica_of, stored
@@ -19,7 +20,7 @@ from helpers.schemes import SCHEMES
 from helpers.waiting import LIMIT
 from torch import nn
 
-from lightning_gossip import DiLoCo, LocalSGD
+from lightning_gossip import DiLoCo, Gossip, LocalSGD
 from lightning_gossip.checkpointing import disk
 from lightning_gossip.checkpointing.trees import arrays
 
@@ -241,3 +242,22 @@ def test_ranks_with_their_own_pace_resume_with_their_own_replicas(tmp_path):
     saved, resumed = zip(*run_processes(tmp_path, 2, body), strict=True)
     assert not torch.equal(saved[0][1], saved[1][1])
     torch.testing.assert_close(resumed, saved, rtol=0, atol=0)
+
+
+def test_arguments_from_numpy_do_not_enter_the_files(tmp_path):
+    """A sweep takes them from `np.linspace`. `torch.load` refuses NumPy's scalars."""
+
+    def body(rank):
+        model = nn.ParameterList([torch.zeros(3)])
+        outer = {"outer_lr": np.float64(1), "outer_momentum": np.float64(0.5)}
+        with Gossip(model, period=4, delay=2, **outer) as replicas:
+            for _ in range(9):  # the last step begins a round
+                with replicas.step():
+                    model[0].data += rank
+            replicas.save(tmp_path / "saved")
+            saved = model[0].tolist()
+            replicas.load(tmp_path / "saved")
+            return saved, model[0].tolist()
+
+    for saved, loaded in run_processes(tmp_path, 2, body):
+        assert loaded == saved

@@ -44,7 +44,7 @@ class Proposal:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the arguments of an equal proposal, with copies in host memory."""
-        return {"moves": for_saving(self.moves), "factor": self.factor}
+        return {"moves": for_saving(self.moves), "factor": float(self.factor)}
 
 
 class OuterGossip:
