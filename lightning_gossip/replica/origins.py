@@ -90,14 +90,17 @@ class Origins:
             origins = self.by_name()
             yield [origins[name].view(-1)[where] for name, where in batch]
             return
-        self._streams[device] = torch.get_device_module(device).current_stream(device)
+        if in_stream := device != HOST:  # the host needs origins from a GPU only for weights that it has loaded
+            self._streams[device] = torch.get_device_module(device).current_stream(device)
         runs = self._runs(batch)
-        fetched = [r.to(device, non_blocking=True) if reads else torch.empty_like(r, device=device) for r, _ in runs]
+        fetched = [
+            r.to(device, non_blocking=in_stream) if reads else torch.empty_like(r, device=device) for r, _ in runs
+        ]
         chunks = [chunk for values, (_, sizes) in zip(fetched, runs, strict=True) for chunk in values.split(sizes)]
         yield chunks
         chunks.clear()  # else the caller would hold this memory while it fetches the next stretch
         for values, (run, _) in zip(fetched, runs, strict=True):
-            run.copy_(values, non_blocking=True)
+            run.copy_(values, non_blocking=in_stream)
 
     def _runs(self, batch: Batch) -> list[tuple[Tensor, list[int]]]:
         """Return a view of each run of adjacent chunks, with their sizes."""
