@@ -30,8 +30,11 @@ _STILL_TO_COME = 4
 
 
 def place_state(run: Run) -> None:
-    """Wrap the exchange of a replica on a GPU, if it has such state."""
-    if run.replica.device.type != "cpu" and run.exchanges and needed_bytes(run.scheme, run.replica).movable:
+    """Wrap the exchange of a replica on a GPU, if it has such state. A replica on several devices has no one place."""
+    replica = run.replica
+    if replica.device.type == "cpu" or any(p.device != replica.device for p in replica.parameters().values()):
+        return
+    if run.exchanges and needed_bytes(run.scheme, replica).movable:
         _Placement.attach(run)
 
 

@@ -100,7 +100,7 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
 def are_finite(tensors: Iterable[Tensor]) -> bool:
     """Whether no element is NaN or infinite; usually with one wait for the device."""
     floats = [tensor for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
-    sums = [tensor.sum().abs() for tensor in floats]  # in a wider dtype, the CPU would copy them
+    sums = [tensor.sum().abs().to(floats[0].device) for tensor in floats]  # in a wider dtype, the CPU would copy them
     # a sum may also overflow
     return not sums or bool(torch.stack(sums).isfinite().all()) or all(bool(t.isfinite().all()) for t in floats)
 

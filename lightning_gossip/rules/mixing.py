@@ -184,12 +184,12 @@ def chunks_of(
         own: this rank's snapshot, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
         received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank. At least one.
         scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
-            all elements. Snapshots in host memory are copied to the device of the targets chunk by chunk.
+            all elements. Snapshots in host memory are copied to its device chunk by chunk.
         names: the names of the targets. Without them, places have indices.
     """
     chunk_size = own.numel() if scratch is None else scratch.numel()
     for stretch, places, theta in reversed(_cut(targets, names or range(len(targets)), chunk_size)):
-        size, device = stretch.stop - stretch.start, theta[0].device
+        size, device = stretch.stop - stretch.start, (theta[0] if scratch is None else scratch).device
         if scratch is not None and size <= chunk_size:
             out = scratch[:size]
         else:  # also for a tensor that cannot be split

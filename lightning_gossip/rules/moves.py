@@ -22,3 +22,15 @@ class Move:
     def subtract(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
         """Subtract ``alpha`` times ``moves`` from ``chunks``; see :meth:`add`."""
         self.add(batch, chunks, moves, -alpha)
+
+
+class MoveAcrossDevices(Move):
+    """Makes the move ``inner`` for parameters that lie on several devices, one chunk at a time."""
+
+    def __init__(self, inner: Move) -> None:
+        self._inner = inner
+
+    def add(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
+        """See :meth:`Move.add`."""
+        for place, chunk, move in zip(batch, chunks, moves, strict=True):
+            self._inner.add([place], [chunk], [move.to(chunk.device)], alpha)

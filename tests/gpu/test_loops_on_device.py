@@ -1,0 +1,80 @@
+"""A custom loop decides itself when it loads, and on which devices its layers are."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from helpers.forked_ranks import run_processes
+from helpers.on_device import LIKE_THE_CPU, device, on_device
+from torch import nn
+
+from lightning_gossip import Gossip, LocalSGD
+
+pytestmark = pytest.mark.device
+
+LOOPS = {
+    "gossip": Gossip,
+    "outer": partial(Gossip, outer_momentum=0.5, delay=2),
+    "outer_bfloat16": partial(Gossip, outer_momentum=0.5, wire_dtype="bfloat16"),
+    "int4": partial(Gossip, wire_dtype="int4"),
+    "gossip_orthogonalize": partial(Gossip, orthogonalize=True),
+    "local_sgd_orthogonalize": partial(LocalSGD, orthogonalize=True),
+}
+
+
+class Loop:
+    def __init__(self, rank, devices):
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(16, 16, dtype=torch.float64).to(where) for where in devices)
+        self.optimizer = torch.optim.SGD(self.layers.parameters(), 0.01, momentum=0.5)
+        self.rank = rank
+
+    def train(self, replicas, steps):
+        for step in steps:
+            values = torch.arange(64, dtype=torch.float64).add(64 * step + self.rank).sin().view(4, 16)
+            with replicas.step():
+                self.optimizer.zero_grad()
+                for layer in self.layers:
+                    values = layer(values.to(layer.weight.device))
+                (values - self.rank).square().mean().backward()
+                self.optimizer.step()
+        return [p.detach().to("cpu", copy=True) for p in self.layers.parameters()]
+
+
+@pytest.mark.cases("gossip_orthogonalize")
+@pytest.mark.parametrize("kind", LOOPS)
+def test_a_running_loop_goes_back_to_its_checkpoint(tmp_path, kind):
+    def train(rank):
+        loop = Loop(rank, [device()] * 2)
+        with LOOPS[kind](loop.layers, period=4) as replicas:
+            loop.train(replicas, range(9))
+            replicas.save(tmp_path / "saved", optimizer=loop.optimizer)
+            first = loop.train(replicas, range(9, 20))
+            replicas.load(tmp_path / "saved", optimizer=loop.optimizer)
+            return first, loop.train(replicas, range(9, 20))
+
+    for first, again in on_device(lambda: run_processes(tmp_path, 2, train)):
+        torch.testing.assert_close(again, first, **LIKE_THE_CPU)
+
+
+@pytest.mark.cases("outer-1")
+@pytest.mark.parametrize("on_host", [0, 1])
+@pytest.mark.parametrize("kind", LOOPS)
+def test_a_layer_on_the_host_trains_as_on_the_device(tmp_path, kind, on_host):
+    def trained(rank, devices):
+        loop = Loop(rank, devices)
+        with LOOPS[kind](loop.layers, period=4) as replicas:
+            loop.train(replicas, range(14))
+            with replicas.consensus():
+                pass
+            return loop.train(replicas, range(14, 20))
+
+    def train(rank):
+        devices = ["cpu" if index == on_host else device() for index in range(2)]
+        return trained(rank, devices), trained(rank, [device()] * 2)
+
+    rounds_otherwise = kind == "int4" and on_host == 0  # the first layer's device draws the random numbers
+    for split, whole in on_device(lambda: run_processes(tmp_path, 2, train)):
+        torch.testing.assert_close(split, whole, rtol=0, atol=0.05 if rounds_otherwise else 1e-5)
