@@ -1,6 +1,8 @@
 """The checkpoint decides: what a script has changed in it is what all ranks start from."""
 
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -8,6 +10,7 @@ import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit
 from helpers.schemes import strategy_of
+from helpers.waiting import SOON
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 
@@ -95,6 +98,24 @@ def test_a_checkpoint_that_nobody_has_edited_resumes_its_replicas(tmp_path, trai
     first, second = train(ckpt_path=tmp_path / "copy.ckpt", plugins=plugins())
     assert not torch.equal(first["momentum"], second["momentum"])
     assert not (tmp_path / "warned").exists()
+
+
+class InParts(TorchCheckpointIO):
+    """Uses a pool of threads, as a client of an object store does. An interpreter that is ending starts none."""
+
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        if "state_dict" not in checkpoint:
+            threading.main_thread().join(SOON / 10)  # it ends only if it does not wait for these weights
+        with ThreadPoolExecutor() as pool:
+            pool.submit(super().save_checkpoint, checkpoint, path, storage_options).result()
+
+
+@pytest.mark.long
+def test_a_forked_rank_ends_after_an_asynchronous_plugin_has_written_its_weights(tmp_path):
+    first, _ = fit(
+        tmp_path, module := Linear(), strategy_of("elastic"), max_epochs=1, plugins=[AsyncCheckpointIO(InParts())]
+    )
+    torch.testing.assert_close(module.state_dict(), first["state"], rtol=0, atol=0)
 
 
 def cut_off(file):
