@@ -232,7 +232,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 @needs_mock_gpu
 @pytest.mark.long
 @pytest.mark.device
-@pytest.mark.parametrize("name", ["elastic-gossip", "local-sgd", "downpour --reduction mean", "all-reduce"])
+@pytest.mark.parametrize("name", ["elastic-gossip", "local-sgd --period 2", "downpour --reduction mean", "all-reduce"])
 def test_an_example_trains_on_a_shared_mock_gpu(tmp_path, name):
     idx_files(tmp_path)
     (tmp_path / "mock.py").write_text(ON_THE_MOCK)
