@@ -13,6 +13,7 @@ from torch import nn
 from torch.distributed import HashStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from benchmarks.shared import mock_gpu
 from benchmarks.shared.mock_gpu import tracer
 from lightning_gossip import DiLoCo, DownpourStrategy, Gossip, LocalSGD, NotFinite
 from lightning_gossip.replica.checks.overwrites import ReturnCheck
@@ -208,6 +209,7 @@ def test_a_device_is_not_awaited_for_a_move_and_corrects_equal_blocks_together(m
                 yield counts["training"] - before
 
     def added():
+        mock_gpu.set_memory(0)  # the origins stay on the host
         return [dict(on - off) for on, off in zip(list(calls(3)), list(calls(False)), strict=True)]
 
     _, *between, due = on_device(added)
