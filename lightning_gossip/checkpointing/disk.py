@@ -101,7 +101,7 @@ def read_checkpoint(disk: Disk, path: str, mapped: bool = False) -> dict[str, An
     """
     try:
         contents = disk.read(path, mapped)
-    except (EOFError, OSError, RuntimeError) as error:
+    except (EOFError, OSError, RuntimeError, pickle.UnpicklingError) as error:
         if not _is_cut_off(path):
             raise
         raise ValueError(f"{path} is not a checkpoint: the file is empty or incomplete.") from error
