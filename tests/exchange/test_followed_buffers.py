@@ -367,6 +367,7 @@ def test_an_evaluation_brings_newer_values():
     assert second[12] == second[14] == first[12]
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_a_scripted_layer_follows():
     def change(module, rank, step):
