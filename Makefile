@@ -1,9 +1,10 @@
 # `make demo` and `make test` set up everything they need; a second call installs nothing again.
 # CONTRIBUTING.md says what `test-quick`, `test`, `test-further`, `test-long` and `soak` run.
 # Two tests run at a time on each core, up to four in all, because many wait. `load` hands them out in their order.
-# The first of these that runs, is at least 3.11 and can make virtual environments; `make PYTHON=…` names another.
-CANDIDATES := python3.11 python3.12 python3.13 python3.14 python3 python
-SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))
+# The first of these that runs, is at least 3.14 and can make virtual environments; `make PYTHON=…` names another.
+# .python-version names 3.14, because Ray has no build for 3.15.
+CANDIDATES := python$(shell cat .python-version) python3.15 python3 python
+SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 14))
 PYTHON ?= $(shell for python in $(CANDIDATES); do $$python -c '$(SUITS)' 2>/dev/null && echo $$python && break; done)
 # nproc would print OMP_NUM_THREADS. macOS has only getconf, which also counts cores that a container may not use.
 WORKERS = $(shell expr 2 \* $$(env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))
@@ -25,7 +26,6 @@ NEWEST := .venv-newest
 DEMO := $(VENV)/.installed-demo
 THESIS := $(VENV)/.installed-thesis
 INSTALLED := $(VENV)/.installed
-TORCHFT := $(VENV)/.installed-torchft
 DOCS := $(VENV)/.installed-docs
 PYDOCLINT := $(VENV)/pydoclint
 
@@ -58,7 +58,7 @@ test-further: $(INSTALLED) ## run the other standard tests, as CI does after `ma
 test-quick: $(INSTALLED) ## run only the part of `make test` that starts no processes
 	$(BIN)/python -m pytest --short -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
-test-long: $(TORCHFT) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
+test-long: $(INSTALLED) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
 	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
 
 coverage: $(INSTALLED) ## measure what the standard tests reach, also in their ranks and servers [ARGS=--long]
@@ -86,7 +86,7 @@ test-wine: ## run tests with Windows' Python and torch under Wine (needs root)
 # A quarter of the time each: cases with processes, cases without, and the two storms. SEED=… repeats an order.
 soak: export SEED ?= $(shell date +%j%H)
 soak: QUARTER = $(shell $(BIN)/python -c 'print($(MINUTES) / 4)')
-soak: $(TORCHFT) ## run randomized and chaos tests for MINUTES=60
+soak: $(INSTALLED) ## run randomized and chaos tests for MINUTES=60
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "processes and not storm" $(IN_ORDER)
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "not processes" $(IN_ORDER)
 	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
@@ -103,7 +103,8 @@ $(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
 
 # Every call upgrades all packages to their newest releases for this Python. uv does so in seconds, and does not
 # read pip's configuration, whose constraints could hold a release back.
-test-newest: ## run the standard tests with the newest releases of all dependencies
+test-newest: CANDIDATES := python3.15 $(CANDIDATES)
+test-newest: ## run the standard tests with the newest releases of Python and all dependencies
 	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
 	$(NEWEST)/bin/python -m pip install --quiet --upgrade uv
 	$(NEWEST)/bin/python -m uv pip install --python $(NEWEST)/bin/python --upgrade --compile-bytecode --editable '.[dev,huggingface]'
@@ -135,10 +136,6 @@ $(DOCS): $(INSTALLED)
 	$(BIN)/python -m pip install --editable '.[docs]'
 	touch $@
 
-$(TORCHFT): $(INSTALLED)
-	$(BIN)/python -m pip install --editable '.[torchft]'
-	touch $@
-
 build: $(INSTALLED) ## build and check the wheel and the sdist in dist/
 	rm -rf dist
 	$(BIN)/python -m build
@@ -150,7 +147,7 @@ $(THESIS): EXTRA := thesis
 $(INSTALLED): EXTRA := dev
 $(DEMO) $(THESIS) $(INSTALLED): pyproject.toml
 	@test -x $(BIN)/python || test -n "$(PYTHON)" || { \
-	  echo "make needs Python 3.11 or newer with its venv and ensurepip modules (Debian: apt install python3-venv);" \
+	  echo "make needs Python 3.14 or newer with its venv and ensurepip modules (Debian: apt install python3-venv);" \
 	    "none of $(CANDIDATES) is one. Name another: make PYTHON=/path/to/python $(MAKECMDGOALS)" >&2; exit 1; }
 	@echo "Installing PyTorch and the other dependencies into $(VENV). The first time takes a few minutes (6 to 7 GB on Linux)."
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)

@@ -51,7 +51,7 @@ napoleon_use_ivar = True
 nitpicky = True
 nitpick_ignore_regex = [  # documented by other packages; the build does not look up their names online
     ("py:.*", r"(torch|lightning|pytorch_lightning|lightning_fabric|numpy|np|datetime|collections|types)\..*"),
-    ("py:.*", r"(typing|typing_extensions|functools|pathlib|os|nn|pl|dist)\..*"),
+    ("py:.*", r"(typing|functools|pathlib|os|nn|pl|dist)\..*"),
     ("py:class", r"Accelerator|CheckpointIO|ClusterEnvironment|Precision|Tensor|timedelta"),
     # type aliases, as written in signatures
     ("py:class", r"Evaluate|StartMethod|EpochEnds|NonFinite|Reduction|ReplicaSize|Peers|Period|Choices|Neighbors"),

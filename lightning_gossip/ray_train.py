@@ -10,14 +10,13 @@ import os
 import threading
 import uuid
 from datetime import timedelta
-from typing import Any
+from typing import Any, override
 
 import ray
 from ray.train.backend import Backend
 from ray.train.lightning import RayDDPStrategy, RayTrainReportCallback
 from ray.train.torch import TorchConfig, get_device
 from ray.train.v2._internal.execution.context import get_train_context
-from typing_extensions import override
 
 from lightning_gossip.coordination.store import identity, server
 

@@ -27,13 +27,13 @@ windows() { # through pipes, because Python under Wine cannot use every kind of 
 }
 
 wheels() {
-  env -u PYTHONPYCACHEPREFIX python3 -m pip install -qq --no-compile --platform win_amd64 --python-version 3.11 \
+  env -u PYTHONPYCACHEPREFIX python3 -m pip install -qq --no-compile --platform win_amd64 --python-version 3.14 \
     --only-binary=:all: --target "$folder/venv/Lib/site-packages" "$@"
 }
 
 if [ ! -e "$folder/venv" ]; then
   mkdir -p "$folder"
-  CONDA_OVERRIDE_WIN=10 micromamba create -y -q -r "$folder/mamba" -p "$folder/python" --platform win-64 -c conda-forge python=3.11
+  CONDA_OVERRIDE_WIN=10 micromamba create -y -q -r "$folder/mamba" -p "$folder/python" --platform win-64 -c conda-forge python=3.14
   rm -rf "$folder/python/lib" # pip in Linux' layout, which Wine would confuse with Lib
   windows winecfg -v win10
   windows "$folder/python/python.exe" -m venv --without-pip "Z:$folder/venv"

@@ -100,7 +100,7 @@ def _status(pid: int) -> tuple[float, int, int] | None:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
         status = dict(line.split(":", 1) for line in lines)
         return int(status["RssAnon"].split()[0]) / 1024, len(os.listdir(f"/proc/{pid}/fd")), int(status["Threads"])
-    except (FileNotFoundError, ProcessLookupError, KeyError):
+    except FileNotFoundError, ProcessLookupError, KeyError:
         return None
 
 

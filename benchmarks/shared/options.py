@@ -6,9 +6,6 @@ import argparse
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class _Formatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
@@ -31,7 +28,7 @@ def add_cifar10_dir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--data-dir", type=Path, help="CIFAR-10, as for examples/cifar10.py; downloaded if left out")
 
 
-def listed(convert: Callable[[str], T]) -> Callable[[str], list[T]]:
+def listed[T](convert: Callable[[str], T]) -> Callable[[str], list[T]]:
     """Return an argument type: values separated by commas, each converted by ``convert``.
 
     A ``ValueError`` or ``argparse.ArgumentTypeError`` of ``convert`` ends the script with its message.

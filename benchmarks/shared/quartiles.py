@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-
-T = TypeVar("T", float, NDArray[Any])
 
 
 def quartiles(values: ArrayLike) -> tuple[float, float, float]:
@@ -21,6 +19,6 @@ def ratios(times: ArrayLike, references: ArrayLike) -> tuple[float, float, float
     return quartiles(np.asarray(times) / np.asarray(references))
 
 
-def without_slowest(mean: T, slowest: T, ranks: int) -> T:
+def without_slowest[T: (float, NDArray[Any])](mean: T, slowest: T, ranks: int) -> T:
     """Return the mean of all ranks except the slowest, given the mean of all; numbers or arrays."""
     return (ranks * mean - slowest) / (ranks - 1)

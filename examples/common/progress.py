@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, override
 
 import lightning.pytorch as pl
 from lightning.pytorch.callbacks import Callback, TQDMProgressBar
 from tqdm import tqdm
-from typing_extensions import override
 
 
 class CompactBar(TQDMProgressBar):

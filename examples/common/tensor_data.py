@@ -87,7 +87,7 @@ class TensorLoader:
     def __iter__(self) -> Iterator[Labelled]:
         inputs, labels = self.data
         if self.in_order:
-            yield from map(Labelled, inputs.split(self.batch_size), labels.split(self.batch_size))
+            yield from map(Labelled, inputs.split(self.batch_size), labels.split(self.batch_size), strict=True)
             return
         sampler = self.sampler
         order = sampler.order() if isinstance(sampler, IndexSampler) else torch.tensor(list(sampler))

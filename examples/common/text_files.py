@@ -239,7 +239,7 @@ def _text_of(values: list[Any], fields: tuple[str, ...], chat: Chat) -> str:
     if any(isinstance(value, (list, dict)) for value in values):
         try:
             return chat([_message(message) for value in values for message in value])
-        except (TypeError, KeyError):
+        except TypeError, KeyError:
             raise ValueError(f"`{fields[0]}` must be text, or a list of messages with `role` and `content`") from None
     first, second = [*map(str, values), "", ""][:2]
     touch = first and second and not (first[-1].isspace() or second[0].isspace())

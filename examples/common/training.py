@@ -10,13 +10,12 @@ import sys
 import time
 import warnings
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, override
 
 import lightning.pytorch as pl
 import torch.distributed as dist
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
-from typing_extensions import override
 
 import lightning_gossip
 from common.command_line import NO_REPLICAS
@@ -25,8 +24,6 @@ from common.progress import CompactBar, EpochLines, StepLines
 from lightning_gossip import GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.strategies.base import ReplicaStrategy
 from lightning_gossip.trainer.checkpoints.files import AtomicCheckpointIO
-
-T = TypeVar("T")
 
 CHECKPOINT = "last"
 
@@ -246,7 +243,7 @@ def end_with(error: object) -> NoReturn:
     sys.exit(2)
 
 
-def gather(value: T) -> list[T]:
+def gather[T](value: T) -> list[T]:
     """Return the values of all remaining ranks."""
     if not dist.is_initialized():
         return [value]

@@ -8,12 +8,11 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice, zip_longest
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampler
-from typing_extensions import override
 
 _MARKED = 100
 """Number of batches that are compared between two ranks."""
@@ -183,7 +182,7 @@ def mark_of_draws(sampler: Any, dataset: Any, draw: Callable[[Any, int], list[An
     """Return a checksum of what a copy of the sampler draws, which leaves its state alone; None without a copy."""
     try:
         twin = twin_of(sampler, dataset)
-    except (TypeError, RuntimeError, copy.Error):
+    except TypeError, RuntimeError, copy.Error:
         return None
     return mark_of(draw(twin, 0))
 

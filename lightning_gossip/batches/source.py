@@ -22,5 +22,5 @@ def length_of(batches: Any) -> int | None:
     """Return the number of batches of a loader or a sampler; None if it is unknown."""
     try:
         return len(batches)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None

@@ -322,7 +322,7 @@ def names_in(folder: str) -> list[str]:
         if isinstance(filesystem, LocalFileSystem):
             return os.listdir(name)
         return [os.path.basename(entry.rstrip("/")) for entry in filesystem.ls(name, detail=False)]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 
@@ -376,5 +376,5 @@ def _pickle_in(file: Path) -> bytes | None:
             with zipfile.ZipFile(opened) as archive:
                 name = next((name for name in archive.namelist() if name.endswith("/data.pkl")), None)
                 return None if name is None else archive.read(name)
-    except (OSError, zipfile.BadZipFile):
+    except OSError, zipfile.BadZipFile:
         return None

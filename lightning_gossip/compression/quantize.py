@@ -11,11 +11,10 @@ its high half.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_gossip.compression.scaled import BLOCKS, SYMBOLS, ScaledCodec, split_frames
 

@@ -7,10 +7,10 @@ non-finite scale.
 from __future__ import annotations
 
 from abc import abstractmethod
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
 

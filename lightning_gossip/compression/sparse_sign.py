@@ -18,10 +18,10 @@ Groups of values from m different rows of a matrix would be faster to compare, b
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.compression.scaled import BLOCKS, SYMBOLS, ScaledCodec, split_frames

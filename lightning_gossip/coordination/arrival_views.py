@@ -17,10 +17,9 @@ import time
 from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, override
 
 from torch.distributed import Store
-from typing_extensions import override
 
 from lightning_gossip.coordination import arrivals
 from lightning_gossip.coordination.arrivals import Arrival

@@ -121,7 +121,6 @@ def as_text(value: Any, longest: int = _LONGEST_VALUE) -> str | None:
 
 def from_text(text: str) -> Any:
     """Return the value of :func:`as_text`. This runs no code."""
-    # not `ast.literal_eval`: before Python 3.11.8 and 3.12.2 it fails if another thread parses at the same time
     return json.loads(text, object_hook=lambda tagged: _CONTAINERS[tagged["type"]](tagged["of"]))
 
 

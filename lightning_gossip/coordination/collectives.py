@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,8 +19,6 @@ from torch import Tensor
 
 from lightning_gossip.coordination.arrivals import as_text, from_text
 from lightning_gossip.coordination.scaling import is_large
-
-T = TypeVar("T")
 
 GatherBytes = Callable[[bytes], list[bytes]]
 """Does what :func:`gathered_bytes` does."""
@@ -34,7 +32,7 @@ _SMALLEST_PART = 1024
 """The bytes per rank from which a broadcast is scattered. Smaller parts would consist mostly of headers."""
 
 
-def gathered(value: T) -> list[T]:
+def gathered[T](value: T) -> list[T]:
     """Return the values of all ranks, which must be picklable; a collective."""
     if avoids_rings():
         texts = gathered_json(as_text(value, _LONGEST_TEXT))

@@ -16,10 +16,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import timedelta
-from typing import NoReturn, TypeVar
+from typing import NoReturn, override
 
 from torch.distributed import DistNetworkError, DistStoreError, Store
-from typing_extensions import override
 
 from lightning_gossip.coordination.barrier import Heartbeats
 from lightning_gossip.coordination.heartbeat import HEARTBEAT, Heartbeat
@@ -30,8 +29,6 @@ from lightning_gossip.coordination.stop import POLL, Stop, Stoppable, growing_pa
 from lightning_gossip.coordination.store.server import set_once
 from lightning_gossip.coordination.store.watch import StoreWatch, why_disconnected
 from lightning_gossip.host.helper_thread import ThreadOwner
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +97,7 @@ class RunConnection(Stoppable):
         stop = Stop(kind, self.rank, self._clock(), cause, lost)
         try:
             self._receive(set_once(self._store, _STOP, json.dumps(asdict(stop))))
-        except (DistNetworkError, DistStoreError):
+        except DistNetworkError, DistStoreError:
             self._lose_store()
         return self.stopped or stop
 
@@ -129,7 +126,7 @@ class RunConnection(Stoppable):
         """Whether a :meth:`deadline` has passed, and no slow transfer is under way that may hold up the partner."""
         return time.monotonic() >= deadline and not self.link_monitor.has_progress()
 
-    def poll_partner(self, condition: Callable[[], T | None], longest: float = POLL / 10) -> T | None:
+    def poll_partner[T](self, condition: Callable[[], T | None], longest: float = POLL / 10) -> T | None:
         """Do what :meth:`poll` does, until the partner :meth:`is_overdue`."""
         deadline = self.deadline()
         pauses = growing_pauses(longest)

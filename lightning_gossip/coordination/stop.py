@@ -6,9 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import NoReturn, TypeVar
-
-T = TypeVar("T")
+from typing import NoReturn
 
 POLL = 0.2
 """Seconds between two reads of the stop message, and the longest time for which a waiting thread does not check it."""
@@ -123,7 +121,7 @@ class Stoppable:
         """Wait for ``predicate`` for up to :data:`POLL` seconds, in a way that the watchdog recognizes as a wait."""
         return changed.wait_for(predicate, POLL)
 
-    def poll(self, condition: Callable[[], T | None], deadline: float, longest: float = POLL / 10) -> T | None:
+    def poll[T](self, condition: Callable[[], T | None], deadline: float, longest: float = POLL / 10) -> T | None:
         """Call ``condition`` until it returns a value, and return it; None at ``deadline`` (of :func:`time.monotonic`).
 
         The pause between looks grows to ``longest`` seconds.
@@ -133,7 +131,7 @@ class Stoppable:
         """
         return self.poll_with(growing_pauses(longest), condition, deadline)
 
-    def poll_with(self, pauses: Iterator[float], condition: Callable[[], T | None], deadline: float) -> T | None:
+    def poll_with[T](self, pauses: Iterator[float], condition: Callable[[], T | None], deadline: float) -> T | None:
         """Do what :meth:`poll` does, with the given ``pauses``, which a later call can continue."""
         while (found := condition()) is None:
             self.check()

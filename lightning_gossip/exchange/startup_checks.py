@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from numbers import Real
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -27,7 +27,6 @@ from lightning_gossip.membership.fixed import GATHER, Membership
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 Facts = dict[str, str]
 """Values as text, by a description such as "the length of the training dataset"."""
@@ -50,7 +49,7 @@ class Comparison:
         self.facts = of_source("the training script", "__main__")
         self._reported: set[str] = set()
 
-    def gather(self, value: T, reason: str = GATHER) -> list[T]:
+    def gather[T](self, value: T, reason: str = GATHER) -> list[T]:
         """Return the value of every member, as ``Membership.gather`` does, and compare facts in the same round trip."""
         rank = self._membership.place.rank
         gathered = self._membership.gather((value, rank, self.facts), reason)

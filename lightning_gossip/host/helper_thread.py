@@ -19,11 +19,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import TypeVar
-
-from typing_extensions import override
-
-T = TypeVar("T")
+from typing import override
 
 log = logging.getLogger(__name__)
 
@@ -110,7 +106,7 @@ def end_threads(threads: Iterable[HelperThread], seconds: float = GRACE) -> list
     return [thread for thread in others if thread.is_alive()]
 
 
-def in_thread(job: Callable[[], T], name: str, owner: ThreadOwner | None = None) -> Future[T]:
+def in_thread[T](job: Callable[[], T], name: str, owner: ThreadOwner | None = None) -> Future[T]:
     """Run a job that cannot be interrupted in a helper thread, so that the caller can stop waiting for it."""
     future: Future[T] = Future()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import multiprocessing
 import os
 import signal
@@ -17,15 +16,7 @@ from typing import Any, NoReturn
 
 def current_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of the thread with this identifier, or None if it has ended."""
-    # In Python 3.11, a garbage collection during this call can deadlock (python/cpython#106883).
-    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses_collector:
-        gc.disable()
-    try:
-        return sys._current_frames().get(thread)
-    finally:
-        if pauses_collector:
-            gc.enable()
+    return sys._current_frames().get(thread)
 
 
 def module_of(frame: FrameType) -> str:

@@ -12,7 +12,7 @@ from importlib.metadata import PackageNotFoundError, version
 from packaging.version import Version
 
 _LIGHTNING = ("lightning", "pytorch-lightning")
-TESTED = {"torch": ((2, 9), (2, 16)), "transformers": ((4, 57), (5, 27))} | dict.fromkeys(_LIGHTNING, ((2, 6), (2, 6)))
+TESTED = {"torch": ((2, 10), (2, 16)), "transformers": ((4, 57), (5, 27))} | dict.fromkeys(_LIGHTNING, ((2, 6), (2, 6)))
 """The oldest and the newest minor version of each package with which the tests pass."""
 
 COMPROMISED = ("2.6.2", "2.6.3")

@@ -45,7 +45,7 @@ def step_in(folder: str) -> int | None:
     """Return the step of a checkpoint; None unless it is complete."""
     try:
         return int(json.loads(Path(folder, TRAINER_STATE_NAME).read_text())["global_step"])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

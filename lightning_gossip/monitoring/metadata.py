@@ -65,7 +65,7 @@ def read_metadata(folder: str) -> dict[str, Any]:
     fs, path = url_to_fs(os.path.join(folder, METADATA_FILE))
     try:
         record = json.loads(fs.cat_file(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return record if isinstance(record, dict) else {}
 

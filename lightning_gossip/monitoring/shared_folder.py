@@ -6,11 +6,10 @@ import os
 import warnings
 import weakref
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, cast, override
 
 import torch.distributed as dist
 from torch.distributed import Store
-from typing_extensions import override
 
 from lightning_gossip.formats import NUMBERED, pickles
 from lightning_gossip.monitoring import logger_keys, run_folder

@@ -17,13 +17,12 @@ import uuid
 import zlib
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, override
 
 from fsspec.core import url_to_fs
 from tensorboard.compat.proto.event_pb2 import Event, LogMessage
 from torch.distributed import DistError, PrefixStore, Store
 from torch.utils.tensorboard import FileWriter, SummaryWriter
-from typing_extensions import override
 
 from lightning_gossip.coordination.store.server import value_of
 from lightning_gossip.host.helper_thread import HelperThread

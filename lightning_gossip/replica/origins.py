@@ -167,7 +167,8 @@ class MoveWithOrigins(Move):
         if self._rounds_alike:
             places, (weights, own) = self._with_origin(batch, chunks, moves)
             with self._origins.changed(places, chunks[0].device) as origins:
-                torch._foreach_add_([*chunks, *map(Tensor.view_as, origins, weights)], [*moves, *own], alpha=alpha)
+                shaped = map(Tensor.view_as, origins, weights, strict=True)
+                torch._foreach_add_([*chunks, *shaped], [*moves, *own], alpha=alpha)
         else:
             with self._changing(batch, chunks):
                 super().add(batch, chunks, moves, alpha)
@@ -180,7 +181,7 @@ class MoveWithOrigins(Move):
             yield
             return
         with self._origins.changed(places, chunks[0].device) as flat:
-            origins = list(map(Tensor.view_as, flat, weights))
+            origins = list(map(Tensor.view_as, flat, weights, strict=True))
             torch._foreach_sub_(origins, weights)
             yield
             torch._foreach_add_(origins, weights)

@@ -179,7 +179,7 @@ def _sums(words: Tensor) -> Tensor:
         rows = [*words[:whole].view(-1, _WORDS).split(_BLOCKS), words[None, whole:]]
         return torch.cat([(x >> 32).add_(x).mul_(weights[: x.shape[1]]).sum(dim=1) for x in rows if x.numel()])
     # NumPy computes with these integers three times as fast as torch
-    values = np.from_dlpack(words)
+    values: np.ndarray = np.from_dlpack(words)
     odd = weights.numpy()
     scratch = np.empty(_WORDS, np.int64)
     found = []

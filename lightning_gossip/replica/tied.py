@@ -9,14 +9,12 @@ import math
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from operator import add, attrgetter, le
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from lightning_gossip.replica.tensors import is_plain
-
-T = TypeVar("T", bound=Tensor)
 
 
 class _Place(NamedTuple):
@@ -39,7 +37,7 @@ class _Place(NamedTuple):
         return self.end - self.start > math.prod(self.shape) * self.itemsize
 
 
-def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
+def distinct[T: Tensor](tensors: Mapping[str, T]) -> dict[str, T]:
     """Return ``tensors`` without those that lie within another one.
 
     Of tensors in the same memory, the first one stays. A tensor that requires a gradient does not give way to one that
@@ -68,7 +66,7 @@ def distinct(tensors: Mapping[str, T]) -> dict[str, T]:
     return {name: tensor for name, tensor in tensors.items() if name not in left_out}
 
 
-def outside(tensors: Mapping[str, T], others: Mapping[str, Tensor]) -> dict[str, T]:
+def outside[T: Tensor](tensors: Mapping[str, T], others: Mapping[str, Tensor]) -> dict[str, T]:
     """Return the ``tensors`` that have no memory in common with ``others``; the names of both differ."""
     both: dict[str, Tensor] = {**tensors, **others}
     left_out = {
@@ -87,7 +85,7 @@ def _lie_apart(tensors: Collection[Tensor]) -> bool:
         return False
     spans = zip(map(Tensor.data_ptr, tensors), map(attrgetter("nbytes"), tensors), strict=True)
     starts, sizes = zip(*sorted(spans), strict=True)
-    return all(map(le, map(add, starts, sizes), starts[1:]))
+    return all(map(le, map(add, starts, sizes, strict=True), starts[1:], strict=False))
 
 
 def _place(tensor: Tensor) -> _Place | None:

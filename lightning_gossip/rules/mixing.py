@@ -70,7 +70,7 @@ def checked_weights(rule: MixingRule, step: int, rank: int, partners: Sequence[i
     returned = rule.weights(step, rank, partners)
     try:
         weights = list(map(float, returned))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         weights = []
     if len(weights) != len(partners) or not all(map(math.isfinite, weights)):
         raise ValueError(
@@ -232,7 +232,7 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
 def _split_like(tensors: Sequence[Tensor], flat: Tensor) -> list[Tensor]:
     if tensors[0].shape == flat.shape and len(tensors) == 1:  # most chunks of a large model
         return [flat]
-    return list(map(Tensor.view_as, flat.split(list(map(Tensor.numel, tensors))), tensors))
+    return list(map(Tensor.view_as, flat.split(list(map(Tensor.numel, tensors))), tensors, strict=True))
 
 
 def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:

@@ -7,16 +7,14 @@ from collections.abc import Callable
 from dataclasses import fields
 from functools import wraps
 from inspect import Parameter
-from typing import Any, TypeVar, cast, get_args, get_type_hints
+from typing import Any, cast, get_args, get_type_hints
 
 from lightning_gossip.formats import arguments
 from lightning_gossip.trainer.options import CommonOptions
 from lightning_gossip.trainer.usage_errors import check_keywords
 
-Init = TypeVar("Init", bound=Callable[..., None])
 
-
-def takes_options(init: Init) -> Init:
+def takes_options[Init: Callable[..., None]](init: Init) -> Init:
     """Decorate a constructor that ends with ``**options: Unpack[…]``.
 
     Its signature then shows each option with its default, for ``help`` and LightningCLI. A name that is neither an

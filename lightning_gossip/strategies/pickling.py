@@ -6,9 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from multiprocessing.context import get_spawning_popen
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_gossip.coordination.changes import Change
 from lightning_gossip.formats import NUMBERED, pickles

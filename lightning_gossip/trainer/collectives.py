@@ -6,7 +6,7 @@ A barrier of the run comes first, which waits for slow ranks and detects dead on
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,8 +16,6 @@ from lightning_gossip.coordination.collectives import all_reduce_, collective_de
 from lightning_gossip.trainer.internals.names import DDPStrategy, ReduceOp
 from lightning_gossip.trainer.logged_numbers import is_number, reduced
 from lightning_gossip.trainer.run_strategy import RunStrategy
-
-T = TypeVar("T")
 
 _AFTER_A_BARRIER, _AFTER_A_SAVE = "run-stage", "Trainer.save_checkpoint"
 _BEFORE_A_GATHER = "train_dataloader()", "val_dataloader()"
@@ -46,7 +44,7 @@ def _barrier_of_group(strategy: RunStrategy, name: str | None) -> None:
         DDPStrategy.barrier(strategy, name)
 
 
-def broadcast(strategy: RunStrategy, value: T, source: int, caller: str) -> T:
+def broadcast[T](strategy: RunStrategy, value: T, source: int, caller: str) -> T:
     """Return the value of the rank ``source``. A joining rank finds those of the start by their ``caller``."""
     if strategy.is_alone:
         return value

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from typing import override
 
 from torch.distributed import Store
-from typing_extensions import override
 
 from lightning_gossip.coordination.scaling import is_large
 from lightning_gossip.coordination.stop import POLL

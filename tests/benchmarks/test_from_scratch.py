@@ -64,7 +64,7 @@ def test_recommended_lines_are_compared_with_ddp_of_the_same_seed():
         return {name: str(value) for name, value in (asdict(case) | {"loss": loss}).items()}
 
     first, second = (recommended(Case(task="embeddings", seed=seed)) for seed in (0, 1))
-    rows = [*map(row, first + second, (1, 1.1, 1.2, 2, 2.6, 2.4)), row(replace(first[0], lr=2.0), 0.5)]
+    rows = [*map(row, first + second, (1, 1.1, 1.2, 2, 2.6, 2.4), strict=True), row(replace(first[0], lr=2.0), 0.5)]
     assert [case.lr for case in first] == [1, 4, 4]
     assert list(report.drop_in_lines("embeddings", rows))[1][2:] == (
         "2",

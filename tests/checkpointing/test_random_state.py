@@ -23,7 +23,7 @@ def machine(monkeypatch):
             "device_count": lambda: count,
             "current_device": lambda: range(count)[own],
             "get_rng_state_all": lambda: list(states),
-            "set_rng_state_all": lambda given: list(map(set_state, given, range(len(given)))),
+            "set_rng_state_all": lambda given: list(map(set_state, given, range(len(given)), strict=True)),
             "set_rng_state": set_state,
         }
         for name, function in faked.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 from types import SimpleNamespace
 
@@ -39,6 +40,7 @@ def connect_on(gpus, **options):
     devices = [torch.device("cuda", index) for index in gpus]
     strategy = strategy_of("elastic", parallel_devices=devices, cluster_environment=environment, **options)
     connecting.connect_ranks(strategy)
+    atexit.unregister(connecting._destroy_default_group)  # without a driver, that would abort the process
     return strategy
 
 
@@ -80,7 +82,7 @@ def test_torch_binds_the_groups_of_replicas_to_the_trainers_devices(tmp_path, la
 
 # -- whole runs on the mock GPU ----------------------------------------------------------------------------------------
 
-in_both_versions = pytest.mark.parametrize("version", ["2.9", "2.16"])
+in_both_versions = pytest.mark.parametrize("version", ["2.10", "2.16"])
 
 
 def connected(folder, version, ranks, train):

@@ -78,7 +78,7 @@ class Machines(Network):
             sys.stdout = sys.stderr = printed.open("w", buffering=1)
             try:
                 sys.exit(function())
-            except (Exception, KeyboardInterrupt):  # noqa: BLE001 - the test reads it
+            except Exception, KeyboardInterrupt:  # noqa: BLE001 - the test reads it
                 sys.exit(traceback.format_exc())
 
         gc.collect()

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.distributed import HashStore
@@ -17,8 +17,6 @@ from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.transport.link_pool import Links
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
-
-T = TypeVar("T")
 
 SHARED_MEMORY = True
 """Whether exchanges read snapshots from shared memory by default; tests of both ways patch this value."""
@@ -69,7 +67,7 @@ class Script:
         return choices
 
 
-def run_ranks(
+def run_ranks[T](
     world_size: int,
     body: Callable[[Rank], T],
     timeout: timedelta = TIMEOUT,

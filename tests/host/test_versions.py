@@ -21,15 +21,15 @@ from lightning_gossip.host import versions
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("installed", ["2.8.0", "2.17.0a0+git", "3.0.1"])
+@pytest.mark.parametrize("installed", ["2.9.1", "2.17.0a0+git", "3.0.1"])
 def test_an_untested_version_causes_a_warning(installed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "version", lambda package: installed)
-    text = f"is tested with torch 2.9 to 2.16, but torch {installed} is installed"
+    text = f"is tested with torch 2.10 to 2.16, but torch {installed} is installed"
     with pytest.warns(UserWarning, match=re.escape(text)):
         versions.warn_of_untested("torch")
 
 
-@pytest.mark.parametrize("installed", ["2.9.0", "2.14.1+cpu", "2.16.0", None])
+@pytest.mark.parametrize("installed", ["2.10.0", "2.14.1+cpu", "2.16.0", None])
 def test_a_tested_or_missing_version_causes_no_warning(installed: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     def version(package: str) -> str:
         if installed is None:

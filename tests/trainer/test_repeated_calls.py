@@ -23,7 +23,6 @@ from lightning_gossip.coordination.store.watch import tcp_store_of
 
 pytestmark = pytest.mark.forks
 
-LISTS_KEYS = hasattr(dist.Store, "list_keys")
 long = pytest.mark.long
 
 
@@ -45,10 +44,8 @@ def store():
 
 def lasting_keys():
     """Count all keys but the last call's, which the next one deletes. Their number depends on half-opened links."""
-    calls = [
-        re.search(r"lightning_gossip/(?:plain/)?(\d+)/", key) for key in (store().list_keys() if LISTS_KEYS else ())
-    ]
-    assert len({call[1] for call in calls if call}) == LISTS_KEYS, "keys of an earlier call remain"
+    calls = [re.search(r"lightning_gossip/(?:plain/)?(\d+)/", key) for key in store().list_keys()]
+    assert len({call[1] for call in calls if call}) == 1, "keys of an earlier call remain"
     return calls.count(None)
 
 
@@ -97,7 +94,6 @@ def test_calls_leave_no_threads_descriptors_or_keys(tmp_path, ranks, call, argum
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not LISTS_KEYS, reason="torch 2.9 cannot list keys")
 @pytest.mark.parametrize("strategy", [lambda: ElasticGossipStrategy(asynchronous=True), DownpourStrategy])
 def test_epochs_leave_no_keys(tmp_path, strategy):
     class Counted(Linear):

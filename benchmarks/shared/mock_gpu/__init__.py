@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from filelock import FileLock
@@ -35,8 +35,6 @@ from benchmarks.shared.mock_gpu import memory, nccl, streams, tracer
 from benchmarks.shared.mock_gpu.streams import NAME, device
 from lightning_gossip.replica.consensus import compressed_mean, mean
 from lightning_gossip.replica.snapshots import chunks, host_copies
-
-T = TypeVar("T")
 
 COMPILER = shutil.which(os.environ.get("CXX", "g++"))
 _SOURCE = Path(__file__).with_name("device.cpp")
@@ -80,7 +78,7 @@ def use_chunks_of(numel: int) -> None:
     host_copies.BUFFER_BYTES = 64 * numel
 
 
-def run(function: Callable[[], T], timeout: float = 120, traced: bool = True) -> T:
+def run[T](function: Callable[[], T], timeout: float = 120, traced: bool = True) -> T:
     """Call ``function`` as :func:`in_fork` does, with the device; raise :class:`Findings` of any of its processes.
 
     If it is not ``traced``, it runs several times as fast, and only bytes on the device are counted: no race is found.
@@ -101,7 +99,7 @@ def run(function: Callable[[], T], timeout: float = 120, traced: bool = True) ->
                 raise Findings("\n".join(found))
 
 
-def in_fork(function: Callable[[], T], timeout: float) -> T:
+def in_fork[T](function: Callable[[], T], timeout: float) -> T:
     """Call ``function`` in a fork, and return its result with all tensors on the CPU.
 
     Raises:

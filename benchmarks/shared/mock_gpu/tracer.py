@@ -40,10 +40,6 @@ class Tracer(TorchDispatchMode):
         return False  # its import takes seconds
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        # The operation's cached properties need its `__dict__`, which is created on first use. Python 3.11 corrupts
-        # memory if a garbage collection at that moment lets another thread create it too.
-        with lock:
-            vars(func)
         kwargs, kind = dict(kwargs or {}), func.overloadpacket
         if FakeTensor in types or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE):
             return func(*args, **kwargs)
@@ -63,7 +59,7 @@ class Tracer(TorchDispatchMode):
             torch.autograd.graph.increment_version(args[0])  # CUDA's kernels do this themselves
         if kind is aten._foreach_copy_ and len({each.dtype for each in args[0] if is_there(each)}) > 1:
             # https://github.com/pytorch/pytorch/issues/173383
-            report(f"targets of several dtypes at {where()}: CUDA writes them wrongly in torch 2.9 and 2.10")
+            report(f"targets of several dtypes at {where()}: CUDA writes them wrongly in torch 2.10")
         if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
             return copied
         names, changed = _arguments(func)

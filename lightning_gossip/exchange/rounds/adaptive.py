@@ -30,10 +30,9 @@ import time
 import zlib
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor, nn
-from typing_extensions import override
 
 from lightning_gossip.compression.select import codec_at, codec_for
 from lightning_gossip.coordination.barrier import Barrier

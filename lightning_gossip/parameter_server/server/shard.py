@@ -262,7 +262,7 @@ class Shard:
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
-            means = list(map(torch.add, self._averaged(parameters), self._averaged(delta)))
+            means = list(map(torch.add, self._averaged(parameters), self._averaged(delta), strict=True))
             for parameter, part in zip(self._parameters, delta, strict=True):
                 parameter.grad = part.neg_()  # optimizers subtract the gradient
             self._optimizer.step()

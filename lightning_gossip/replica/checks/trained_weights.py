@@ -46,7 +46,8 @@ class TrainedWeights:
         if self._noted is None:
             return True
         now = [sample.cpu() for sample in self._sample(self._parameters())]
-        return len(now) == len(self._noted) and all(map(torch.equal, now, (sample.cpu() for sample in self._noted)))
+        noted = [sample.cpu() for sample in self._noted]
+        return len(now) == len(noted) and all(map(torch.equal, now, noted, strict=True))
 
     def _sample(self, parameters: Mapping[str, Tensor]) -> list[Tensor]:
         """Return the sampled values as bytes, so that NaN equals itself; one tensor for each device and dtype."""

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, borrowed, chunk_size

@@ -77,7 +77,7 @@ def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
 def batches_by_dtype(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
     """Yield :func:`batches` that have one dtype each.
 
-    In torch 2.9 and 2.10, CUDA's ``_foreach_copy_`` writes mixed targets wrongly:
+    In torch 2.10, CUDA's ``_foreach_copy_`` writes mixed targets wrongly:
     https://github.com/pytorch/pytorch/issues/173383
     """
     for alike in _by_dtype(tensors):

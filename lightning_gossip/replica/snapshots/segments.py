@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import override
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, copy_all

@@ -85,7 +85,7 @@ def _files(path: Path) -> list[Path]:
         if index := next((file for file in found if file.name.endswith(".index.json")), None):
             try:
                 found = [path / name for name in json.loads(index.read_bytes())["weight_map"].values()]
-            except (OSError, ValueError, LookupError, TypeError, AttributeError):
+            except OSError, ValueError, LookupError, TypeError, AttributeError:
                 raise ValueError(f"`checkpoint` has no `weight_map` in {str(index)!r}. Download it again.") from None
     files = set(found)
     for file in set(found):

@@ -157,7 +157,7 @@ class DirectPaths:
     async def _dial(self, peer: _Peer, host: str, port: int) -> Stream | None:
         try:
             line = await dial(host, port, self._job.timeout, self._job.client_tls)
-        except (OSError, ValueError):  # the latter for a malformed host name
+        except OSError, ValueError:  # the latter for a malformed host name
             return None
         is_accepted = False
         try:

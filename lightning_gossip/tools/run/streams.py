@@ -129,7 +129,7 @@ async def dial(host: str, port: int, timeout: float | None = None, tls: SSLConte
     """Return a connection to that port; with ``timeout``, one that ends if it is idle and unanswered for so long."""
     loop = asyncio.get_running_loop()
     stream = Stream()
-    async with asyncio.timeout(HANDSHAKE):  # `wait_for` of Python 3.11 can swallow the cancellation of its caller
+    async with asyncio.timeout(HANDSHAKE):
         await loop.create_connection(
             lambda: stream.protocol,
             host,

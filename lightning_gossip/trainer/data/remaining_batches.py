@@ -9,10 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, override
 
 from torch.utils.data import DataLoader, IterableDataset
-from typing_extensions import override
 
 from lightning_gossip.batches.source import length_of, put_source, source_of
 from lightning_gossip.trainer.data.shards import BatchDistribution

@@ -14,9 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import astuple, replace
 from functools import partial
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.epochs.checkpoint_requests import CheckpointRequests

@@ -44,7 +44,7 @@ class SwappedWeights:
 
     def are_restored(self) -> bool:
         """Whether the module has the weights that it had before the interrupted validation, if there is one."""
-        return self._sums is None or all(map(torch.equal, self._sums, self._sum_weights()))
+        return self._sums is None or all(map(torch.equal, self._sums, self._sum_weights(), strict=False))
 
     def _note_swap(self, callback: pl.callbacks.WeightAveraging) -> None:
         if callback in self._swapped:

@@ -6,11 +6,10 @@ to the launching process, from which the next ranks start.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 from weakref import WeakKeyDictionary
 
 from torch import nn
-from typing_extensions import override
 
 from lightning_gossip.replica.tensors import digests
 from lightning_gossip.trainer import held_model

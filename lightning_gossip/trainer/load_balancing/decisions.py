@@ -9,9 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from lightning_gossip.batches.learning_rates import LearningRateCheck
 from lightning_gossip.host.attributes import changed

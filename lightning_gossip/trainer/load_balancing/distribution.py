@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
-from typing_extensions import override
 
 from lightning_gossip.batches.sampler import place_in
 from lightning_gossip.batches.source import length_of

@@ -66,7 +66,7 @@ class ShardedTensors(WholeTensors):
 
     def for_optimizers(self, checkpoint: Mapping[str, Any], optimizers: list[Optimizer]) -> Mapping[str, Any]:
         """Return ``checkpoint`` with shards of the optimizer states that have their parameter's shape."""
-        states = list(map(_for_optimizer, checkpoint["optimizer_states"], optimizers))
+        states = list(map(_for_optimizer, checkpoint["optimizer_states"], optimizers, strict=False))
         return {**checkpoint, "optimizer_states": states}
 
 

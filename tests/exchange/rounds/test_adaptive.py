@@ -13,7 +13,6 @@ import pytest
 import torch
 from helpers.threaded_ranks import Rank, run_ranks
 from helpers.waiting import LIMIT, until
-from torch.distributed import Store
 
 from lightning_gossip.compression.select import bits_sent
 from lightning_gossip.coordination.round_start import Rendezvous, Silent
@@ -137,7 +136,6 @@ def decided(arrival: Any) -> dict[int, Any]:
     return {process.rank: report["of"] for process, report in arrival.reports.items()}
 
 
-@pytest.mark.skipif(not hasattr(Store, "list_keys"), reason="torch 2.9 cannot list keys")
 @pytest.mark.parametrize("elastic", [False, True], ids=["fixed", "elastic"])
 def test_all_ranks_read_the_same_decision_whoever_cancels_and_leave_few_keys(elastic: bool) -> None:
     def body(rank: Rank) -> Any:
