@@ -56,7 +56,8 @@ nitpick_ignore_regex = [  # documented by other packages; the build does not loo
     # type aliases, as written in signatures
     ("py:class", r"Evaluate|StartMethod|EpochEnds|NonFinite|Reduction|ReplicaSize|Peers|Period|Choices|Neighbors"),
     # the base of the classes for plain loops, whose methods and options the reference lists under `Gossip`
-    ("py:class", r"lightning_gossip\.loops\.replicas\.(Replicas|LoopOptions|T)"),
+    ("py:class", r"lightning_gossip\.loops\.replicas\.(Replicas|LoopOptions)"),
+    ("py:class", "T"),  # a type parameter
     # short names; the reference has them with their full names
     ("py:exc", r"PartnerLost|NotFinite|RunStopped|DeclaredLost|ShardLost"),
 ]

@@ -18,7 +18,7 @@ from torch import nn
 
 RANKS, PERIOD, STEPS = 3, 4, 22
 RECORD = Path(__file__).with_suffix(".json")
-TIMEOUT = timedelta(seconds=60)
+TIMEOUT = timedelta(seconds=60)  # not a hang guard of a test
 
 
 class Network(pl.LightningModule):
