@@ -10,11 +10,13 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from multiprocessing.context import BaseContext
 from typing import Any
 
 from torch.utils.data import DataLoader
+from torch.utils.data._utils.worker import ManagerWatchdog
 
-from lightning_gossip.host import systems
+from lightning_gossip.host import fork_server, systems
 from lightning_gossip.trainer.internals.names import _auto_add_worker_init_fn
 
 
@@ -26,12 +28,19 @@ def shelter_workers(loader: object, rank: int, closing: ExitStack) -> None:
     own = loader.worker_init_fn
     if not (isinstance(own, partial) and own.func is _begin_worker):
         loader.worker_init_fn = partial(_begin_worker, os.getpid(), own)
-        closing.callback(_restore, weakref.ref(loader), own)  # a replaced loader must end its persistent workers
+        context = loader.multiprocessing_context
+        if (context or multiprocessing).get_start_method() == "forkserver":
+            loader.multiprocessing_context = fork_server.Context()
+        # a replaced loader must end its persistent workers
+        closing.callback(_restore, weakref.ref(loader), own, context)
 
 
-def _restore(reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None] | None) -> None:
+def _restore(
+    reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None] | None, context: BaseContext | None
+) -> None:
     if (loader := reference()) is not None:
         loader.worker_init_fn = own
+        loader.multiprocessing_context = context
 
 
 def _begin_worker(rank_pid: int, own: Callable[[int], None] | None, worker: int) -> None:
@@ -39,6 +48,8 @@ def _begin_worker(rank_pid: int, own: Callable[[int], None] | None, worker: int)
     if os.getpid() != rank_pid:  # a subclass may use threads
         os.setsid()  # a terminal would suspend a mere background group that uses it, as ffmpeg does
         threading.Thread(target=_end_with_rank, name="end-with-rank", daemon=True).start()
+        if os.getppid() != rank_pid:  # torch would end the worker with its parent, a fork server in the rank's group
+            ManagerWatchdog.is_alive = lambda self: True  # type: ignore[method-assign]
     if own is not None:
         own(worker)
 

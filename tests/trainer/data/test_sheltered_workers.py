@@ -3,9 +3,12 @@
 import multiprocessing
 import os
 import signal
+import subprocess
+import sys
 import time
 import weakref
 from contextlib import ExitStack
+from pathlib import Path
 
 import psutil
 import pytest
@@ -22,7 +25,7 @@ def test_the_scripts_function_runs_in_the_workers_own_group_and_is_restored(tmp_
     def begin(worker):
         (tmp_path / "group").write_text(str(os.getpgid(0) == os.getpid()))
 
-    loader = DataLoader([0], num_workers=1, worker_init_fn=begin)
+    loader = DataLoader([0], num_workers=1, worker_init_fn=begin, multiprocessing_context="fork")
     with ExitStack() as closing:
         shelter_workers(loader, 0, closing)
         assert len(list(loader)) == 1
@@ -59,6 +62,15 @@ def test_a_blocked_worker_ends_when_its_rank_is_killed(tmp_path):
     os.kill(process.pid, signal.SIGKILL)
     process.join(LIMIT)
     until(lambda: not worker.is_running() or worker.status() == psutil.STATUS_ZOMBIE)
+
+
+@pytest.mark.faults
+@pytest.mark.launches
+def test_workers_outlive_the_fork_server_that_python_starts_by_default(tmp_path):
+    program = Path(__file__).parents[2] / "programs" / "served_workers.py"
+    options = {"capture_output": True, "text": True, "timeout": LIMIT, "start_new_session": True}
+    ended = subprocess.run([sys.executable, program], cwd=tmp_path, **options)
+    assert ended.stdout.splitlines() == ["0 1 2 0 1 2", "None"], ended.stderr
 
 
 def test_the_terminal_does_not_suspend_a_worker_that_sets_its_mode():

@@ -1,0 +1,76 @@
+"""Processes of :mod:`multiprocessing`'s fork server that can outlive it.
+
+A signal to the process group also ends the server. :mod:`multiprocessing` then reports an exit code for all its
+children, although they may still be loading data or saving, and no longer kills them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import sys
+import time
+import weakref
+from contextlib import suppress
+from typing import Any, override
+
+import psutil
+
+from lightning_gossip.host.process_id import identify, is_gone
+
+_POLL = 0.01
+
+
+class ForkServerChild:
+    """A process that a fork server has started, with the part of ``multiprocessing.Process`` that launchers use."""
+
+    def __init__(self, process: Any) -> None:
+        self.pid = process.pid
+        self._process = process
+        self._identity = identify(process.pid)
+
+    def is_alive(self) -> bool:
+        """Whether the process is running."""
+        return self.exitcode is None
+
+    @property
+    def exitcode(self) -> int | None:
+        """The exit code; None while the process runs, and 255 if it has outlived the server."""
+        code: int | None = self._process.exitcode
+        return None if code == 255 and not self._has_ended() else code
+
+    def kill(self) -> None:
+        """Kill the process, unless it has ended."""
+        if not self._has_ended():
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+    def _has_ended(self) -> bool:
+        return is_gone(self._identity) or not psutil.pid_exists(self.pid)
+
+
+if sys.platform != "win32":  # which has no fork server
+    from multiprocessing.context import ForkServerContext, ForkServerProcess
+
+    class _Process(ForkServerProcess):
+        @override
+        def start(self) -> None:
+            super().start()
+            self._child = ForkServerChild(weakref.proxy(self))
+
+        @override
+        def is_alive(self) -> bool:
+            return self.pid is not None and self._child.is_alive()
+
+        @override
+        def join(self, timeout: float | None = None) -> None:
+            deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+            super().join(timeout)
+            while self.is_alive() and time.monotonic() < deadline:
+                time.sleep(_POLL)
+
+    class Context(ForkServerContext):
+        """The start method ``"forkserver"``, with processes whose ``is_alive`` and ``join`` need no server."""
+
+        Process = _Process
