@@ -26,7 +26,16 @@ KINDS = ["elastic", "elastic, delay", "pull", "local sgd", "diloco", "downpour, 
 replicas = partial(strategy_of, evaluate="replica", load_balancing=False)
 
 
-class Adversaries(Linear):
+class InStep(Linear):
+    """Keeps Downpour's workers together, and their replicas up to date."""
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        if isinstance(self.trainer.strategy, DownpourStrategy):  # a worker could end before the other
+            self.trainer.strategy.exchange.discard()  # waits for the answers, which the next step applies
+            self.trainer.strategy.barrier()
+
+
+class Adversaries(InStep):
     """Freezes its critic at the end of each step. The last half of the steps changes nothing, so replicas converge.
 
     Args:
@@ -49,11 +58,6 @@ class Adversaries(Linear):
             self.manual_backward(nn.functional.mse_loss(part(x).squeeze(1), y))
             optimizer.step()
             optimizer.zero_grad()
-
-    def on_train_batch_start(self, *_: Any) -> None:
-        if isinstance(self.trainer.strategy, DownpourStrategy):  # a worker could end before the other
-            self.trainer.strategy.exchange.discard()  # waits for the answers, which the next step applies
-            self.trainer.strategy.barrier()
 
     def on_train_epoch_end(self) -> None:
         stats = self.trainer.strategy.exchange.stats
@@ -87,7 +91,7 @@ def test_downpour_refuses_a_critic_that_was_frozen_when_training_began(tmp_path:
         fit(tmp_path, Adversaries(frozen=True), replicas("downpour, every step"), max_epochs=1)
 
 
-class Turns(Linear):
+class Turns(InStep):
     """Trains its two layers alternately, one epoch each."""
 
     def __init__(self) -> None:

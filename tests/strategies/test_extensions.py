@@ -73,7 +73,7 @@ def test_gossip_on_a_torus_equals_its_replay(tmp_path, ranks, arguments, weight)
     thetas = np.zeros((ranks, SIZE))
     for step in range(1, STEPS + 1):
         stepped = thetas + updates(step, ranks)
-        sent = stepped.astype(np.float32).astype(np.float16).astype(float) if "wire_dtype" in arguments else stepped
+        sent = torch.from_numpy(stepped).half().double().numpy() if "wire_dtype" in arguments else stepped
         thetas = stepped.copy()
         for i in range(ranks):
             for k in [i ^ (1 if step % 2 else 2)] if ranks == 4 else {0, 1, 2} - {i}:
