@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 import time
-import weakref
 from contextlib import suppress
 from typing import Any, override
 
@@ -20,6 +19,9 @@ import psutil
 from lightning_gossip.host.process_id import identify, is_gone
 
 _POLL = 0.01
+
+_SERVER_GONE = 255
+"""The exit code that is reported for the children of a server that has ended."""
 
 
 class ForkServerChild:
@@ -38,16 +40,17 @@ class ForkServerChild:
     def exitcode(self) -> int | None:
         """The exit code; None while the process runs, and 255 if it has outlived the server."""
         code: int | None = self._process.exitcode
-        return None if code == 255 and not self._has_ended() else code
+        return None if code == _SERVER_GONE and not _has_ended(self._identity, self.pid) else code
 
     def kill(self) -> None:
         """Kill the process, unless it has ended."""
-        if not self._has_ended():
+        if not _has_ended(self._identity, self.pid):
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
 
-    def _has_ended(self) -> bool:
-        return is_gone(self._identity) or not psutil.pid_exists(self.pid)
+
+def _has_ended(identity: str, pid: int) -> bool:
+    return is_gone(identity) or not psutil.pid_exists(pid)
 
 
 if sys.platform != "win32":  # which has no fork server
@@ -57,11 +60,11 @@ if sys.platform != "win32":  # which has no fork server
         @override
         def start(self) -> None:
             super().start()
-            self._child = ForkServerChild(weakref.proxy(self))
+            self._served = identify(self.pid or 0)
 
         @override
         def is_alive(self) -> bool:
-            return self.pid is not None and self._child.is_alive()
+            return super().is_alive() or (self.exitcode == _SERVER_GONE and not _has_ended(self._served, self.pid or 0))
 
         @override
         def join(self, timeout: float | None = None) -> None:

@@ -28,19 +28,21 @@ def shelter_workers(loader: object, rank: int, closing: ExitStack) -> None:
     own = loader.worker_init_fn
     if not (isinstance(own, partial) and own.func is _begin_worker):
         loader.worker_init_fn = partial(_begin_worker, os.getpid(), own)
-        context = loader.multiprocessing_context
-        if (context or multiprocessing).get_start_method() == "forkserver":
-            loader.multiprocessing_context = fork_server.Context()
-        # a replaced loader must end its persistent workers
-        closing.callback(_restore, weakref.ref(loader), own, context)
+        closing.callback(_restore, weakref.ref(loader), own)  # a replaced loader must end its persistent workers
+    context = loader.multiprocessing_context
+    if type(context or multiprocessing.get_context()) is fork_server.ForkServerContext:  # not a script's subclass
+        loader.multiprocessing_context = fork_server.Context()
+        closing.callback(_restore_context, weakref.ref(loader), context)
 
 
-def _restore(
-    reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None] | None, context: BaseContext | None
-) -> None:
+def _restore(reference: weakref.ref[DataLoader[Any]], own: Callable[[int], None] | None) -> None:
     if (loader := reference()) is not None:
         loader.worker_init_fn = own
-        loader.multiprocessing_context = context
+
+
+def _restore_context(reference: weakref.ref[DataLoader[Any]], own: BaseContext | None) -> None:
+    if (loader := reference()) is not None and isinstance(loader.multiprocessing_context, fork_server.Context):
+        loader.multiprocessing_context = own if loader.num_workers else None  # torch refuses one without workers
 
 
 def _begin_worker(rank_pid: int, own: Callable[[int], None] | None, worker: int) -> None:

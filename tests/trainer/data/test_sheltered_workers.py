@@ -71,6 +71,7 @@ def test_workers_outlive_the_fork_server_that_python_starts_by_default(tmp_path)
     options = {"capture_output": True, "text": True, "timeout": LIMIT, "start_new_session": True}
     ended = subprocess.run([sys.executable, program], cwd=tmp_path, **options)
     assert ended.stdout.splitlines() == ["0 1 2 0 1 2", "None"], ended.stderr
+    assert "Traceback" not in ended.stderr
 
 
 def test_the_terminal_does_not_suspend_a_worker_that_sets_its_mode():
@@ -98,3 +99,16 @@ def test_the_terminal_does_not_suspend_a_worker_that_sets_its_mode():
         closing.callback(process.kill)
         process.join(2 * LIMIT)
         assert process.exitcode == 0
+
+
+def test_a_scripts_own_context_stays_and_it_may_give_up_its_workers():
+    class Own(type(multiprocessing.get_context("forkserver"))):
+        """As for workers that start processes."""
+
+    for context in (Own(), multiprocessing.get_context("fork")):
+        loader = DataLoader([0], num_workers=1, multiprocessing_context=context)
+        with ExitStack() as closing:
+            shelter_workers(loader, 0, closing)
+            assert loader.multiprocessing_context is context
+            loader.num_workers = 0
+        assert loader.multiprocessing_context is context
