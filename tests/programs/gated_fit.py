@@ -55,6 +55,7 @@ trainer = pl.Trainer(
     callbacks=[ModelCheckpoint("checkpoints", save_last=True, save_on_exception=True)],
     logger=CSVLogger("logs"),
 )
-trainer.fit(module := Regression(), DataLoader(torch.linspace(0, 1, 10_007)[:, None], num_workers=1))
+loader = DataLoader(torch.linspace(0, 1, 10_007)[:, None], num_workers=1, multiprocessing_context="fork")
+trainer.fit(module := Regression(), loader)
 phase("export")
 torch.save(module.layer.weight.item(), f"exported_{rank}")

@@ -155,5 +155,6 @@ trainer = pl.Trainer(
     enable_model_summary=False,
     **{"max_epochs": 3} | SETTINGS.trainer,
 )
-loader = LOADERS[SETTINGS.loader](batch_size=4, collate_fn=collate, num_workers=SETTINGS.workers)
-trainer.fit(Module(), loader, DataLoader(range(16), 4, num_workers=SETTINGS.workers), ckpt_path="last")
+if __name__ == "__main__":  # the fork server of DataLoader workers imports this file
+    loader = LOADERS[SETTINGS.loader](batch_size=4, collate_fn=collate, num_workers=SETTINGS.workers)
+    trainer.fit(Module(), loader, DataLoader(range(16), 4, num_workers=SETTINGS.workers), ckpt_path="last")
