@@ -74,6 +74,27 @@ def test_workers_outlive_the_fork_server_that_python_starts_by_default(tmp_path)
     assert "Traceback" not in ended.stderr
 
 
+UNGUARDED = """
+import lightning.pytorch as pl
+from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
+from torch.utils.data import DataLoader
+from lightning_gossip import LocalSGDStrategy
+
+trainer = pl.Trainer(accelerator="cpu", devices=2, strategy=LocalSGDStrategy(), max_epochs=1, logger=False)
+trainer.fit(BoringModel(), DataLoader(RandomDataset(32, 8), num_workers=1))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.launches
+def test_a_script_with_workers_is_told_that_it_lacks_a_main_guard(tmp_path):
+    (tmp_path / "train.py").write_text(UNGUARDED)
+    ended = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
+    assert ended.returncode == 1
+    assert 'Put the call under `if __name__ == "__main__":`' in ended.stderr
+    assert "is in use" not in ended.stderr
+
+
 def test_the_terminal_does_not_suspend_a_worker_that_sets_its_mode():
     """ffmpeg does that with the standard input that it inherits from a dataset."""
     termios = pytest.importorskip("termios")
