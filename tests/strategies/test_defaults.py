@@ -16,8 +16,9 @@ from lightning_gossip import DiLoCo, DiLoCoStrategy, DownpourStrategy, LocalSGD,
 
 
 class Classifier(pl.LightningModule):
-    def __init__(self):
+    def __init__(self, lr):
         super().__init__()
+        self.lr = lr
         self.network = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 
     def training_step(self, batch):
@@ -29,20 +30,31 @@ class Classifier(pl.LightningModule):
             self.trainer.strategy.barrier()
 
     def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), lr=0.3, momentum=0.9)
+        return torch.optim.SGD(self.parameters(), lr=self.lr, momentum=0.9)
+
+
+def accuracy(folder, kind, lr, seed=0):
+    pl.seed_everything(seed, verbose=False)
+    images, labels = map(torch.tensor, load_digits(return_X_y=True))
+    train, held_out = random_split(TensorDataset(images.float() / 16, labels), [1397, 400])
+    module, strategy = Classifier(lr), kind(start_method="fork", timeout=TIMEOUT)
+    ranks = fit(folder, module, strategy, devices=2, train=DataLoader(train, 16, shuffle=True), max_epochs=9)
+    module.load_state_dict(ranks[0]["state"])
+    images, labels = held_out[:]
+    return (module.network(images).argmax(1) == labels).float().mean()
 
 
 @pytest.mark.forks
-@pytest.mark.parametrize("kind", [LocalSGDStrategy, DiLoCoStrategy, DownpourStrategy])
+@pytest.mark.parametrize("kind", [LocalSGDStrategy, DownpourStrategy])
 def test_the_digits_are_learned_with_a_high_learning_rate_and_momentum(tmp_path, kind):
-    pl.seed_everything(0, verbose=False)
-    images, labels = map(torch.tensor, load_digits(return_X_y=True))
-    train, held_out = random_split(TensorDataset(images.float() / 16, labels), [1397, 400])
-    module, strategy = Classifier(), kind(start_method="fork", timeout=TIMEOUT)
-    ranks = fit(tmp_path, module, strategy, devices=2, train=DataLoader(train, 16, shuffle=True), max_epochs=9)
-    module.load_state_dict(ranks[0]["state"])
-    images, labels = held_out[:]
-    assert (module.network(images).argmax(1) == labels).float().mean() > 0.85
+    assert accuracy(tmp_path, kind, lr=0.3) > 0.85
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("seed", range(3))
+def test_diloco_learns_the_digits_with_momentum(tmp_path, seed):
+    """With `lr=0.3`, rounding decides whether a run ends far below DDP (docs/performance.md)."""
+    assert accuracy(tmp_path, DiLoCoStrategy, lr=0.2, seed=seed) > 0.9
 
 
 @pytest.mark.parametrize(("loop", "strategy"), [(LocalSGD, LocalSGDStrategy), (DiLoCo, DiLoCoStrategy)])
