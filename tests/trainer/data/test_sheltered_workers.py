@@ -75,21 +75,25 @@ def test_workers_outlive_the_fork_server_that_python_starts_by_default(tmp_path)
 
 
 UNGUARDED = """
+import sys
 import lightning.pytorch as pl
 from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
 from torch.utils.data import DataLoader
 from lightning_gossip import LocalSGDStrategy
 
-trainer = pl.Trainer(accelerator="cpu", devices=2, strategy=LocalSGDStrategy(), max_epochs=1, logger=False)
+strategy = LocalSGDStrategy(start_method=sys.argv[1])
+trainer = pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, logger=False)
 trainer.fit(BoringModel(), DataLoader(RandomDataset(32, 8), num_workers=1))
 """
 
 
 @pytest.mark.long
 @pytest.mark.launches
-def test_a_script_with_workers_is_told_that_it_lacks_a_main_guard(tmp_path):
+@pytest.mark.parametrize("start_method", ["popen", "spawn"])
+def test_a_script_with_workers_is_told_that_it_lacks_a_main_guard(tmp_path, start_method):
     (tmp_path / "train.py").write_text(UNGUARDED)
-    ended = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
+    command = [sys.executable, "train.py", start_method]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
     assert ended.returncode == 1
     assert 'Put the call under `if __name__ == "__main__":`' in ended.stderr
     assert "is in use" not in ended.stderr
