@@ -39,14 +39,18 @@ class ForkServerChild:
     @property
     def exitcode(self) -> int | None:
         """The exit code; None while the process runs, and 255 if it has outlived the server."""
-        code: int | None = self._process.exitcode
-        return None if code == _SERVER_GONE and not _has_ended(self._identity, self.pid) else code
+        return _exit_code(self._process, self._identity)
 
     def kill(self) -> None:
         """Kill the process, unless it has ended."""
         if not _has_ended(self._identity, self.pid):
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
+
+
+def _exit_code(process: Any, identity: str) -> int | None:
+    code: int | None = process.exitcode
+    return None if code == _SERVER_GONE and not _has_ended(identity, process.pid) else code
 
 
 def _has_ended(identity: str, pid: int) -> bool:
@@ -64,7 +68,7 @@ if sys.platform != "win32":  # which has no fork server
 
         @override
         def is_alive(self) -> bool:
-            return super().is_alive() or (self.exitcode == _SERVER_GONE and not _has_ended(self._served, self.pid or 0))
+            return super().is_alive() or (self.pid is not None and _exit_code(self, self._served) is None)
 
         @override
         def join(self, timeout: float | None = None) -> None:
