@@ -39,7 +39,6 @@ def tree_of(commit):
     if commit is None:
         return ROOT
     paths = "lightning_gossip", "CHANGELOG.md", OPTIONS
-    # not tar, whose `filter` is missing before Python 3.11.4, and expected since 3.12
     with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", commit, *paths))) as files:
         files.extractall(tree := FOLDER / git("rev-parse", "--short", commit).decode().strip())
     return tree

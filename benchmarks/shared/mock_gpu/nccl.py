@@ -39,7 +39,6 @@ _NO_BACKEND = "No backend type associated with device type cpu"
 _streams: dict[str, streams.Stream] = {}  # by the name of a group that has NCCL and is not aborted
 _without_gloo: set[str] = set()
 _bound: set[str] = set()  # the groups that have NCCL and a device
-_fallbacks = torch.library.Library("_", "IMPL")  # its kernels go with it
 
 
 def follow(version: str) -> None:
@@ -149,8 +148,6 @@ def install() -> None:
     """Let ``torch.distributed`` serve the device."""
     follow(torch.__version__)
     tracer.handlers.update(c10d=_collective, _c10d_functional=_collective)
-    if not torch._C._dispatch_has_backend_fallback(torch._C.DispatchKey.AutogradPrivateUse1):  # as in torch 2.9
-        _fallbacks.fallback(torch.library.fallthrough_kernel, "AutogradPrivateUse1")
     dist.Backend.backend_capability["gloo"].append(NAME)  # gloo takes tensors of a GPU, too
     dist.Backend.default_device_backend_map[NAME] = "nccl"
     create, destroy, reduce = c10d._new_process_group_helper, dist.destroy_process_group, dist.all_reduce

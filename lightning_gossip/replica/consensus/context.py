@@ -91,7 +91,7 @@ class ConsensusContext:
 def on_device(module: nn.Module, device: torch.device) -> Iterator[None]:
     """Move the module temporarily to ``device`` for collectives: after ``fit`` Lightning moves it to the CPU."""
     before, *others = [tensor.device for tensor in (*module.parameters(), *module.buffers())] or [device]
-    if {before, *others} == {device}:  # in torch 2.9, each `to` gives FSDP's padded shards new memory
+    if {before, *others} == {device}:
         yield
         return
     module.to(device)
