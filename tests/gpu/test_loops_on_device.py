@@ -10,7 +10,7 @@ from helpers.forked_ranks import run_processes
 from helpers.on_device import LIKE_THE_CPU, device, on_device
 from torch import nn
 
-from lightning_gossip import Gossip, LocalSGD
+from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
 pytestmark = pytest.mark.device
 
@@ -19,27 +19,33 @@ LOOPS = {
     "outer": partial(Gossip, outer_momentum=0.5, delay=2),
     "outer_bfloat16": partial(Gossip, outer_momentum=0.5, wire_dtype="bfloat16"),
     "int4": partial(Gossip, wire_dtype="int4"),
+    "local_sgd": LocalSGD,
+    "diloco": DiLoCo,
     "gossip_orthogonalize": partial(Gossip, orthogonalize=True),
     "local_sgd_orthogonalize": partial(LocalSGD, orthogonalize=True),
 }
 
 
 class Loop:
-    def __init__(self, rank, devices):
+    def __init__(self, rank, devices, width=16):
         torch.manual_seed(0)
-        self.layers = nn.ModuleList(nn.Linear(16, 16, dtype=torch.float64).to(where) for where in devices)
+        self.layers = nn.ModuleList(nn.Linear(width, width, dtype=torch.float64).to(where) for where in devices)
         self.optimizer = torch.optim.SGD(self.layers.parameters(), 0.01, momentum=0.5)
         self.rank = rank
+        self.width = width
 
     def train(self, replicas, steps):
         for step in steps:
-            values = torch.arange(64, dtype=torch.float64).add(64 * step + self.rank).sin().view(4, 16)
+            values = torch.arange(4 * self.width, dtype=torch.float64).add(64 * step + self.rank).sin().view(4, -1)
             with replicas.step():
                 self.optimizer.zero_grad()
                 for layer in self.layers:
                     values = layer(values.to(layer.weight.device))
                 (values - self.rank).square().mean().backward()
                 self.optimizer.step()
+        return self.weights()
+
+    def weights(self):
         return [p.detach().to("cpu", copy=True) for p in self.layers.parameters()]
 
 
@@ -59,22 +65,22 @@ def test_a_running_loop_goes_back_to_its_checkpoint(tmp_path, kind):
         torch.testing.assert_close(again, first, **LIKE_THE_CPU)
 
 
-@pytest.mark.cases("outer-1")
+@pytest.mark.cases("outer-1-16", "gossip-0-16", "int4-0-64")
+@pytest.mark.parametrize("width", [16, 64])  # the consensus model rounds only large tensors
 @pytest.mark.parametrize("on_host", [0, 1])
 @pytest.mark.parametrize("kind", LOOPS)
-def test_a_layer_on_the_host_trains_as_on_the_device(tmp_path, kind, on_host):
+def test_a_layer_on_the_host_trains_as_on_the_device(tmp_path, kind, on_host, width):
     def trained(rank, devices):
-        loop = Loop(rank, devices)
+        loop = Loop(rank, devices, width)
         with LOOPS[kind](loop.layers, period=4) as replicas:
             loop.train(replicas, range(14))
             with replicas.consensus():
-                pass
-            return loop.train(replicas, range(14, 20))
+                consensus = loop.weights()
+            return consensus, loop.train(replicas, range(14, 20))
 
     def train(rank):
         devices = ["cpu" if index == on_host else device() for index in range(2)]
         return trained(rank, devices), trained(rank, [device()] * 2)
 
-    rounds_otherwise = kind == "int4" and on_host == 0  # the first layer's device draws the random numbers
     for split, whole in on_device(lambda: run_processes(tmp_path, 2, train)):
-        torch.testing.assert_close(split, whole, rtol=0, atol=0.05 if rounds_otherwise else 1e-5)
+        torch.testing.assert_close(split, whole, rtol=0, atol=1e-5)

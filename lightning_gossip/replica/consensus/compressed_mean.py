@@ -21,6 +21,7 @@ from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import finer_codec
 from lightning_gossip.coordination.collectives import all_to_all, group_size, start_all_gather
 from lightning_gossip.replica.consensus.mean import Message, average_, for_collective, messages, no_squares, squares_to
+from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_device, to_host
 from lightning_gossip.replica.tensors import sample, wide
 
@@ -90,6 +91,7 @@ def average_differences(
 ) -> Tensor:
     """Do what :func:`~.mean.average` does, with rounded differences to ``reference``; a collective."""
     ranks = group_size()
+    device = next((tensor.device for tensor in own.values()), HOST)  # of all messages, which are sent together
     unit = math.lcm(_LEAST, codec.frame_size)
     everything = list(messages(own, max(1, MESSAGE // codec.frame_size) * codec.frame_size, codec.block_size))
     to_all = ranks == 2 or codec.error_feedback
@@ -97,7 +99,6 @@ def average_differences(
     results: list[tuple[Tensor, Tensor]] = []  # of each message: its squares, and the range of its mean differences
 
     def read(message: Message) -> tuple[Tensor, Tensor]:
-        device = own[message.parts[0][0]].device
         return message.read(own, device), message.read(reference, device, wide(message.dtype))
 
     def round_one(message: Message) -> Tensor:
@@ -115,7 +116,7 @@ def average_differences(
 
     def receive(some: list[Message], sizes: list[int], wait: Callable[[], Tensor]) -> None:
         for message, rows in zip(some, wait().view(ranks if to_all else 1, -1).split(sizes, dim=1), strict=True):
-            like = own[message.parts[0][0]].new_empty(0, dtype=wide(message.dtype))
+            like = torch.empty(0, dtype=wide(message.dtype), device=device)
             moves = _sum(rows, shares, like, codec) if to_all else _opened(rows[0], like, codec)
             # read again, and only after decoding: the messages under way would fill the device
             values, start = read(message)
