@@ -15,32 +15,33 @@ pytestmark = [pytest.mark.forks, pytest.mark.faults]
 
 
 class Counts(Linear):
-    """Notes the bytes that were sent before the first step, and may fail in its second epoch."""
+    """Notes the bytes that were sent before the first step, and may fail within an epoch once it has sent some."""
 
     fails = False
 
     def on_train_batch_start(self, batch, batch_idx):
-        recorded(self).setdefault("sent", self.trainer.strategy.exchange.stats.bytes_sent)
-        if self.fails and self.current_epoch == 1 and batch_idx == 3:
+        sent = self.trainer.strategy.exchange.stats.bytes_sent
+        recorded(self).setdefault("sent", sent)
+        has_sent = self.global_rank == 0 and sent > 0  # asynchronous exchanges may take any number of steps
+        if self.fails and has_sent and self.current_epoch >= 1 and batch_idx == 3:
             spike()
 
 
 @pytest.mark.cases("downpour")
 @pytest.mark.parametrize("name", ["elastic", "asynchronous", "local sgd", "downpour"])
 def test_a_fit_continues_its_totals(tmp_path, name):
-    def train(module, path=None):
+    def train(module, epochs, path=None):
         saving = {"enable_checkpointing": True, "callbacks": [pl.callbacks.ModelCheckpoint(tmp_path)]}
-        return fit(tmp_path, module, strategy_of(name), max_epochs=3, ckpt_path=path, **saving)
+        return fit(tmp_path, module, strategy_of(name), max_epochs=epochs, ckpt_path=path, **saving)
 
     failing = Counts()
     failing.fails = True
     with pytest.raises(Exception, match="the loss has spiked"):
-        train(failing)
+        train(failing, 1000)
     [path] = emergencies(tmp_path)
-    saved = torch.load(path, weights_only=True)["lightning_gossip"]
-    sent = [rank["sent"] for rank in train(Counts(), path)]
-    assert min(sent) > 0
-    assert min(sent) >= saved["totals"]["bytes_sent"] > 0
+    saved = torch.load(path, weights_only=True)
+    sent = [rank["sent"] for rank in train(Counts(), saved["epoch"] + 2, path)]
+    assert min(sent) >= saved["lightning_gossip"]["totals"]["bytes_sent"] > 0
 
 
 def test_a_loop_on_two_nodes_continues_its_totals(tmp_path):
