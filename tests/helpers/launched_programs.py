@@ -88,6 +88,8 @@ class Program:
             tempfile.NamedTemporaryFile("r", dir=out, prefix="printed_") as printed,
         ):
             environment = {**(ENVIRONMENT if as_a_user and not self.lean else LEAN), "TMPDIR": tmp}
+            if "spawn" in arguments:  # while the ranks import, the system may give Lightning's port to another test
+                environment["MASTER_PORT"] = str(free_port())
             process: Process
             if as_a_user:
                 command = [*launcher, str(PROGRAMS / "train.py"), *arguments]
