@@ -40,7 +40,7 @@ class Loop:
             with replicas.step():
                 self.optimizer.zero_grad()
                 for layer in self.layers:
-                    values = layer(values.to(layer.weight.device))
+                    values = layer(values.to(layer.weight))
                 (values - self.rank).square().mean().backward()
                 self.optimizer.step()
         return self.weights()
@@ -77,6 +77,25 @@ def test_a_layer_on_the_host_trains_as_on_the_device(tmp_path, kind, on_host, wi
             with replicas.consensus():
                 consensus = loop.weights()
             return consensus, loop.train(replicas, range(14, 20))
+
+    def train(rank):
+        devices = ["cpu" if index == on_host else device() for index in range(2)]
+        return trained(rank, devices), trained(rank, [device()] * 2)
+
+    for split, whole in on_device(lambda: run_processes(tmp_path, 2, train)):
+        torch.testing.assert_close(split, whole, rtol=0, atol=1e-5)
+
+
+@pytest.mark.cases("int4-1")
+@pytest.mark.parametrize("on_host", [0, 1])
+@pytest.mark.parametrize("kind", LOOPS)
+def test_a_layer_on_the_host_may_have_another_dtype(tmp_path, kind, on_host):
+    def trained(rank, devices):
+        loop = Loop(rank, devices)
+        loop.layers[on_host].float()
+        with LOOPS[kind](loop.layers, period=4) as replicas:
+            loop.train(replicas, range(9))
+        return loop.weights()
 
     def train(rank):
         devices = ["cpu" if index == on_host else device() for index in range(2)]

@@ -38,8 +38,8 @@ class Uploads:
 
     def fetch(self, chunk: Tensor) -> Tensor:
         """Return ``chunk`` (1-D) on the device, valid until the next call. The copy needs pinned memory to overlap."""
-        if chunk.device == self._device:
-            return chunk
+        if chunk.device == self._device or self._device.type == "cpu":  # which has no streams
+            return chunk.to(self._device)
         runtime = torch.get_device_module(self._device)
         computing = runtime.current_stream(self._device)
         copying = _stream(self._device)
