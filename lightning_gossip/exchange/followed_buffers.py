@@ -1,221 +1,272 @@
 """Buffers that training changes follow rank 0, as under DDP, which broadcasts them before every forward pass.
 
-Every few steps, rank 0 posts the buffers that it has seen changing. Another rank copies those that differ from its own,
-and *holds* them: it restores them before each step, or its own data would pull them away again. Buffers that are equal
-on all ranks, such as a schedule, are thus never delayed. Whole numbers, such as counters, are not held either. Nor are
-buffers that move like rank 0's by themselves (:mod:`.buffer_moves`): a held sum would not fit its count.
+**A copy takes all of them from one moment of rank 0, or none.** So labels stay with their samples, and a sum with its
+count. Between two copies, each rank's steps change its own buffers.
+
+Every few steps, rank 0 posts the set (:mod:`.changing_buffers`) in the store. A large set goes over links instead, and
+only once rank 0's exchanges have sent as many bytes as its copies will. While no buffer has changed, no rank reads.
 
 In a synchronous scheme, a rank waits for the post of its own step, so results are reproducible. Otherwise it takes the
-latest post after an exchange, and keeps what it does not hold, because each rank counts its own steps. A rank whose
-buffers are constant neither reads nor waits.
+latest post after an exchange, unless that is older than its own epoch or the last consensus model. It leaves a set
+alone that equals rank 0's after as many steps, so that a schedule which every rank computes is not set back.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Container, Iterator, Mapping
-from functools import cached_property, partial
-from typing import Any
+from collections.abc import Mapping
+from concurrent.futures import Future
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from lightning_gossip.coordination.bulletin import Bulletin, Value
-from lightning_gossip.exchange.buffer_moves import BufferMoves
+from lightning_gossip.coordination.bulletin import KEPT, LARGEST, Bulletin, Post, Value
+from lightning_gossip.exchange.changing_buffers import ChangingBuffers, candidates, hashes_of
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.replica.checks.health import nonfinite_among
-from lightning_gossip.replica.comparison import shared_buffers
-from lightning_gossip.replica.tensors import describe, digests, elements_of, has_mean
+from lightning_gossip.replica.tensors import describe, elements_of
+from lightning_gossip.transport.downloads import Downloads
 
 _SHORTEST_INTERVAL = 8
 """Steps between two posts, unless exchanges are rarer."""
 
-_LONGEST_GAP = 256
-"""Steps between two checks of the buffers that have been constant. The gap doubles up to this."""
+_ALIGNMENT = 16
+"""Each buffer of a copy begins at a multiple of these bytes, which suits every dtype."""
 
 
 def follow_buffers(run: Run) -> None:
     """Wrap the exchange if the module has a buffer that may have to follow rank 0."""
-    if run.membership.place.world_size > 1 and any(_candidates(run.replica.module)):
+    if run.membership.place.world_size > 1 and any(candidates(run.replica.module)):
         FollowedBuffers.attach(run)
 
 
-def _candidates(module: nn.Module) -> Iterator[str]:
-    """Yield the names of the buffers, also of those that are None, except for statistics that each replica keeps."""
-    averaged: set[str] = set()
-    for path, layer in module.named_modules():
-        prefix = path and f"{path}."
-        averaged.update(prefix + name for name in getattr(layer, "averaged_buffers", ()))
-        for name in layer._buffers.keys():  # noqa: SIM118 - those of a scripted module are not iterable
-            if prefix + name not in averaged and not _is_of_replica(layer, name):
-                yield prefix + name
+class _Note(NamedTuple):
+    """What rank 0 says of a copy.
 
+    Attributes:
+        epoch, barriers: rank 0's epoch, and the number of barriers before the copy.
+        names: the set, as far as rank 0 knows it.
+        places: the description and the first byte of each buffer in the copy.
+        nbytes: the size of the copy.
+        digests: those of the set at the last posts, by step; the last one is that of this copy.
+        links: for a large set, the result of :meth:`Downloads.offer`.
+    """
 
-def _is_of_replica(layer: nn.Module, name: str) -> bool:
-    """Whether a buffer belongs to torch's BatchNorm, InstanceNorm or spectral norm, and so to the replica's weights."""
-    if hasattr(layer, "track_running_stats") or hasattr(layer, "n_power_iterations"):
-        return True
-    return name.endswith(("_u", "_v")) and hasattr(layer, f"{name[:-2]}_orig")  # spectral norm as a hook
+    epoch: int
+    barriers: int
+    names: list[str]
+    places: dict[str, tuple[str, int]]
+    nbytes: int
+    digests: list[tuple[int, str]]
+    links: dict[str, str] | None = None
 
 
 class FollowedBuffers(ExchangeWrapper):
-    """Posts, copies and holds buffers before the steps of a run."""
+    """Posts and copies buffers before the steps of a run."""
 
     def __init__(self, run: Run) -> None:
         super().__init__(run)
-        self._untrained = run.untrained
+        self._run = run
         self._waits = run.scheme.synchronous and not run.scheme.is_adaptive
         period = run.scheme.as_json().get("period", 1) if self._waits else 1
         self._interval = period * math.ceil(_SHORTEST_INTERVAL / period)
-        self._constant: dict[str, str] | None = None  # digests of the buffers that have not changed so far
-        self._changing: set[str] = set()
-        self._began_at = self._check_at = 0
-        self._held: dict[str, Tensor] = {}
-        self._moves = BufferMoves()
-        self._has_newer = False  # whether the module has got rank 0's buffers in another way since the last step
+        self._changing = ChangingBuffers(run.replica.module, run.membership, in_step=self._waits)
+        self._sent = 0  # by the exchanges, at the last interval
+        self._digests: dict[int, str] = {}  # of this rank's set, by step
+        self._barriers = 0  # a copy from before this barrier is too old
         self._read_after = 0  # the number of exchanges at the last read
+        self._last_read: tuple[int, float] | None = None  # the rank and the step of the last post
+        self._arriving: tuple[_Note, Future[Tensor | None]] | None = None
 
     @cached_property
     def _bulletin(self) -> Bulletin:
         return Bulletin(self._membership.coordinator, self._interval)  # a joining rank may have replaced it until now
 
+    @cached_property
+    def _downloads(self) -> Downloads:
+        downloads = Downloads(self._membership.coordinator, self._membership.place.connect)
+        self._run.closing.callback(downloads.close)
+        return downloads
+
     def begin_step(self) -> None:
         """Bring the buffers up to date, and begin a step."""
         step = self._exchange.step
-        if self._has_newer:
-            self._has_newer = False
-            self._held = {name: own.clone() for name, own in self._fitting(self._held).items()}
-        if self._constant is None:
-            buffers = self._buffers()
-            self._constant, self._began_at = _hashes(buffers), step
-            self._moves.begin(buffers)
+        self._changing.begin()
         if step > 0 and step % self._interval == 0:
             with self._membership.coordinator.reaching_store():
-                self._synchronize(step, self._constant)
-        if self._held:
-            self._write(self._held)
+                self._synchronize(step)
+        if self._arriving is not None:
+            self._take_download(*self._arriving)
         self.inner.begin_step()
 
+    def expire_buffers(self) -> None:
+        """Take no copy from before the last barrier."""
+        self._barriers = self._membership.coordinator.barriers
+
     def before_swap(self) -> None:
-        """Hold the values that the consensus model leaves in the module."""
-        self._has_newer = True
+        """Take no older copy than that of the consensus model."""
+        self.expire_buffers()
         self.inner.before_swap()
 
     def forget_updates(self) -> None:
-        """Hold nothing, because the module may have been replaced."""
-        self._held = {}
+        """Take no copy from before the module was replaced."""
+        self.expire_buffers()
         self.inner.forget_updates()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the exchange, with what is known of the buffers."""
-        own = {
-            "constant": self._constant,
-            "changing": sorted(self._changing),
-            "began_at": self._began_at,
-            "check_at": self._check_at,
-            "held": {name: value.cpu() for name, value in self._held.items()},
-            "has_newer": self._has_newer,
-            "moves": self._moves.state_dict(),
-        }
+        own = self._changing.state_dict(self._exchange.step) | {"sent": self._sent}
         return self.inner.state_dict() | {"buffers": own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from :meth:`state_dict`. A joining rank, and a model with new buffers, start to watch them anew."""
         own = state.get("buffers", {})
-        self._constant = own.get("constant")
-        self._changing = set(own.get("changing", ()))
-        self._began_at, self._check_at = own.get("began_at", 0), own.get("check_at", 0)
-        self._held = {name: value.to(self._replica.device) for name, value in own.get("held", {}).items()}
-        self._has_newer = own.get("has_newer", False)
-        self._moves.load_state_dict(own.get("moves", {}))
+        self._changing.load_state_dict(own)
+        self._sent = own.get("sent", 0)
+        self._digests = {}
+        self._last_read = self._arriving = None
         self._bulletin.withdraw()
+        self._downloads.withdraw(before=math.inf)
         self.inner.load_state_dict(state)
 
-    def _synchronize(self, step: int, constant: Mapping[str, str]) -> None:
-        if step >= self._check_at:
-            self._check_at = step + min(step - self._began_at, _LONGEST_GAP)
-            now = _hashes({name: own for name, own in self._buffers().items() if name not in self._changing})
-            self._changing |= {name for name, digest in now.items() if digest != constant.get(name)}
+    def _synchronize(self, step: int) -> None:
         membership = self._membership
+        buffers = self._changing.update(step, self._can_afford)
         # Ranks learn at different steps that the first member is lost. Only a barrier lets them rely on its successor.
         first, leader = membership.members[0], membership.coordinator.active[0]
         if membership.place.rank in (first, leader):
-            self._post(step)
-        if membership.place.rank == leader:
-            self._held = {}
-        elif self._changing and self._waits:
-            self._copy(leader, step if leader == first else None)
-        elif self._changing and self._exchange.completed != self._read_after:
+            self._post(step, buffers)
+        if membership.place.rank != leader and self._changing.names:
+            self._follow(leader, step, buffers, is_certain=leader == first)
+        self._sent = self._exchange.stats.bytes_sent
+
+    def _can_afford(self, nbytes: int, times: int = 1) -> bool:
+        """Whether a value is small, or the exchanges have sent ``times`` its size since it was last affordable."""
+        cost = nbytes * times
+        return nbytes <= LARGEST or (cost > 0 and self._exchange.stats.bytes_sent // cost > self._sent // cost)
+
+    def _note_digest(self, step: int, buffers: Mapping[str, Tensor]) -> str:
+        found = hashlib.blake2b(repr(hashes_of(buffers)).encode(), digest_size=8).hexdigest()
+        self._digests = dict([*self._digests.items(), (step, found)][-KEPT:])
+        return found
+
+    # -- rank 0 -------------------------------------------------------------------------------------------------------
+
+    def _post(self, step: int, buffers: Mapping[str, Tensor]) -> None:
+        """Post the set if that is due. An empty post tells the ranks that wait for it that there is no copy."""
+        coordinator = self._membership.coordinator
+        readers = [rank for rank in coordinator.active if rank != coordinator.rank]
+        places, nbytes = _places_of(buffers)
+        self._downloads.withdraw(before=step - KEPT * self._interval)
+        if not nbytes or not self._can_afford(nbytes, len(readers)):
+            if self._waits:  # other ranks look only now and then, and must find the last copy
+                self._bulletin.post(step, None)
+            return
+        contents = self._note_digest(step, buffers)
+        history = list(self._digests.items())[-1 if self._waits else -KEPT :]
+        note = _Note(self._run.epoch, coordinator.barriers, sorted(self._changing.names), places, nbytes, history)
+        if nbytes <= LARGEST:
+            self._bulletin.post(step, note, Value(contents, lambda: _packed(buffers, note).numpy().tobytes()))
+        else:
+            links = self._downloads.offer(step, _packed(buffers, note), readers)
+            self._bulletin.post(step, note._replace(links=links))
+
+    # -- the other ranks ----------------------------------------------------------------------------------------------
+
+    def _follow(self, leader: int, step: int, buffers: Mapping[str, Tensor], is_certain: bool) -> None:
+        """Copy the leader's set, or begin to download it, if it differs from this rank's."""
+        if not self._waits and _places_of(buffers)[1] <= LARGEST:
+            self._note_digest(step, buffers)
+        post = self._new_post(leader, step if self._waits and is_certain else None)
+        if post is None:
+            return
+        note = _Note(*post.note)
+        if step not in self._digests:
+            self._note_digest(step, buffers)
+        if not self._is_usable(note) or self._is_like_own(note, step):
+            return
+        if note.links is None:
+            if data := self._bulletin.fetch(post):
+                self._write(note, torch.frombuffer(bytearray(data), dtype=torch.uint8))
+        elif download := self._downloads.download(int(post.step), note.nbytes, note.links):
+            self._arriving = note, download
+            if self._waits:
+                coordinator = self._membership.coordinator
+                writer = coordinator.process_of(leader)
+                coordinator.poll_partner(lambda: download.done() or coordinator.is_lost(*writer) or None)
+
+    def _new_post(self, leader: int, step: int | None) -> Post | None:
+        """Return a post with a copy that this rank has not seen; None if there is none, or it is not time to look."""
+        if not self._waits:
+            if self._arriving is not None or self._exchange.completed == self._read_after:
+                return None
             self._read_after = self._exchange.completed
-            self._copy(leader, None)
+        post = self._bulletin.read(leader, step)
+        if post.note is None or (leader, post.step) == self._last_read:
+            return None
+        self._last_read = leader, post.step
+        return post
 
-    def _post(self, step: int) -> None:
-        """Post the changing buffers. An empty post tells the ranks that wait for it that there are none."""
-        buffers = self._named(self._changing) if self._changing else {}
-        hashes = _hashes(buffers)
-        values = {name: Value(describe(own), hashes[name], partial(_as_bytes, own)) for name, own in buffers.items()}
-        self._bulletin.post(step, values)
+    def _is_usable(self, note: _Note) -> bool:
+        """Whether a copy is recent enough, and has all buffers that this rank knows to change."""
+        is_recent = note.epoch >= self._run.epoch and note.barriers >= self._barriers
+        return is_recent and self._changing.names.issubset(note.names)
 
-    def _copy(self, leader: int, step: int | None) -> None:
-        """Copy the leader's buffers that differ from this rank's, and choose those to hold."""
-        entries = self._bulletin.read(leader, step)
-        posted = self._named(entries)
-        fitting = {name: own for name, own in posted.items() if entries[name].kind == describe(own)}
-        hashes = _hashes(fitting)
-        differing = {name: entries[name] for name in fitting if entries[name].digest != hashes[name]}
-        for name in entries.keys() - differing.keys():
-            self._held.pop(name, None)
-        for name in fitting.keys() - differing.keys():
-            self._moves.note(name, fitting[name], fitting[name], is_copied=True)
-        values = {name: _as_tensor(data, fitting[name]) for name, data in self._bulletin.fetch(differing).items()}
-        for name in nonfinite_among(values):
-            del values[name]
-        for name, value in values.items():
-            self._moves.note(name, fitting[name], value, is_copied=self._waits)
-            if not _is_whole(value) and self._moves.needs_holding(name):
-                self._held[name] = value.to(fitting[name].device)
-            elif self._held.pop(name, None) is not None or self._waits:
-                self._write({name: value})
-            else:
-                continue
-            self._untrained.note_copy(name, bytes.fromhex(entries[name].digest))
+    def _is_like_own(self, note: _Note, step: int) -> bool:
+        """Whether this rank's set equals the copy now, or equalled rank 0's at the last step that both have made."""
+        theirs = dict(note.digests)
+        common = max(theirs.keys() & self._digests.keys(), default=None)
+        is_equal_now = self._digests[step] == note.digests[-1][1]
+        return is_equal_now or (common is not None and theirs[common] == self._digests[common])
 
-    def _write(self, values: Mapping[str, Tensor]) -> None:
-        buffers = self._fitting(values)
+    def _take_download(self, note: _Note, download: Future[Tensor | None]) -> None:
+        """Write a download that has arrived. One that has failed is skipped, and the next offer has a new link."""
+        if not download.done():
+            return
+        self._arriving = None
+        packed = None if download.exception() else download.result()
+        if packed is not None and self._is_usable(note):
+            self._write(note, packed)
+
+    def _write(self, note: _Note, packed: Tensor) -> None:
+        """Write a copy to the buffers that have its shapes and dtypes, unless it would bring NaN into one."""
+        present = dict(self._replica.module.named_buffers())
+        named = elements_of(present, note.places.keys() & present.keys())
+        buffers = {name: own for name, own in named.items() if describe(own) == note.places[name][0]}
+        values = _views(packed, buffers, note)
+        with_nan = {name: buffers[name] for name in nonfinite_among(values, may_be_infinite=values)}
+        if len(nonfinite_among(with_nan, may_be_infinite=with_nan)) < len(with_nan):
+            return
         with torch.inference_mode():  # a validation may have assigned an inference tensor
             for name, own in buffers.items():
                 own.copy_(values[name])
-
-    def _fitting(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the module's current buffers that have the names, shapes and dtypes of ``values``."""
-        return {name: own for name, own in self._named(values).items() if describe(own) == describe(values[name])}
-
-    def _named(self, names: Container[str]) -> dict[str, Tensor]:
-        """Return the current buffers that have these names, and can be written in place."""
-        buffers = {name: buffer for name, buffer in self._replica.module.named_buffers() if name in names}
-        return elements_of(buffers, buffers)
-
-    def _buffers(self) -> dict[str, Tensor]:
-        """Return all buffers that may follow rank 0. The ranks of a replica call this together, as it may reshard."""
-        shared = shared_buffers(self._replica.module)
-        return elements_of(shared, (name for name in _candidates(self._replica.module) if name in shared))
+        self._run.untrained.note(buffers)
 
 
-def _hashes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    return {name: digest.hex() for name, digest in digests(tensors).items()}
+def _places_of(buffers: Mapping[str, Tensor]) -> tuple[dict[str, tuple[str, int]], int]:
+    places = {}
+    nbytes = 0
+    for name, buffer in buffers.items():
+        places[name] = describe(buffer), nbytes
+        nbytes += _ALIGNMENT * math.ceil(buffer.nbytes / _ALIGNMENT)
+    return places, nbytes
 
 
-def _as_bytes(tensor: Tensor) -> bytes:
-    copy = tensor.to("cpu", memory_format=torch.contiguous_format, copy=True)  # `numpy()` would prevent a `resize_`
-    return copy.view(-1).view(torch.uint8).numpy().tobytes()
+def _views(packed: Tensor, buffers: Mapping[str, Tensor], note: _Note) -> dict[str, Tensor]:
+    """Return the parts of a copy, with the shapes and dtypes of ``buffers``."""
+    views = {}
+    for name, like in buffers.items():
+        _, start = note.places[name]
+        views[name] = packed[start : start + like.nbytes].view(like.dtype).view(like.shape)
+    return views
 
 
-def _as_tensor(data: bytearray, like: Tensor) -> Tensor:
-    return torch.frombuffer(data, dtype=like.dtype).view(like.shape).clone()
-
-
-def _is_whole(value: Tensor) -> bool:
-    if value.is_complex():
-        return False
-    return not has_mean(value) or not value.double().frac().any()
+def _packed(buffers: Mapping[str, Tensor], note: _Note) -> Tensor:
+    packed = torch.zeros(note.nbytes, dtype=torch.uint8, device="cpu")
+    for name, view in _views(packed, buffers, note).items():
+        view.copy_(buffers[name])
+    return packed

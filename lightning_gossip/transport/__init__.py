@@ -8,6 +8,7 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.inbox`: how the many links of a large run connect at once
 * :mod:`.pairwise`: the transports of synchronous gossip
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
+* :mod:`.downloads`: large values that one rank offers to the others
 * :mod:`.borrowed_buffer`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
 * :mod:`.pinned_memory`: host memory that a GPU copies in the background
 

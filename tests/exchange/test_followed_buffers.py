@@ -1,8 +1,9 @@
 """Buffers that training changes follow rank 0 during training, as under DDP."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
-from threading import Event
+from threading import Barrier, Event
 
 import lightning.pytorch as pl
 import pytest
@@ -15,7 +16,7 @@ from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
-from torch.distributed import HashStore
+from torch.distributed import HashStore, PrefixStore
 from torch.nn.utils import parametrizations
 from torch.utils.data import DataLoader
 
@@ -28,16 +29,17 @@ INTERVAL = 8
 class Standardize(nn.Module):
     """Standardizes its input with running statistics, also in training."""
 
-    def __init__(self):
+    def __init__(self, momentum):
         super().__init__()
+        self.momentum = momentum
         self.register_buffer("mean", torch.zeros(1))
         self.register_buffer("running_var", torch.ones(1))
 
     def forward(self, x):
         standardized = (x - self.mean) / self.running_var.sqrt()
         if self.training:
-            self.mean.data.lerp_(x.mean(), 0.1)  # leaves the tensor's version as it is
-            self.running_var = self.running_var.lerp(x.var(), 0.1)
+            self.mean.data.lerp_(x.mean(), self.momentum)  # leaves the tensor's version as it is
+            self.running_var = self.running_var.lerp(x.var(), self.momentum)
         return standardized
 
 
@@ -52,10 +54,10 @@ class Identity(pl.LightningModule):
 
     has_own_data = True
 
-    def __init__(self, batches=(60, 60)):
+    def __init__(self, batches=(60, 60), momentum=0.1):
         super().__init__()
         torch.manual_seed(0)
-        self.net = nn.Sequential(Standardize(), nn.Linear(1, 1))
+        self.net = nn.Sequential(Standardize(momentum), nn.Linear(1, 1))
         self.batches = batches
 
     def train_dataloader(self):
@@ -89,8 +91,20 @@ def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name):
     options = {"load_balancing": False} | ({"reduction": "mean"} if name == "downpour" else {})
     options |= {"outer_momentum": 0.5} if name == "diloco" else {}
     strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name, **options)
-    loss, _ = train(tmp_path, strategy, max_epochs=4)
+    loss, _ = train(tmp_path, strategy, Identity(momentum=0.01), max_epochs=8)
     assert loss < 0.03
+
+
+@pytest.mark.forks
+@pytest.mark.long
+def test_statistics_that_forget_within_an_interval_lie_between_ddps_and_each_ranks_own(tmp_path):
+    """The limit that docs/differences.md states: between two copies, they move toward the rank's own data."""
+    unshared = Identity()
+    unshared._ddp_params_and_buffers_to_ignore = ["net.0.mean", "net.0.running_var"]
+    ddp, _ = train(tmp_path, DDPStrategy(start_method="fork"), max_epochs=4)
+    followed, _ = train(tmp_path, strategy_of("elastic"), max_epochs=4)
+    own, _ = train(tmp_path, strategy_of("elastic"), unshared, max_epochs=4)
+    assert [ddp, followed, own] == pytest.approx([0.003, 0.12, 0.83], abs=0.01)
 
 
 @pytest.mark.forks
@@ -100,7 +114,7 @@ def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name):
 def test_a_rank_may_run_out_of_data(tmp_path, name, batches):
     _, ranks = train(tmp_path, strategy_of(name), Identity(batches))
     assert [len(rank["means"]) for rank in ranks] == [2 * count for count in batches]
-    assert max(ranks[1]["means"][INTERVAL:]) < 0
+    assert ranks[1]["means"][2 * INTERVAL] < 0
 
 
 @pytest.mark.forks
@@ -118,7 +132,7 @@ def test_a_resumed_fit_has_the_same_bits(tmp_path, name, accumulation):
     for unbroken, resumed in zip(whole, run(tmp_path / "parts", 2, tmp_path / "parts/last.ckpt"), strict=True):
         assert resumed["means"] == unbroken["means"][26:]
         torch.testing.assert_close(resumed["state"], unbroken["state"], rtol=0, atol=0)
-    assert max(whole[1]["means"][26:]) < 0
+    assert min(whole[1]["means"][26:]) < -0.5
 
 
 @pytest.mark.forks
@@ -126,7 +140,7 @@ def test_a_resumed_fit_has_the_same_bits(tmp_path, name, accumulation):
 def test_replicas_of_two_ranks_follow_rank_0(tmp_path):
     strategy = strategy_of("elastic", replica_size=2)
     _, ranks = train(tmp_path, strategy, Identity((20,) * 4), max_epochs=1, devices=4)
-    assert all(max(rank["means"][INTERVAL:]) < 0 for rank in ranks)
+    assert all(rank["means"][2 * INTERVAL] < 0 for rank in ranks)
 
 
 @pytest.mark.device
@@ -135,7 +149,34 @@ def test_buffers_on_a_device_follow_rank_0(tmp_path):
     def script():
         return train(tmp_path, strategy_of("elastic"), Identity((20, 20)), max_epochs=1, accelerator=Accelerator())[1]
 
-    assert max(on_device(script)[1]["means"][INTERVAL:]) < 0
+    assert on_device(script)[1]["means"][2 * INTERVAL] < 0
+
+
+class Clusters(Identity):
+    """Writes the centers of an epoch when it starts, from this rank's own data."""
+
+    def __init__(self):
+        super().__init__((20, 20))
+        self.register_buffer("centers", torch.zeros(2))
+
+    def on_train_epoch_start(self):
+        self.centers[0] = self.current_epoch
+        self.centers[1] = 10.5 * self.global_rank * (-1) ** self.current_epoch + 0.1 * self.current_epoch
+
+    def training_step(self, x):
+        if self.global_rank == 0:
+            time.sleep(0.002)  # rank 1 reads before rank 0 has posted in this epoch
+        recorded(self).setdefault("epochs", []).append((self.current_epoch, int(self.centers[0])))
+        return super().training_step(x)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("downpour")
+@pytest.mark.parametrize("name", ["ddp", "elastic", "diloco", "asynchronous", "local sgd, auto", "downpour"])
+def test_no_step_uses_what_a_hook_wrote_for_an_earlier_epoch(tmp_path, name):
+    strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name)
+    _, ranks = train(tmp_path, strategy, Clusters(), max_epochs=5)
+    assert all(epoch == used for rank in ranks for epoch, used in rank["epochs"])
 
 
 class Loop:
@@ -200,12 +241,11 @@ def values(seen, name="value"):
 @pytest.mark.parametrize(
     ("kind", "period", "interval"), [(Gossip, 1, 8), (Gossip, 3, 9), (LocalSGD, 2, 8), (LocalSGD, 20, 20)]
 )
-def test_each_step_begins_with_rank_0s_values_of_the_last_interval(kind, period, interval):
+def test_each_interval_begins_with_rank_0s_values(kind, period, interval):
     first, *others = map(values, in_threads(VALUE, drift, lambda loop: loop.train(45), kind, 3, period=period))
     assert first[45] == [1 / 128 + 43 / 64] * 3
     for other in others:
-        for step in range(interval + 1, 46):
-            assert other[step] == first[step - (step - 1) % interval], step
+        assert [step for step in range(3, 46) if other[step] == first[step]] == list(range(interval + 1, 46, interval))
 
 
 @pytest.mark.parametrize("options", [{}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])
@@ -239,12 +279,42 @@ def test_a_sum_keeps_up_with_its_count(reset_every):
         assert means == pytest.approx([0.7] * 40, abs=0.011)
 
 
-def test_a_mean_that_begins_like_rank_0s_is_held_once_it_leaves_it():
-    def update(module, rank, step):
-        module.value.lerp_(torch.tensor(5.0 + rank), 0.3)
+def remember(module, rank, step):
+    """Write a sample into a ring. The labels of rank 0 are all 0, so it never changes that buffer."""
+    row = int(module.position) % len(module.labels)
+    module.embeddings[row] = rank + step / 2000
+    module.labels[row] = rank
+    module.position += 1
 
-    first, second = map(values, in_threads(VALUE, update, lambda loop: loop.train(84)))
-    assert second[84] == first[81]
+
+def memory(width):
+    return {"embeddings": torch.zeros(40, width), "labels": torch.zeros(40, dtype=int), "position": torch.tensor(0)}
+
+
+@pytest.mark.parametrize("width", [1, 8000], ids=["small", "large"])
+@pytest.mark.parametrize("options", [{}, {"asynchronous": True}], ids=["synchronous", "asynchronous"])
+def test_the_rows_of_a_memory_keep_their_labels(options, width):
+    in_step = Barrier(2, timeout=LIMIT)
+
+    def change(module, rank, step):
+        remember(module, rank, step)
+        in_step.wait()
+        time.sleep(0.001)
+
+    def body(loop):
+        copied = 0
+        for _ in range(400):  # an announcement takes a while, and asynchronous ranks do not wait for it
+            [buffers] = loop.train(1).values()
+            loop.seen.clear()
+            ranks, steps = buffers["embeddings"][:, 0].long(), buffers["embeddings"][:, 0].frac()
+            copied += bool(steps[ranks == 0].any())
+            mislabelled[loop.rank] += int((ranks != buffers["labels"]).sum())
+        return copied
+
+    mislabelled = [0, 0]
+    _, copied = in_threads(memory(width) | {"ballast": nn.Linear(300, 300)}, change, body, **options)
+    assert copied
+    assert mislabelled == [0, 0]
 
 
 def test_a_schedule_that_all_ranks_compute_is_not_delayed():
@@ -271,37 +341,47 @@ def test_buffers_may_appear_change_their_size_and_vanish():
 
     buffers = {"late": None, "grows": torch.zeros(1), "uneven": torch.zeros(1)}
     first, second = in_threads(buffers, change, lambda loop: loop.train(50))
-    assert values(second, "late")[20] == values(first, "late")[17]
+    assert values(second, "late")[17] == values(first, "late")[17]
     assert "late" not in second[46]
-    assert values(second, "grows")[22] == [1 + 21 / 64] * 2, "rank 0's last value has another size"
-    assert values(second, "grows")[27] == values(first, "grows")[25]
+    assert values(second, "grows")[25] == values(first, "grows")[25]
     assert values(second, "uneven")[33] == [1.5, 1.5]
 
 
-def test_a_buffer_that_was_constant_for_long_is_found():
+@pytest.mark.parametrize(("kind", "period"), [(Gossip, 1), (LocalSGD, 8)])
+@pytest.mark.parametrize("ranks", [(0, 1), (0,), (1,)], ids=str)
+def test_a_late_change_on_any_rank_is_copied_within_two_intervals(kind, period, ranks):
     def late(module, rank, step):
-        if step > 70:
+        if step >= 150 and rank in ranks:
             drift(module, rank, step)
 
-    first, second = map(values, in_threads(VALUE, late, lambda loop: loop.train(140), LocalSGD, period=8))
-    assert second[140] == first[137]
+    first, second = map(values, in_threads(VALUE, late, lambda loop: loop.train(170), kind, period=period))
+    assert second[160] != first[160]
+    assert second[161] == first[161]
+    assert second[169] == first[169]
 
 
-@pytest.mark.parametrize("changing", [0, 1])
-def test_no_rank_hangs_if_one_rank_alone_changes_a_buffer(changing):
-    def change(module, rank, step):
-        if rank == changing:
-            drift(module, rank, step)
-
-    assert [len(seen) for seen in in_threads(VALUE, change, lambda loop: loop.train(30))] == [30, 30]
-
-
-def test_a_large_buffer_arrives_in_chunks():
+@pytest.mark.parametrize("size", [2, 3])
+def test_large_buffers_take_links_and_add_at_most_the_bytes_of_the_exchanges(size, monkeypatch):
     def body(loop):
-        return loop.train(9)[9]["value"]
+        seen = {}
+        for _ in range(80):
+            seen |= {step: buffers["value"][[0, -1]].tolist() for step, buffers in loop.train(1).items()}
+            loop.seen.clear()
+        return seen, loop.replicas.stats.bytes_sent
 
-    first, second = in_threads({"value": torch.rand(1_100_000)}, drift, body)
-    assert torch.equal(first, second)
+    def set_small(self, key, value):
+        assert len(value) < 2**16
+        write(self, key, value)
+
+    write = PrefixStore.set
+    monkeypatch.setattr(PrefixStore, "set", set_small)
+    large = torch.rand(1_100_000)
+    (first, sent), *others = in_threads(
+        {"value": large, "ballast": nn.Linear(600, 600)}, drift, body, LocalSGD, size, period=8
+    )
+    for other, _ in others:
+        copies = sum(other[step] == first[step] for step in range(3, 81))
+        assert 1 <= copies <= sent / (large.nbytes * (size - 1))
 
 
 def test_nan_does_not_spread():
@@ -311,7 +391,17 @@ def test_nan_does_not_spread():
             module.value.fill_(torch.nan if step == 16 else 0.5)
 
     first, second = map(values, in_threads(VALUE, spoil, lambda loop: loop.train(20)))
-    assert second[18] == first[9]
+    assert second[17] == [value + 8 / 32 for value in first[9]]
+
+
+def test_a_running_extreme_that_is_infinite_does_not_keep_the_others_from_following():
+    def change(module, rank, step):
+        drift(module, rank, step)
+        module.lowest[0] = -step - rank
+
+    buffers = VALUE | {"lowest": torch.full((2,), torch.inf)}
+    first, second = in_threads(buffers, change, lambda loop: loop.train(9))
+    torch.testing.assert_close(second[9], first[9], rtol=0, atol=0)
 
 
 def test_the_next_rank_leads_when_rank_0_is_lost():
@@ -324,8 +414,8 @@ def test_the_next_rank_leads_when_rank_0_is_lost():
         return loop.train(20)
 
     _, second, third = map(values, in_threads(VALUE, drift, body, size=3))
-    assert second[52] > second[49] > second[41], "it no longer holds rank 0's values"
-    assert third[52] == second[49]
+    assert second[52] > second[49] > second[41], "it trains on by itself"
+    assert third[49] == second[49]
 
 
 def test_asynchronous_ranks_do_not_wait_for_rank_0():
@@ -364,7 +454,7 @@ def test_an_evaluation_brings_newer_values():
         return values(loop.train(3))
 
     first, second = in_threads(VALUE, drift, body)
-    assert second[12] == second[14] == first[12]
+    assert second[12] == first[12]
 
 
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
@@ -377,7 +467,7 @@ def test_a_scripted_layer_follows():
     layer.register_buffer("center", torch.zeros(1))
     scripted = torch.jit.script(layer)
     first, second = in_threads({"scripted": scripted}, change, lambda loop: loop.train(10))
-    assert values(second, "scripted.center")[10] == values(first, "scripted.center")[9]
+    assert values(second, "scripted.center")[9] == values(first, "scripted.center")[9]
 
 
 class Declares(nn.Module):
@@ -400,7 +490,7 @@ def test_statistics_of_the_replica_and_constants_are_not_sent(monkeypatch):
         return loop.train(20)
 
     posts, reads = [], []
-    monkeypatch.setattr(Bulletin, "post", lambda self, step, values: posts.append(values))
+    monkeypatch.setattr(Bulletin, "post", lambda self, step, note, value=None: posts.append(value))
     monkeypatch.setattr(Bulletin, "read", lambda *arguments: reads.append(arguments))
     buffers = {
         "norm": nn.BatchNorm1d(2),
@@ -411,7 +501,7 @@ def test_statistics_of_the_replica_and_constants_are_not_sent(monkeypatch):
         "mask": torch.ones(4, 4).tril(),
     }
     in_threads(buffers, change, body)
-    assert posts == [{}, {}], "rank 0 only says that it has nothing"
+    assert posts == [None, None], "rank 0 only says that it has nothing"
     assert not reads
 
 
@@ -429,5 +519,5 @@ def test_a_loop_with_unequal_steps_in_processes(tmp_path, name, steps):
         return values(loop.seen)
 
     first, second = run_processes(tmp_path, 2, body)
-    assert second[12] == first[9]
-    assert second[52] == first[49]
+    assert second[9] == first[9]
+    assert second[49] == first[49]

@@ -199,7 +199,7 @@ def test_parameters_that_are_renamed_on_one_rank_are_refused(tmp_path: Path, how
         fit(tmp_path, Renames(how, (1,)), elastic(period=10**6), max_epochs=3, val=loader())
 
 
-def test_a_momentum_encoder_that_is_written_through_data_is_averaged(tmp_path: Path) -> None:
+def test_a_momentum_encoder_that_is_written_through_data_is_rank_zeros(tmp_path: Path) -> None:
     """Writes through ``.data`` do not change a tensor's version counter."""
 
     class Momentum(Buffers):
@@ -210,14 +210,11 @@ def test_a_momentum_encoder_that_is_written_through_data_is_averaged(tmp_path: P
         def on_train_batch_end(self, *_: Any) -> None:
             self.slow.weight.data.mul_(0.9).add_(self.layer.weight.data, alpha=0.1)
             self.slow.bias.data.lerp_(self.layer.bias.data, 0.1)
-
-        def on_train_epoch_end(self) -> None:
             recorded(self)["own"] = self.slow.weight.data.clone()
 
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             recorded(self)["slow"] = self.slow.weight.data.clone()
 
     ranks = fit(tmp_path, Momentum(), elastic(period=10**6), max_epochs=2, val=loader())
-    mean = torch.stack([rank["own"] for rank in ranks]).mean(0)
     for rank in ranks:
-        torch.testing.assert_close(rank["slow"], mean, rtol=1e-12, atol=1e-12)
+        assert torch.equal(rank["slow"], ranks[0]["own"])

@@ -5,8 +5,6 @@ The gradients do not depend on the weights, so without an outer step the mean of
 
 from __future__ import annotations
 
-import logging
-
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -213,22 +211,21 @@ def test_weights_that_are_clamped_after_the_batch_keep_their_limits(tmp_path, sc
 class Maintained(nn.Module):
     """An average with its statistics, which one rank updates; a mask and a sum, which each rank updates."""
 
-    def __init__(self, by=0, frozen=True):
+    def __init__(self):
         super().__init__()
         self.a, self.unused, self.average, self.mask, self.sum = (
             ones(),
             ones(),
-            ones(not frozen),
+            ones(False),
             ones(False),
             ones(False),
         )
         self.register_buffer("running_mean", torch.ones(3, dtype=torch.float64))
-        self.by = by
 
     def maintain(self, rank):
         self.mask.data[rank] = 0
         self.sum.data[rank] += 2
-        if rank == self.by:
+        if rank == 0:
             self.average.data.mul_(0.9)
             self.running_mean += 1
 
@@ -236,18 +233,9 @@ class Maintained(nn.Module):
         return torch.stack([self.average, self.running_mean, self.mask]).detach()
 
 
-@pytest.fixture
-def logged(tmp_path):
-    handler = logging.FileHandler(tmp_path / "log.txt")
-    logging.getLogger("lightning_gossip").addHandler(handler)
-    yield (tmp_path / "log.txt").read_text
-    logging.getLogger("lightning_gossip").removeHandler(handler)
-    handler.close()
-
-
 @pytest.mark.cases("elastic, period")
 @pytest.mark.parametrize("scheme", BY_STEPS)
-def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme, logged):
+def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path, scheme):
     expected = train(tmp_path, Maintained(), None, max_epochs=3)[0]
     saves = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
     whole = train(tmp_path, Maintained(), scheme, max_epochs=3, callbacks=[saves], enable_checkpointing=True)
@@ -255,18 +243,37 @@ def test_what_only_rank_zero_changes_is_rank_zeros_also_after_a_resume(tmp_path,
     for rank in whole + resumed:
         assert torch.equal(rank["validated"], expected["validated"])
         assert torch.equal(rank["state"]["layer.average"], expected["state"]["layer.average"])
-        assert rank["state"]["layer.sum"].tolist() == [19, 19, 1], "the mean of what all ranks change"
-    assert "Only some ranks" not in logged()
+        assert rank["state"]["layer.sum"].tolist() == expected["state"]["layer.sum"].tolist() == [37, 1, 1]
 
 
-@pytest.mark.cases("asynchronous-{'frozen': False}", "diloco-{'frozen': False}")
-@pytest.mark.parametrize("options", [{"frozen": False}, {"by": 1}], ids=str)
-@pytest.mark.parametrize("scheme", BY_STEPS)
-def test_what_the_rule_cannot_decide_is_named_once(tmp_path, scheme, options, logged):
-    train(tmp_path, Maintained(**options), scheme)
-    [line] = [line for line in logged().splitlines() if "Only some ranks" in line]
-    assert "'layer.average', which" in line
-    assert "`_ddp_params_and_buffers_to_ignore`" in line
+class Quantizes(pl.LightningModule):
+    """Keeps a code near each of four clusters, in a frozen parameter. A dead code restarts from a sample."""
+
+    CENTERS = torch.tensor([[1.0, 1], [1, -1], [-1, 1], [-1, -1]])
+
+    def __init__(self):
+        super().__init__()
+        self.codes = nn.Parameter(torch.full((4, 2), 9.0), requires_grad=False)
+        self.gain = nn.Parameter(torch.ones(()))
+
+    def training_step(self, batch, batch_idx):
+        if batch_idx:  # all ranks copy what the first step writes
+            x = self.CENTERS.roll(self.global_rank, 0) + 0.01 * torch.randn(4, 2)
+            is_dead = torch.cdist(self.codes, x).amin(1, keepdim=True) > 1
+            nearest = x[torch.cdist(self.codes, x).argmin(1)]
+            self.codes.data = torch.where(is_dead, x, self.codes.lerp(nearest, 0.1))
+        return self.gain.square()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([self.gain], 0.1)
+
+
+@pytest.mark.cases("local sgd")
+@pytest.mark.parametrize("scheme", [None, *BY_STEPS])
+def test_codebooks_in_frozen_parameters_are_not_averaged(tmp_path, scheme):
+    module = Quantizes()
+    fit(tmp_path, module, "ddp_fork" if scheme is None else strategy_of(scheme), max_epochs=2)
+    assert torch.cdist(module.CENTERS, module.codes).amin(1).max() < 0.05
 
 
 @pytest.mark.cases("LocalSGD")
