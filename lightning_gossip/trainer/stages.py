@@ -11,6 +11,7 @@ a validation in ``fit``           :meth:`FitStages.validate`
 the end of training               :meth:`FitStages.end_training`
 validation and test data setup    :func:`setup_evaluation_data`
 training data setup               :class:`.internals.loaders.TrainingDataSetup`
+the start of an epoch             :class:`.epochs.start.EpochStart`
 an epoch, a batch and their ends  :class:`.epochs.decisions.EpochDecisions`
 an optimizer step                 :func:`.internals.hooks.run_steps_between`
 ================================  ======================================================

@@ -1,4 +1,4 @@
-"""Periods in which a module holds the consensus model: during a validation, and while a checkpoint is saved.
+"""Periods in which a module holds the consensus model: in a validation, a checkpoint, and the start of an epoch.
 
 **All hooks of a validation see one model, and what they write and leave stays.** Ranks may write different values, such
 as their own moving averages. Those are averaged before the batches, and before a checkpoint::
@@ -50,6 +50,19 @@ class ConsensusContext:
         self.build(self.consensus, reason)
         self.consensus.enter()
 
+    @contextmanager
+    def showing(self, reason: str) -> Iterator[None]:
+        """Hold the consensus model for training hooks; a collective. If they only read, training keeps every bit."""
+        self.build(self.consensus, reason)
+        self.consensus.show()
+        try:
+            yield
+        except BaseException:
+            with suppress(RuntimeError):  # an error of a failed device must not hide the cause
+                self.end()
+            raise
+        self.end()
+
     def before_batches(self) -> None:
         """Average what the start hooks have written; a collective."""
         if self.has_start_hooks:
@@ -60,6 +73,7 @@ class ConsensusContext:
         """Average the tensors that hooks have changed differently on the ranks; a collective."""
         mean = Consensus(self.module)
         mean.may_be_equal = True
+        mean.untrained = self.consensus.untrained
         self.build(mean, "what hooks have written in a validation")
         mean.load()
 
@@ -70,8 +84,9 @@ class ConsensusContext:
 
     def end(self) -> None:
         """Restore the replica, also after an error; does nothing if the module holds it."""
+        is_shown = self.consensus.is_shown  # a training hook may have swapped the replica back, which `edits` can tell
         written = self.consensus.leave()
-        if self.edits is not None:
+        if self.edits is not None and not is_shown:
             self.edits.names.update(written)
 
     def before_exception_hooks(self, swap_back: Callable[[], None] = lambda: None) -> None:

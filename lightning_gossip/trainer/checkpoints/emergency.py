@@ -85,8 +85,12 @@ class EmergencySaver:
         if after_signal or EMERGENCY in entry:
             interruptions.step_plateaus_in_resumed_epoch(trainer, strategy.running.closing)
             trainer.should_stop |= (after_signal or entry).get(_STOPS, False)
-            complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer))
+            complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer), self._start_epoch)
             self._make_up = partial(self._unless_failed, complete, path)
+
+    def _start_epoch(self) -> None:
+        if self._strategy.batches is not None:
+            self._strategy.batches.epoch_start.repeat()
 
     def connect(self, stop: CommonStop) -> None:
         """Let ``stop`` save its checkpoint."""

@@ -12,6 +12,7 @@ from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.data.resumed_epoch import KEY, OrderRecorder, SavedOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
+from lightning_gossip.trainer.epochs.start import EpochStart
 from lightning_gossip.trainer.internals import interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import pl, sized_len
 from lightning_gossip.trainer.options import CommonOptions
@@ -28,6 +29,7 @@ class BatchDistribution:
     Attributes:
         context, decisions: the state of the epochs, and the wrapper of their loop; None before :meth:`begin_fit`.
         speedup: the measurement, once it has begun.
+        epoch_start: runs the hooks that start an epoch.
         loading: reloads the training data on request.
         may_balance: whether the loader would be load-balanced with ``load_balancing=True``; for advice.
     """
@@ -57,12 +59,19 @@ class BatchDistribution:
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
         )
+        self.epoch_start = EpochStart(trainer, run)
+        self.loading.requesting = self.epoch_start.requesting_loaders
 
-    def begin_fit(self) -> EpochDecisions:
-        """Wrap Lightning's epoch loop, once the optimizers and the exchange exist."""
+    def begin_fit(self, has_start_hook: bool) -> EpochDecisions:
+        """Wrap Lightning's epoch loop, once the optimizers and the exchange exist.
+
+        Args:
+            has_start_hook: whether the script has ``on_train_epoch_start`` on any rank.
+        """
+        self.epoch_start.begin_fit(has_start_hook, has_own_state="rng" in (self._entry() or {}))
         context = EpochContext(self._trainer, self._run, self._options.epoch_ends == "first")
         context.begin_data = self._order.begin_epoch
-        context.data_state = lambda: {KEY: self._order.state()}
+        context.data_state = lambda: {KEY: self._order.state()} | self.epoch_start.loop_state()
         self._continue_epoch()
         self.decisions = self._install(context)
         self.decisions.stop.is_balanced = lambda: self.is_balanced
@@ -106,6 +115,7 @@ class BatchDistribution:
         self._is_first_loader = True
         if self.decisions is not None:
             self.decisions.after_loading(self.may_balance)
+        self.epoch_start.after_loading()
 
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         start(fetcher)

@@ -15,7 +15,7 @@ from lightning_gossip.membership.replica_size import ranks_per_replica
 from lightning_gossip.trainer import start
 from lightning_gossip.trainer.checkpoints.saving import Checkpoints
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation
-from lightning_gossip.trainer.failover import earlier_calls, epoch_start, evaluations, rejoining, successor
+from lightning_gossip.trainer.failover import earlier_calls, evaluations, rejoining, successor
 from lightning_gossip.trainer.failover.logs import SharedLogs
 from lightning_gossip.trainer.internals import hooks, methods, patches, ranks
 from lightning_gossip.trainer.internals.names import (
@@ -90,7 +90,6 @@ def install_failover(strategy: RunStrategy, checkpoints: Checkpoints, membership
     methods.wrap_metric_sync(trainer, closing, evaluations.synchronize_metric)
     earlier_calls.install(trainer, membership, closing)
     if hooks.is_fitting(trainer):
-        epoch_start.install(trainer, membership, closing)
         if membership.joining:
             ranks.resume_from(trainer, closing, partial(rejoining.load_state, strategy, checkpoints, membership))
     else:

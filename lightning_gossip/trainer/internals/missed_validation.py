@@ -7,7 +7,7 @@ counted it already. Written for, and tested with, lightning 2.6.6.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from copy import deepcopy
 from typing import Any, TypedDict
@@ -59,10 +59,16 @@ def loaded_loop_state(trainer: pl.Trainer) -> dict[str, Any]:
     return deepcopy(trainer._checkpoint_connector._loaded_checkpoint["loops"]["fit_loop"])
 
 
-def make_up(trainer: pl.Trainer, missed: Missed | None, loop_state: Mapping[str, Any]) -> None:
+def make_up(
+    trainer: pl.Trainer, missed: Missed | None, loop_state: Mapping[str, Any], start_epoch: Callable[[], None]
+) -> None:
     """Start, validate and end a run that has no batch left, which Lightning skips with all its hooks; a collective."""
     trainer.fit_loop.reset()
     trainer.fit_loop.on_run_start()
+    epochs: Any = trainer.fit_loop.epoch_progress.current
+    if epochs.started:
+        with changed(epochs, processed=epochs.started - 1, completed=epochs.started - 1):
+            start_epoch()
     if missed is not None:
         _validate_and_save(trainer, missed, loop_state)
     trainer.fit_loop.on_run_end()

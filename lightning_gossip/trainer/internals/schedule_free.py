@@ -5,7 +5,8 @@ Both compute with the state of one replica, so they must not run while the modul
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -32,15 +33,10 @@ class ScheduleFree:
 
     def begin_validation(self) -> None:
         """Load the weights to evaluate."""
-        for wrapper in self._trainer.strategy._lightning_optimizers:
-            optimizer: Any = wrapper.optimizer
-            if _has_modes(optimizer):
-                optimizer.eval()
-                self._modes[optimizer] = "train"
-                for mode in _MODES:
-                    note = partial(self._modes.__setitem__, optimizer, mode)
-                    patch(self._patches, optimizer, mode, note)
-                    patch(self._patches, wrapper, mode, note)
+        for optimizer in filter(_has_modes, self._trainer.optimizers):
+            optimizer.eval()  # type: ignore[attr-defined]
+            self._modes[optimizer] = "train"
+        _note_calls(self._trainer, self._patches, self._modes)
 
     def end_validation(self) -> None:
         """Return to the training weights, unless the script's last call was ``eval()``."""
@@ -49,6 +45,26 @@ class ScheduleFree:
             optimizer, mode = self._modes.popitem()
             if mode == "train":
                 optimizer.train()
+
+
+@contextmanager
+def postponing_modes(trainer: pl.Trainer) -> Iterator[None]:
+    """Postpone the script's calls in this context, and make the last one for each optimizer after it."""
+    modes: dict[Any, str] = {}
+    with ExitStack() as patches:
+        _note_calls(trainer, patches, modes)
+        yield
+    for optimizer, mode in modes.items():
+        getattr(optimizer, mode)()
+
+
+def _note_calls(trainer: pl.Trainer, patches: ExitStack, modes: dict[Any, str]) -> None:
+    for wrapper in trainer.strategy._lightning_optimizers:
+        if _has_modes(wrapper.optimizer):
+            for mode in _MODES:
+                note = partial(modes.__setitem__, wrapper.optimizer, mode)
+                patch(patches, wrapper.optimizer, mode, note)
+                patch(patches, wrapper, mode, note)
 
 
 def _has_modes(optimizer: object) -> bool:

@@ -1,0 +1,73 @@
+"""Undoes what a repeated ``on_train_epoch_start`` does to state that a checkpoint or a donor has brought.
+
+That state has the hook's changes already, such as a lower learning rate or a layer that was reset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
+from lightning_gossip.replica.sharding import local
+from lightning_gossip.replica.tensors import digests, elements, elements_of
+from lightning_gossip.trainer.internals import epoch_hooks
+from lightning_gossip.trainer.internals.names import pl
+
+
+@contextmanager
+def keeping_loaded_state(trainer: pl.Trainer, attributes: list[tuple[object, set[str]]]) -> Iterator[None]:
+    """Restore everything that a checkpoint contains after the block, also the ``attributes`` that hooks have loaded."""
+    module = trainer.lightning_module
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    owners = [*epoch_hooks.callbacks(trainer), *schedulers, vars(trainer).get("datamodule")]
+    with ExitStack() as keeping:
+        keeping.callback(restore_rng_state, rng_state())
+        keeping.enter_context(_keeping_values(module.state_dict))
+        for layer in module.modules():
+            if type(layer).set_extra_state is not nn.Module.set_extra_state:
+                keeping.callback(layer.set_extra_state, deepcopy(layer.get_extra_state()))
+        for optimizer in trainer.optimizers:
+            _keep_optimizer(optimizer, keeping)
+        for owner in owners:
+            if owner is not None and (state := owner.state_dict()):
+                keeping.callback(owner.load_state_dict, deepcopy(state))
+        for holder, names in attributes:
+            loaded = {name: value for name, value in vars(holder).items() if name in names}
+            keeping.callback(vars(holder).update, tree_map_only(Tensor, torch.clone, loaded))
+        yield
+
+
+def _keep_optimizer(optimizer: Optimizer, keeping: ExitStack) -> None:
+    for group in optimizer.param_groups:
+        keeping.callback(group.update, {name: deepcopy(value) for name, value in group.items() if name != "params"})
+    states = {key: dict(state) for key, state in optimizer.state.items() if isinstance(state, dict)}
+    tensors = {f"{index}/{name}": value for index, state in enumerate(states.values()) for name, value in state.items()}
+    keeping.enter_context(_keeping_values(lambda: tensors))
+    keeping.callback(lambda: optimizer.state.update(states))
+
+
+@contextmanager
+def _keeping_values(current: Callable[[], Mapping[str, Any]]) -> Iterator[None]:
+    """Restore the tensors among the ``current`` values after the block, from copies in host memory."""
+
+    def tensors() -> dict[str, Tensor]:
+        found = {name: local(value) for name, value in current().items() if isinstance(value, Tensor)}
+        return {name: tensor for name, tensor in found.items() if elements(tensor) is not None}
+
+    before = tensors()
+    hashes = digests(before)
+    copies = {name: data.to("cpu", copy=True) for name, data in elements_of(before, before).items()}
+    yield
+    after = tensors()
+    changed = [name for name, found in digests(after).items() if name in hashes and found != hashes[name]]
+    for name, data in elements_of(after, changed).items():
+        if data.shape == copies[name].shape:
+            data.copy_(copies[name])

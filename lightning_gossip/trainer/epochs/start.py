@@ -1,0 +1,119 @@
+"""The start of an epoch: ``train_dataloader`` if it is called again, and ``on_train_epoch_start``.
+
+**These hooks see the consensus model**, so that all ranks derive the same labels or choose the same samples from it.
+
+**A resumed or joined epoch runs** ``on_train_epoch_start`` **again**, which Lightning skips. The hook may set what no
+checkpoint contains, such as a temperature or the number of accumulated batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any
+
+from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
+from lightning_gossip.exchange.run import Run
+from lightning_gossip.host.attributes import changed
+from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
+from lightning_gossip.trainer.internals import epoch_hooks, interruptions, methods
+from lightning_gossip.trainer.internals.names import pl
+from lightning_gossip.trainer.internals.schedule_free import postponing_modes
+
+_KEY = "rng_at_epoch_start"
+"""Key, in the state of Lightning's epoch loop, of the random states with which the hook has run."""
+
+
+class EpochStart:
+    """Runs the start of each epoch of one rank's ``fit``. It must be created before a checkpoint is loaded.
+
+    Attributes:
+        is_repeated: whether the hook is running again, in an epoch that has begun.
+    """
+
+    def __init__(self, trainer: pl.Trainer, run: Run) -> None:
+        self.is_repeated = False
+        self._trainer = trainer
+        self._run = run
+        self._membership = run.membership
+        self._has_hook = False  # on any rank
+        self._is_starting = False
+        self._replicas_differ = False
+        self._random: dict[str, Any] | None = None
+        self._loaded: list[tuple[object, set[str]]] = []  # the attributes that `on_load_checkpoint` has set
+        self._while_loading = run.closing.enter_context(ExitStack())
+        epoch_hooks.note_loaded_attributes(trainer, self._while_loading, lambda *found: self._loaded.append(found))
+
+    def begin_fit(self, has_hook: bool, has_own_state: bool) -> None:
+        """Wrap Lightning's method.
+
+        Args:
+            has_hook: whether the script has the hook on any rank.
+            has_own_state: whether each rank continues from its own replica.
+        """
+        self._while_loading.close()
+        self._has_hook = has_hook
+        self._replicas_differ = has_own_state
+        if has_own_state:
+            self._random = interruptions.loaded_entry(self._trainer, _KEY)
+        methods.wrap_epoch_start(self._trainer, self._run.closing, self._start)
+
+    def loop_state(self) -> dict[str, Any]:
+        """Return the entries with which a resumed epoch's hook draws the same random numbers."""
+        return {} if self._random is None else {_KEY: self._random}
+
+    def requesting_loaders(self) -> AbstractContextManager[None]:
+        """Return the context in which Lightning requests the training loaders."""
+        return self._showing_consensus() if epoch_hooks.reloads_by_hook(self._trainer) else nullcontext()
+
+    def after_loading(self) -> None:
+        """Note the random states; Lightning calls the hook next."""
+        if self._has_hook and self._is_starting:
+            self._random = rng_state(with_gpus=False)
+
+    def _start(self, start: Callable[[], None]) -> None:
+        epoch_hooks.start_next_epoch_as_usual(self._trainer)
+        if epoch_hooks.is_skipped(self._trainer):
+            start()
+            with self._membership.starting_epoch():
+                self._continue_epoch()
+        else:
+            showing = self._showing_consensus() if self._has_hook else nullcontext()
+            with self._membership.starting_epoch(), showing, changed(self, _is_starting=True):
+                start()
+        self._replicas_differ = True
+
+    def _continue_epoch(self) -> None:
+        membership = self._membership
+        if membership.joining:
+            self.repeat()
+            epoch_hooks.end_restart(self._trainer)
+            return
+        trains = epoch_hooks.has_batches_left(self._trainer)
+        if self._replicas_differ:  # then so may their shards, and the hook may have collectives
+            trains = any(membership.collect(trains, "the start of a resumed epoch"))
+        if trains:
+            self.repeat()
+
+    def repeat(self) -> None:
+        """Run the hook of the current epoch again, and keep the state that has its changes already; a collective."""
+        with ExitStack() as stack:
+            stack.enter_context(changed(self, is_repeated=True))
+            if self._has_hook:
+                stack.enter_context(self._showing_consensus())
+            if self._has_hook or epoch_hooks.callbacks(self._trainer):
+                stack.enter_context(keeping_loaded_state(self._trainer, self._loaded))
+            if self._random is not None:
+                restore_rng_state(self._random)
+            epoch_hooks.call_hook(self._trainer)
+
+    @contextmanager
+    def _showing_consensus(self) -> Iterator[None]:
+        context = self._run.context
+        if context is None or context.consensus.holds or self._membership.joining or not self._replicas_differ:
+            yield
+            return
+        reason = "the hooks that start an epoch"
+        self._membership.barrier(reason)
+        with postponing_modes(self._trainer), context.showing(reason):
+            yield
