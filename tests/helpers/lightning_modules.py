@@ -78,8 +78,9 @@ class Slopes(pl.LightningModule):
         recorded(self)["updates"] = self.updates
         return (self.weight * batch[0].mean(0) + self.frozen).sum()
 
-    def on_train_epoch_start(self) -> None:
-        self.note("began")
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        if batch_idx == 0:  # `on_train_epoch_start` would see the consensus model
+            self.note("began")
 
     def note(self, when: str) -> None:
         strategy = self.trainer.strategy
