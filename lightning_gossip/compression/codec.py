@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from abc import ABC, abstractmethod
+from annotationlib import Format
 
 import torch
 from torch import Tensor
@@ -156,7 +157,8 @@ def check_codec(codec: Codec) -> None:
     check_integer(f"{name}.blocks_per_frame", codec.blocks_per_frame, low=1)
     check_integer(f"{name}.nbytes()", codec.nbytes(), low=1)
     check_choice(f"{name}.error_feedback", codec.error_feedback, (True, False))
-    if codec.needs_generator and "generator" not in inspect.signature(codec.encode).parameters:
+    signature = inspect.signature(codec.encode, annotation_format=Format.FORWARDREF)
+    if codec.needs_generator and "generator" not in signature.parameters:
         raise ValueError(f"`{name}.needs_generator` is True, so `encode` must take `(values, generator)`")
     generator = torch.Generator().manual_seed(0)
     for frames in (3, 1):

@@ -6,6 +6,7 @@ Weights are read and replaced while such layers are in training mode, so that th
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
@@ -70,7 +71,7 @@ def _eval_of(layer: nn.Module) -> Callable[[nn.Module], object]:
     """
     if (own := type(layer).eval) is nn.Module.eval:
         return own
-    _, *arguments = inspect.signature(own).parameters.values()
+    _, *arguments = inspect.signature(own, annotation_format=Format.FORWARDREF).parameters.values()
     return own if all(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in arguments) else nn.Module.eval
 
 
