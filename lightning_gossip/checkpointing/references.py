@@ -16,6 +16,7 @@ from torch import Tensor
 from lightning_gossip.checkpointing.trees import Keys, arrays, place
 from lightning_gossip.coordination.collectives import gathered_bytes
 from lightning_gossip.replica.consensus.mean import same
+from lightning_gossip.replica.snapshots.chunks import flat_view
 from lightning_gossip.replica.tensors import digest, sample
 
 CHECKPOINT = -1
@@ -127,4 +128,4 @@ def _equal(one: Tensor, other: Tensor) -> bool:
 
 
 def _bytes(tensor: Tensor) -> Tensor:
-    return tensor.contiguous().view(-1).view(torch.uint8)
+    return flat_view(tensor.contiguous()).view(torch.uint8)

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from lightning_gossip.checkpointing.trees import arrays, replaced
 from lightning_gossip.coordination.collectives import broadcast_, collective_device, first_ranks, group_rank
+from lightning_gossip.replica.snapshots.chunks import flat_view
 
 _CHUNK = 8 * 2**20
 """Bytes of one broadcast: few enough for a full device, and to arrive within the timeout over a slow link."""
@@ -35,7 +36,7 @@ def broadcast_tree(value: Any, source: int = 0) -> Any:
 
 
 def _broadcast(data: Tensor, source: int, sends: bool) -> None:
-    for chunk in data.view(-1).view(torch.uint8).split(_CHUNK) if data.numel() else ():
+    for chunk in flat_view(data).view(torch.uint8).split(_CHUNK) if data.numel() else ():
         there = chunk.to(collective_device())
         broadcast_(there, source)
         if not sends and there is not chunk:

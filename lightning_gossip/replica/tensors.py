@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from lightning_gossip.replica.snapshots.chunks import flat_view
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 
 _WORDS = 2**15
@@ -91,7 +92,7 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
     with overlapped():
         for name, tensor in tensors.items():
             for part in _parts(tensor.detach()):
-                summary = _summary(part.contiguous().view(-1).view(torch.uint8))
+                summary = _summary(flat_view(part.contiguous()).view(torch.uint8))
                 to_host(summary, partial(update, name, f"{part.dtype}{tuple(part.shape)}"))
     return {name: hashed.digest() for name, hashed in found.items()}
 

@@ -91,6 +91,15 @@ def _by_dtype(tensors: Mapping[str, Tensor]) -> Iterable[dict[str, Tensor]]:
     return groups.values()
 
 
+def flat_view(tensor: Tensor) -> Tensor:
+    """Return a 1-D view of a contiguous tensor that can be viewed as another dtype, which needs a stride of 1.
+
+    A tensor of at most one element counts as contiguous with any strides, and ``view(-1)`` keeps them.
+    """
+    flat = tensor if tensor.ndim == 1 else tensor.view(-1)
+    return flat.as_strided(flat.shape, (1,)) if flat.numel() < 2 else flat
+
+
 def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return 1-D views of contiguous tensors, to be kept: a view takes as long as an operation on a small tensor."""
     return {name: tensor.view(-1) for name, tensor in tensors.items()}
@@ -155,8 +164,7 @@ class Chunks:
                 self._writes.append(
                     partial(to_host, tensor, rows.copy_) if rows.is_cpu else partial(rows.copy_, tensor)
                 )
-        if tensor.ndim != 1:
-            tensor = tensor.view(-1)
+        tensor = flat_view(tensor)
         return tensor if where.start == 0 and where.stop == tensor.numel() else tensor[where]
 
 
@@ -247,7 +255,7 @@ def empty_bytes(nbytes: int, device: torch.device) -> Tensor:
 
 def alone_in_storage(tensor: Tensor) -> Tensor:
     """Return a contiguous part of a host buffer with a storage that has nothing else, as a file needs it; no copy."""
-    return torch.from_numpy(tensor.view(-1).view(torch.uint8).numpy()).view(tensor.dtype).view(tensor.shape)
+    return torch.from_numpy(flat_view(tensor).view(torch.uint8).numpy()).view(tensor.dtype).view(tensor.shape)
 
 
 def host_empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
