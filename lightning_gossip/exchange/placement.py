@@ -38,17 +38,25 @@ def place_state(run: Run) -> None:
         _Placement.attach(run)
 
 
-def room_on(device: torch.device, to_come: float) -> float:
+def room_on(device: torch.device, to_come: float) -> float | None:
     """Return the bytes that the state may take: half of those that training leaves, because later steps may need more.
 
     The peak so far may lack the bytes ``to_come``. What other processes hold counts twice, because they may be ranks
     that make the same decision.
+
+    Returns:
+        None if the allocator keeps no statistics, as that of RAPIDS.
     """
     runtime = torch.get_device_module(device)
     free, total = runtime.mem_get_info(device)
-    of_others = total - free - runtime.memory_reserved(device)
+    try:
+        reserved = runtime.memory_reserved(device)
+        peak = runtime.max_memory_reserved(device)
+    except RuntimeError:
+        return None
+    of_others = total - free - reserved
     allowed = min(total - 2 * of_others, total * runtime.get_per_process_memory_fraction(device))
-    return max(0.0, float(allowed - runtime.max_memory_reserved(device) - to_come) / 2)
+    return max(0.0, float(allowed - peak - to_come) / 2)
 
 
 class _Placement(ExchangeWrapper):
@@ -96,11 +104,16 @@ class _Placement(ExchangeWrapper):
         waiting = [p for name, p in parameters.items() if name in trained and id(whole(p)) not in self._updated]
         to_come = needed.device + _STILL_TO_COME * sum(p.numel() * p.dtype.itemsize for p in waiting)
         room = 0.0 if replica.shares_device else room_on(replica.device, to_come)
-        has_room = needed.movable <= room
+        has_room = room is not None and needed.movable <= room
         if has_room:
             self.inner.keep_on(replica.device)
             self._frozen = [p for name, p in parameters.items() if not (p.requires_grad or name in trained)]
         if self._membership.place.rank == self._membership.members[0]:
             where = f"on {replica.device}" if has_room else "in host memory, which slows each exchange"
-            why = "Ranks share the GPU" if replica.shares_device else f"The GPU can spare {room / 1e6:,.0f} MB"
+            if replica.shares_device:
+                why = "Ranks share the GPU"
+            elif room is None:
+                why = "The GPU's allocator reports no memory statistics"
+            else:
+                why = f"The GPU can spare {room / 1e6:,.0f} MB"
             replica.announce(f"The exchange keeps {needed.movable / 1e6:,.1f} MB of state {where}. {why}.")

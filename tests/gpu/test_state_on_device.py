@@ -281,6 +281,23 @@ def test_the_state_may_take_half_of_what_the_peak_the_snapshot_and_other_process
     assert on_device(rooms) == [1000, 500, 0]
 
 
+def test_the_state_stays_on_the_host_if_the_allocator_has_no_statistics(tmp_path):
+    def refuse(device=None):
+        raise RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats.")
+
+    def run():
+        logger = logging.getLogger("lightning.pytorch")
+        logger.addHandler(logging.FileHandler(tmp_path / "log"))
+        logger.setLevel(logging.INFO)
+        torch.get_device_module(device()).max_memory_reserved = refuse
+        train(tmp_path, gossip(**OUTER), Network(), 32)
+
+    on_device(run)
+    [line] = (line for line in (tmp_path / "log").read_text().splitlines() if "The exchange keeps" in line)
+    assert "in host memory" in line
+    assert "reports no memory statistics" in line
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("late", ["all", "second"])
 def test_an_optimizer_whose_first_update_is_late_keeps_its_room(tmp_path, late):
