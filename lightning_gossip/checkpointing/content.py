@@ -11,13 +11,11 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.checkpointing.disk import KEY
+from lightning_gossip.host.records import Record, folded
 from lightning_gossip.replica.tensors import is_plain, sample
 
 CONTENT = "content"
 """Key of the record in this package's entry. It is None if the checkpoint has none."""
-
-Record = dict[str, tuple[str, int]]
-"""The kind and a hash of each value, by the keys that lead to it, joined by slashes."""
 
 _WORDS = 1021  # of 8 bytes; a prime, so that the rows of a matrix do not fall on each other
 _SCALARS = (str, bytes, bool, int, float, complex, type(None))
@@ -27,10 +25,10 @@ def record_of(checkpoint: Mapping[str, Any]) -> Record:
     """Return the record of ``checkpoint``, which is the same after saving and loading. It reads each tensor once.
 
     It leaves out this package's entry. Objects other than dense tensors, arrays, numbers, strings, dicts, lists and
-    tuples count only by being there.
+    tuples count only by being there. A container without tensors is one value.
     """
     others = {name: value for name, value in checkpoint.items() if name != KEY}
-    return {place: _described(value) for place, value in _values(others, "")}
+    return folded({place: _described(value) for place, value in _values(others, "")})
 
 
 def first_change(saved: Record, found: Record, may_convert: bool) -> str | None:

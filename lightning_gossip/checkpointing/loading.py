@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_gossip.checkpointing.content import CONTENT, Record, first_change, hash_of, record_of
+from lightning_gossip.checkpointing.content import CONTENT, first_change, hash_of, record_of
 from lightning_gossip.checkpointing.disk import (
     KEY,
     Disk,
@@ -27,6 +27,7 @@ from lightning_gossip.checkpointing.transfer import broadcast_tree
 from lightning_gossip.checkpointing.trees import Keys, at, replaced
 from lightning_gossip.coordination.collectives import gathered
 from lightning_gossip.formats.checkpoints import change_without_record
+from lightning_gossip.host.records import Record
 
 
 @dataclass(frozen=True)

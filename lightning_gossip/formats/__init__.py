@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-FORMAT = 1
-"""The number of today's format. Releases up to 0.11 wrote none, which counts as 0."""
+FORMAT = 2
+"""The number of today's format. Releases up to 0.11 wrote none, which counts as 0, and 0.12 wrote 1."""
 
 NUMBERED = {"format": FORMAT}
 """The item that marks a mapping as one of today's format."""

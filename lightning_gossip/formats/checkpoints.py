@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from lightning_gossip.formats import NUMBERED, format_of
+from lightning_gossip.host.records import folded
 
 Entry = dict[str, Any]
 
@@ -24,9 +25,12 @@ def migrated(entry: Mapping[str, Any], path: str) -> Entry:
         NewerFormat: if a later release has written the file.
     """
     result = dict(entry)
-    if format_of(entry, path) < 1:
+    number = format_of(entry, path)
+    if number < 1:
         result = _of_replica_file(result) if "rank" in entry else _of_checkpoint(result)
         result = _with_positions(result)
+    if number < 2 and result.get("content"):  # 0.12 recorded each value by itself
+        result["content"] = folded(result["content"])
     return result | NUMBERED
 
 

@@ -2,6 +2,7 @@
 
 import argparse
 import copy
+import pickle
 from collections import UserDict, defaultdict
 
 import numpy as np
@@ -12,6 +13,7 @@ from lightning_gossip.checkpointing.content import first_change, hash_of, record
 from lightning_gossip.checkpointing.disk import KEY, Disk, read_checkpoint
 from lightning_gossip.checkpointing.trees import at, replaced
 from lightning_gossip.formats import FORMAT
+from lightning_gossip.formats.checkpoints import migrated
 
 
 def checkpoint():
@@ -57,7 +59,7 @@ def one_value(tensor):
 def test_an_edit_is_found_with_its_place(keys, edit, is_conversion):
     saved = checkpoint()
     found = record_of(replaced(saved, {keys: edit(copy.deepcopy(at(saved, keys)))}))
-    place = "/".join(map(str, keys))
+    place = {"state_dict": "state_dict/large", "optimizer_states": "optimizer_states/0/groups"}.get(keys[0], keys[0])
     assert first_change(record_of(saved), found, may_convert=False) == place
     assert first_change(record_of(saved), found, may_convert=True) == (None if is_conversion else place)
     assert hash_of(found) != hash_of(record_of(saved))
@@ -70,7 +72,15 @@ def test_added_and_removed_values_are_changes():
 
 def test_the_hashes_stay_those_of_stored_checkpoints():
     """With other hashes, each of them would count as edited."""
-    assert hash_of(record_of(checkpoint())) == "3973816367"
+    assert hash_of(record_of(checkpoint())) == "88909270"
+
+
+def test_the_record_of_0_12_is_migrated_to_todays(monkeypatch):
+    todays = record_of(checkpoint())
+    monkeypatch.setattr("lightning_gossip.checkpointing.content.folded", dict)
+    of_each_value = record_of(checkpoint())
+    assert hash_of(of_each_value) == "3973816367", "as that release wrote it"
+    assert migrated({"format": 1, "content": of_each_value}, "a.ckpt")["content"] == todays
 
 
 @pytest.mark.parametrize("number", [FORMAT + 1, "2.0"])
@@ -88,4 +98,22 @@ def test_a_mapping_that_computes_its_values_is_not_read():
             raise LookupError(f"{name} cannot be resolved")
 
     record = record_of({"hyper_parameters": {"cfg": Configuration(folder="${hydra:runtime.output_dir}")}})
-    assert list(record) == ["hyper_parameters/cfg"]
+    assert list(record) == ["hyper_parameters"]
+
+
+@pytest.mark.parametrize("entry", [int, np.int64, lambda index: {"id": index}], ids=["int", "numpy", "dict"])
+def test_the_record_does_not_grow_with_a_vocabulary(entry):
+    def record(size, **changed):
+        vocabulary = {f"word/{index}": entry(index) for index in range(size)} | changed
+        return record_of({"hyper_parameters": {"vocabulary": vocabulary, "weights": torch.ones(2)}})
+
+    assert len(pickle.dumps(record(5000))) < len(pickle.dumps(record(2))) + 20
+    edited = record(5000, **{"word/7": entry(8)})
+    assert first_change(record(5000), edited, may_convert=True) == "hyper_parameters/vocabulary"
+
+
+def test_a_writer_may_add_a_value_among_others():
+    saved = record_of({"hyper_parameters": {"lr": 0.1, "depth": 2}})
+    found = record_of({"hyper_parameters": {"lr": 0.1, "depth": 2, "writer": "mine"}})
+    assert first_change(saved, found, may_convert=True) is None
+    assert first_change(saved, found, may_convert=False) == "hyper_parameters"

@@ -71,7 +71,7 @@ def test_all_ranks_start_from_an_edited_checkpoint(tmp_path, train, name, edit, 
         assert torch.equal(rank["begun"], saved["state_dict"]["layer.weight"])
         assert rank["lr"] == saved["optimizer_states"][0]["param_groups"][0]["lr"]
     weight = "state_dict/layer.weight" if release == "now" else "no record of the weights"
-    assert ("param_groups/0/lr" if edit is lower_lr else weight) in (tmp_path / "warned").read_text()
+    assert ("optimizer_states/0/param_groups" if edit is lower_lr else weight) in (tmp_path / "warned").read_text()
 
 
 class Converts(TorchCheckpointIO):
