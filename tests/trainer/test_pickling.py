@@ -159,3 +159,47 @@ def test_a_strategy_that_has_started_ranks_can_be_copied_and_pickled() -> None:
         assert len(launcher.procs) == 1
     finally:
         launcher.procs[0].wait(LIMIT)
+
+
+def without_wraps(hook):
+    def logged(*args):
+        return hook(*args)
+
+    return logged
+
+
+class CopiesTrainer(Callback):
+    """Loads a pickle of the Trainer, as a DataLoader worker does whose dataset or function refers to it."""
+
+    def on_train_batch_end(self, trainer, pl_module, *_):
+        twin = pickle.loads(pickle.dumps(trainer))
+        loop = twin.fit_loop.epoch_loop.val_loop
+        assert loop.run.__self__ is loop
+        assert twin.save_checkpoint.__self__ is twin
+
+    def on_validation_epoch_end(self, trainer, pl_module):
+        self.on_train_batch_end(trainer, pl_module)
+
+    @without_wraps
+    def on_exception(self, *_):
+        pass
+
+
+@pytest.mark.cases("LocalSGD-arguments0")
+@pytest.mark.parametrize(
+    ("kind", "arguments"),
+    [
+        ("LocalSGD", {}),
+        ("DiLoCo", {"period": "auto", "min_replicas": 1}),
+        ("ElasticGossip", {"asynchronous": True}),
+        ("Downpour", {}),
+    ],
+)
+def test_a_trainer_that_is_pickled_during_fit_loads(tmp_path, kind, arguments):
+    import lightning_gossip
+
+    strategy = getattr(lightning_gossip, f"{kind}Strategy")(start_method="fork", **arguments)
+    fit(
+        tmp_path, Linear(), strategy, val=DataLoader(regression(), 8), callbacks=[CopiesTrainer()],
+        enable_checkpointing=True, max_epochs=2,
+    )  # fmt: skip

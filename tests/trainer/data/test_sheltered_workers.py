@@ -137,3 +137,34 @@ def test_a_scripts_own_context_stays_and_it_may_give_up_its_workers():
             assert loader.multiprocessing_context is context
             loader.num_workers = 0
         assert loader.multiprocessing_context is context
+
+
+COLLATING = """
+import sys
+import lightning.pytorch as pl
+from lightning.pytorch.demos.boring_classes import BoringModel, RandomDataset
+from torch.utils.data import DataLoader, default_collate
+from lightning_gossip import LocalSGDStrategy
+
+class Data(pl.LightningDataModule):
+    def collate(self, samples):
+        return default_collate(samples)
+
+    def train_dataloader(self):
+        return DataLoader(RandomDataset(32, 4), num_workers=1, collate_fn=self.collate)
+
+    val_dataloader = train_dataloader
+
+if __name__ == "__main__":
+    for strategy in ("auto", LocalSGDStrategy()):
+        trainer = pl.Trainer(accelerator="cpu", devices=1, strategy=strategy, max_epochs=2, logger=False)
+        trainer.fit(BoringModel(), Data())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.launches
+def test_a_worker_can_use_a_method_of_the_data_module(tmp_path):
+    (tmp_path / "train.py").write_text(COLLATING)
+    ended = subprocess.run([sys.executable, "train.py"], cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT)
+    assert ended.returncode == 0, ended.stderr
