@@ -16,8 +16,7 @@ from torch import Tensor
 from lightning_gossip.checkpointing.trees import Keys, arrays, place
 from lightning_gossip.coordination.collectives import gathered_bytes
 from lightning_gossip.replica.consensus.mean import same
-from lightning_gossip.replica.snapshots.chunks import flat_view
-from lightning_gossip.replica.tensors import digest, sample
+from lightning_gossip.replica.tensors import digest, flat_view, sample
 
 CHECKPOINT = -1
 """Stands for the checkpoint where a rank stands for its replica file."""

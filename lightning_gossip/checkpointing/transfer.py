@@ -9,7 +9,7 @@ from torch import Tensor
 
 from lightning_gossip.checkpointing.trees import arrays, replaced
 from lightning_gossip.coordination.collectives import broadcast_, collective_device, first_ranks, group_rank
-from lightning_gossip.replica.snapshots.chunks import flat_view
+from lightning_gossip.replica.tensors import flat_view
 
 _CHUNK = 8 * 2**20
 """Bytes of one broadcast: few enough for a full device, and to arrive within the timeout over a slow link."""

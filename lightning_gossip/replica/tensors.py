@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from lightning_gossip.replica.snapshots.chunks import flat_view
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
 
 _WORDS = 2**15
@@ -71,6 +70,15 @@ def elements_of(tensors: Mapping[str, Tensor], names: Iterable[str]) -> dict[str
     """Return the :func:`elements` of the named tensors, without those that have none."""
     views = {name: elements(tensors[name]) for name in names}
     return {name: view for name, view in views.items() if view is not None}
+
+
+def flat_view(tensor: Tensor) -> Tensor:
+    """Return a 1-D view of a contiguous tensor that can be viewed as another dtype, which needs a stride of 1.
+
+    A tensor of at most one element counts as contiguous with any strides, and ``view(-1)`` keeps them.
+    """
+    flat = tensor if tensor.ndim == 1 else tensor.view(-1)
+    return flat.as_strided(flat.shape, (1,)) if flat.numel() < 2 else flat
 
 
 def digest(tensor: Tensor) -> bytes:

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_device, to_host, write_back
+from lightning_gossip.replica.tensors import flat_view
 from lightning_gossip.transport.gpu import selected
 
 Tensors = Mapping[Any, Tensor] | Sequence[Tensor]
@@ -89,15 +90,6 @@ def _by_dtype(tensors: Mapping[str, Tensor]) -> Iterable[dict[str, Tensor]]:
     for name, tensor in tensors.items():
         groups.setdefault(tensor.dtype, {})[name] = tensor
     return groups.values()
-
-
-def flat_view(tensor: Tensor) -> Tensor:
-    """Return a 1-D view of a contiguous tensor that can be viewed as another dtype, which needs a stride of 1.
-
-    A tensor of at most one element counts as contiguous with any strides, and ``view(-1)`` keeps them.
-    """
-    flat = tensor if tensor.ndim == 1 else tensor.view(-1)
-    return flat.as_strided(flat.shape, (1,)) if flat.numel() < 2 else flat
 
 
 def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
