@@ -1,7 +1,8 @@
 """Processes of :mod:`multiprocessing`'s fork server that can outlive it.
 
 A signal to the process group also ends the server. :mod:`multiprocessing` then reports an exit code for all its
-children, although they may still be loading data or saving, and no longer kills them.
+children, although they may still be loading data or saving, and no longer kills them. It starts another server for the
+next process, but only once the first one has ended completely.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ import psutil
 from lightning_gossip.host.process_id import identify, is_gone
 
 _POLL = 0.01
+
+_SERVER_ENDING = 10.0
+"""Seconds for a server to end after it has closed its connections."""
 
 _SERVER_GONE = 255
 """The exit code that is reported for the children of a server that has ended."""
@@ -58,12 +62,28 @@ def _has_ended(identity: str, pid: int) -> bool:
 
 
 if sys.platform != "win32":  # which has no fork server
+    from multiprocessing import forkserver
     from multiprocessing.context import ForkServerContext, ForkServerProcess
+
+    def _await_killed_server() -> bool:
+        """Wait until the server has ended, and return whether a signal was the cause."""
+        pid = vars(forkserver)["_forkserver"]._forkserver_pid
+        deadline = time.monotonic() + _SERVER_ENDING
+        while time.monotonic() < deadline:
+            if ended := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):  # multiprocessing reaps it
+                return ended.si_code == os.CLD_KILLED
+            time.sleep(_POLL)
+        return False
 
     class _Process(ForkServerProcess):
         @override
         def start(self) -> None:
-            super().start()
+            try:
+                super().start()
+            except ConnectionError, EOFError:
+                if not _await_killed_server():
+                    raise
+                super().start()
             self._served = identify(self.pid or 0)
 
         @override

@@ -38,6 +38,7 @@ RUNS = {
 IN_A_STEP = {
     "workers": {"workers": 1, "to": "group"},
     "workers, Ctrl-C": {"workers": 1, "to": "group", "signal": "SIGINT", "start_method": "fork"},
+    "workers, last step": {"workers": 1, "to": "group", "batches": 11},
     "torchdata's workers": {"workers": 2, "to": "group", "loader": "stateful"},
     "one rank": {"to": "rank", "start_method": "fork", "scheme": "outer step, delay"},
     "min_replicas": {"options": {"min_replicas": 1}},
