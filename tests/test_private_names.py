@@ -50,13 +50,13 @@ LIGHTNING: dict[str, str] = {
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
-        _load_combined_loader_states _results _should_accumulate
+        _combined_loader_states_to_load _load_combined_loader_states _results _should_accumulate
     """,
     "pytorch.loops.loop": "_restarting",
     "pytorch.loops.optimization.automatic": "_training_step",
     "pytorch.loops.training_epoch_loop": """
         _accumulated_batches_reached _batches_that_stepped _broadcast_sigterm_tensor _is_training_done
-        _num_ready_batches_reached
+        _num_ready_batches_reached _on_before_fetch
         _should_accumulate _should_check_val_epoch _should_check_val_fx _skip_next_val _update_learning_rates
     """,
     "pytorch.plugins.io.async_plugin": "_error _executor",
@@ -84,7 +84,7 @@ LIGHTNING: dict[str, str] = {
         _accelerator_connector _checkpoint_connector _data_connector _logger_connector _run_stage _signal_connector
         _teardown
     """,
-    "pytorch.utilities.combined_loader": "_mode",
+    "pytorch.utilities.combined_loader": "_mode _state_dicts",
     "pytorch.utilities.exceptions": "_TunerExitException",
 }
 """The names, by the module of ``lightning`` that defines them."""
@@ -104,7 +104,7 @@ SINCE = {"_original_sigterm_handler": (5, 0)}
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
-    _abort_process_group _backward_hooks _modules _post_accumulate_grad_hooks
+    _abort_process_group _backward_hooks _get_iterator _index_sampler _modules _post_accumulate_grad_hooks
     _defaults _get_file_writer _sync_dist _update_count
     _getframe _make _replace
     _arguments _choose _directory _is_shipping _membership _replaced _requeue _run _save_emergency_with

@@ -7,29 +7,20 @@ checkpoint within an epoch has the random states of both moments, and the resume
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from itertools import islice
+from itertools import filterfalse
 from typing import Any, TypedDict
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
 
-from lightning_gossip.batches.source import length_of, put_source, source_of
-from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
+from lightning_gossip.trainer.data.index_order import Pass, RandomStates, capture, restore, restore_generators
+from lightning_gossip.trainer.data.loader_positions import LoaderPositions
 from lightning_gossip.trainer.internals import interruptions, loaders
 from lightning_gossip.trainer.internals.names import pl
 
 KEY = "data_order"
 """Key of a :class:`SavedOrder` in the state of Lightning's epoch loop."""
-
-
-class RandomStates(TypedDict):
-    """The states of a process's generators, and of those that its training loaders have of their own."""
-
-    shared: dict[str, Any]
-    own: list[Tensor]
 
 
 class SavedOrder(TypedDict, total=False):
@@ -41,12 +32,14 @@ class SavedOrder(TypedDict, total=False):
             None if nothing came between the two.
         indices: for each stateful loader whose sampler Lightning has wrapped, the epoch's samples; else None. Such a
             loader draws several orders when it is restored, and the wrapper hides the sampler's state from it.
+        passes: the record of each loader's current pass. Without one, ``created`` and ``begun`` decide its order.
     """
 
     generators: list[Tensor]
     created: RandomStates
     begun: RandomStates | None
     indices: list[Tensor | None]
+    passes: list[Pass]
 
 
 class OrderRecorder:
@@ -57,18 +50,18 @@ class OrderRecorder:
         self._drawn = SavedOrder()  # of the current epoch
         self._saved: SavedOrder | None = None  # from loading a checkpoint until its first epoch begins
         self._is_own = False
-        self._to_load = 0  # of the trained batches, those that the loaders cannot skip
         self._current: RandomStates | None = None  # with which the resumed epoch trains on
-        self._while_creating = closing.enter_context(ExitStack())
         self._in_epoch = closing.enter_context(ExitStack())
+        self.positions = LoaderPositions(trainer)
 
     def state(self) -> SavedOrder:
         """Return the state for a checkpoint."""
-        generators = [generator.get_state() for generator in loaders.generators_of(self._trainer)]
+        generators = [generator.get_state() for generator in self._generators()]
         state = SavedOrder(generators=generators) if generators else SavedOrder()
         if interruptions.trained_batches(self._trainer):
             state.update(self._drawn)
             state["indices"] = list(map(loaders.wrapped_order, self._stateful_loaders()))
+            state["passes"] = self.positions.records()
         return state
 
     def resume(self, saved: SavedOrder, is_own: bool) -> None:
@@ -77,39 +70,27 @@ class OrderRecorder:
 
     def before_iterator(self, is_positioned: bool) -> None:
         """Called before Lightning iterates new loaders; ``is_positioned``: whether they omit the trained batches."""
-        is_restored = any(map(loaders.leaves_position_to_script, loaders.training_loaders(self._trainer)))
-        saved = None if is_restored else self._saved
+        saved = self._saved
         if saved is not None and self._is_own:
-            self._restore_generators(saved.get("generators", []))
+            restore_generators(self._generators(), saved.get("generators", []))
         self._drawn = SavedOrder(created=self._capture())
         trained = 0 if saved is None or is_positioned else interruptions.trained_batches(self._trainer)
         if saved is None or not trained:
             return
         self._current = self._drawn["created"]
-        if stateful := self._stateful_loaders():
-            for loader, indices in zip(stateful, saved.get("indices", ()), strict=False):
-                loaders.keep_wrapped_order(loader, indices, self._in_epoch)
-            return
-        if self._is_own and "created" in saved:
+        for loader, indices in zip(self._stateful_loaders(), saved.get("indices", ()), strict=False):
+            loaders.keep_wrapped_order(loader, indices, self._in_epoch)
+        all_have_state = all(map(loaders.has_state, loaders.training_loaders(self._trainer)))
+        if self._is_own and "created" in saved and not all_have_state:
             self._drawn = SavedOrder(created=saved["created"], begun=saved["begun"])
             self._restore(saved["created"])
-        self._skip(trained)
-
-    def _skip(self, trained: int) -> None:
         # an epoch without a length may be endless, and would have to be loaded
-        if not trained < loaders.epoch_length(self._trainer) < math.inf:
-            return
-        self._to_load = trained
-        loader, *others = loaders.training_loaders(self._trainer)
-        if not others and loaders.is_indexed(loader) and type(loader).__iter__ is DataLoader.__iter__:
-            own = source_of(loader)
-            self._to_load = 1  # so that the sampler draws its order
-            put_source(loader, _SkippingOnce(own, trained - 1))
-            self._while_creating.callback(put_source, loader, own)
+        if trained < loaders.epoch_length(self._trainer) < math.inf:
+            self.positions.resume(trained, saved.get("passes", []) if self._is_own else [])
 
     def after_iterator(self) -> None:
         """Called once Lightning has set up its data."""
-        self._while_creating.close()
+        self.positions.after_iterators()
         if self._current is not None and self._drawn.get("begun", {}) is None:
             self._drawn["begun"] = self._capture()
 
@@ -129,39 +110,20 @@ class OrderRecorder:
         if current is None:
             return
         self._restore(self._drawn["begun"] or current)
-        for _ in range(self._to_load):
-            next(loaders.fetcher_of(self._trainer).iterator, None)  # not `islice`: `iter` would restart the loader
+        self.positions.skip()
         if self._is_own:
             self._restore(current)
 
     def _stateful_loaders(self) -> list[Any]:
         return list(filter(loaders.is_stateful, loaders.training_loaders(self._trainer)))
 
+    def _generators(self) -> list[torch.Generator]:
+        """Return the loaders' own generators, except those that belong to a state which the script restores."""
+        restored = filterfalse(loaders.leaves_position_to_script, loaders.training_loaders(self._trainer))
+        return [generator for loader in restored for generator in loaders.generators_of(loader)]
+
     def _capture(self) -> RandomStates:
-        own = [generator.get_state() for generator in loaders.generators_of(self._trainer)]
-        return RandomStates(shared=rng_state(with_gpus=False), own=own)
+        return capture(self._generators())
 
     def _restore(self, states: RandomStates) -> None:
-        restore_rng_state(states["shared"])
-        self._restore_generators(states["own"])
-
-    def _restore_generators(self, states: list[Tensor]) -> None:
-        generators: list[torch.Generator] = loaders.generators_of(self._trainer)
-        if len(generators) == len(states):  # else the script has changed its loaders
-            for generator, state in zip(generators, states, strict=True):
-                generator.set_state(state.clone())
-
-
-class _SkippingOnce:
-    """Omits the first indices of ``own`` in the first iteration that is used. Persistent workers keep this object."""
-
-    def __init__(self, own: Iterable[Any], skipped: int) -> None:
-        self._own = own
-        self._skipped = skipped
-
-    def __len__(self) -> int:
-        return length_of(self._own) or 0
-
-    def __iter__(self) -> Iterator[Any]:
-        skipped, self._skipped = self._skipped, 0
-        yield from islice(self._own, skipped, None)
+        restore(self._generators(), states)

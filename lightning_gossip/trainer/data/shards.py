@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -55,6 +56,7 @@ class BatchDistribution:
         self.may_balance = options.replica_size == 1 and self._membership.backend != "nccl"
         self._is_first_loader = True
         self._skips_batches = False
+        self._following = ExitStack()
         self._order = OrderRecorder(trainer, run.closing)
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
@@ -105,6 +107,14 @@ class BatchDistribution:
 
     def _before_iterator(self) -> None:
         self._order.before_iterator(self.is_balanced or self._is_positioned())
+        self._follow_loaders(is_new=True)
+
+    def _follow_loaders(self, is_new: bool) -> None:
+        """Record the passes over the training loaders until the next setup. The load balancer keeps its own record."""
+        self._following.close()
+        self.loading.until_next_setup.push(self._following)
+        if not self.is_balanced:
+            self._order.positions.follow(self._following, is_new)
 
     def _is_positioned(self) -> bool:
         """Whether the training loader already yields only what a resumed epoch has left."""
@@ -112,6 +122,7 @@ class BatchDistribution:
 
     def _after_loading(self) -> None:
         self._order.after_iterator()
+        self._follow_loaders(is_new=False)
         self._is_first_loader = True
         if self.decisions is not None:
             self.decisions.after_loading(self.may_balance)
@@ -120,8 +131,11 @@ class BatchDistribution:
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         start(fetcher)
         self._order.before_first_batch()
+        if self._skips_batches:
+            self._membership.barrier("the first batch after the checkpoint")  # unlike an exchange, it has no timeout
 
     def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
+        self._skips_batches = False
         interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
 
