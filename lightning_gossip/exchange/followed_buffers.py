@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -24,9 +24,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.coordination.bulletin import KEPT, LARGEST, Bulletin, Post, Value
-from lightning_gossip.exchange.changing_buffers import ChangingBuffers, candidates, hashes_of
-from lightning_gossip.exchange.run import Run
-from lightning_gossip.exchange.wrapper import ExchangeWrapper
+from lightning_gossip.exchange.changing_buffers import ChangingBuffers, hashes_of
+from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
+from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.checks.health import nonfinite_among
 from lightning_gossip.replica.tensors import describe, elements_of
 from lightning_gossip.transport.downloads import Downloads
@@ -36,12 +36,6 @@ _SHORTEST_INTERVAL = 8
 
 _ALIGNMENT = 16
 """Each buffer of a copy begins at a multiple of these bytes, which suits every dtype."""
-
-
-def follow_buffers(run: Run) -> None:
-    """Wrap the exchange if the module has a buffer that may have to follow rank 0."""
-    if run.membership.place.world_size > 1 and any(candidates(run.replica.module)):
-        FollowedBuffers.attach(run)
 
 
 class _Note(NamedTuple):
@@ -65,16 +59,31 @@ class _Note(NamedTuple):
     links: dict[str, str] | None = None
 
 
-class FollowedBuffers(ExchangeWrapper):
-    """Posts and copies buffers before the steps of a run."""
+class FollowedBuffers:
+    """Posts and copies buffers before the steps of a run.
 
-    def __init__(self, run: Run) -> None:
-        super().__init__(run)
-        self._run = run
-        self._waits = run.scheme.synchronous and not run.scheme.is_adaptive
-        period = run.scheme.as_json().get("period", 1) if self._waits else 1
+    Args:
+        on_copied: called with the names of the buffers that a copy has written.
+    """
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        exchange: Exchange,
+        replica: Replica,
+        membership: Membership,
+        on_copied: Callable[[Collection[str]], None],
+    ) -> None:
+        self._exchange = exchange
+        self._replica = replica
+        self._membership = membership
+        self._on_copied = on_copied
+        self._waits = scheme.synchronous and not scheme.is_adaptive
+        period = scheme.as_json().get("period", 1) if self._waits else 1
         self._interval = period * math.ceil(_SHORTEST_INTERVAL / period)
-        self._changing = ChangingBuffers(run.replica.module, run.membership, in_step=self._waits)
+        self._changing = ChangingBuffers(replica.module, membership, in_step=self._waits)
+        self._downloads = Downloads(lambda: membership.coordinator, membership.place.connect)
+        self._epoch = 0
         self._sent = 0  # by the exchanges, at the last interval
         self._digests: dict[int, str] = {}  # of this rank's set, by step
         self._barriers = 0  # a copy from before this barrier is too old
@@ -86,52 +95,36 @@ class FollowedBuffers(ExchangeWrapper):
     def _bulletin(self) -> Bulletin:
         return Bulletin(self._membership.coordinator, self._interval)  # a joining rank may have replaced it until now
 
-    @cached_property
-    def _downloads(self) -> Downloads:
-        downloads = Downloads(self._membership.coordinator, self._membership.place.connect)
-        self._run.closing.callback(downloads.close)
-        return downloads
-
-    def begin_step(self) -> None:
-        """Bring the buffers up to date, and begin a step."""
+    def before_step(self, epoch: int) -> None:
+        """Bring the buffers up to date for a step in this ``epoch``."""
         step = self._exchange.step
+        self._epoch = epoch
         self._changing.begin()
         if step > 0 and step % self._interval == 0:
-            with self._membership.coordinator.reaching_store():
-                self._synchronize(step)
+            self._synchronize(step)
         if self._arriving is not None:
             self._take_download(*self._arriving)
-        self.inner.begin_step()
 
-    def expire_buffers(self) -> None:
-        """Take no copy from before the last barrier."""
+    def expire(self) -> None:
+        """Take no copy from before the last barrier, at which the module may have got newer values."""
         self._barriers = self._membership.coordinator.barriers
 
-    def before_swap(self) -> None:
-        """Take no older copy than that of the consensus model."""
-        self.expire_buffers()
-        self.inner.before_swap()
-
-    def forget_updates(self) -> None:
-        """Take no copy from before the module was replaced."""
-        self.expire_buffers()
-        self.inner.forget_updates()
-
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of the exchange, with what is known of the buffers."""
-        own = self._changing.state_dict(self._exchange.step) | {"sent": self._sent}
-        return self.inner.state_dict() | {"buffers": own}
+        """Return what is known of the buffers."""
+        return self._changing.state_dict(self._exchange.step) | {"sent": self._sent}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from :meth:`state_dict`. A joining rank, and a model with new buffers, start to watch them anew."""
-        own = state.get("buffers", {})
-        self._changing.load_state_dict(own)
-        self._sent = own.get("sent", 0)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from :meth:`state_dict`. From an empty one, as on a joining rank, watch the buffers anew."""
+        self._changing.load_state_dict(state)
+        self._sent = state.get("sent", 0)
         self._digests = {}
         self._last_read = self._arriving = None
         self._bulletin.withdraw()
         self._downloads.withdraw(before=math.inf)
-        self.inner.load_state_dict(state)
+
+    def close(self) -> None:
+        """Close the links of large copies."""
+        self._downloads.close()
 
     def _synchronize(self, step: int) -> None:
         membership = self._membership
@@ -168,7 +161,7 @@ class FollowedBuffers(ExchangeWrapper):
             return
         contents = self._note_digest(step, buffers)
         history = list(self._digests.items())[-1 if self._waits else -KEPT :]
-        note = _Note(self._run.epoch, coordinator.barriers, sorted(self._changing.names), places, nbytes, history)
+        note = _Note(self._epoch, coordinator.barriers, sorted(self._changing.names), places, nbytes, history)
         if nbytes <= LARGEST:
             self._bulletin.post(step, note, Value(contents, lambda: _packed(buffers, note).numpy().tobytes()))
         else:
@@ -213,7 +206,7 @@ class FollowedBuffers(ExchangeWrapper):
 
     def _is_usable(self, note: _Note) -> bool:
         """Whether a copy is recent enough, and has all buffers that this rank knows to change."""
-        is_recent = note.epoch >= self._run.epoch and note.barriers >= self._barriers
+        is_recent = note.epoch >= self._epoch and note.barriers >= self._barriers
         return is_recent and self._changing.names.issubset(note.names)
 
     def _is_like_own(self, note: _Note, step: int) -> bool:
@@ -244,7 +237,7 @@ class FollowedBuffers(ExchangeWrapper):
         with torch.inference_mode():  # a validation may have assigned an inference tensor
             for name, own in buffers.items():
                 own.copy_(values[name])
-        self._run.untrained.note(buffers)
+        self._on_copied(buffers)
 
 
 def _places_of(buffers: Mapping[str, Tensor]) -> tuple[dict[str, tuple[str, int]], int]:

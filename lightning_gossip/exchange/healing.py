@@ -46,7 +46,6 @@ from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.consensus.modes import Modes
 from lightning_gossip.replica.consensus.repair import healthy_values
 from lightning_gossip.replica.sharding import along
-from lightning_gossip.replica.updates import moving
 
 log = logging.getLogger(__name__)
 
@@ -220,7 +219,7 @@ class Healer:
         with modes.training():
             values = membership.collective("the values of the healthy replicas", fetch)
             heals = is_replica and not values.keys().isdisjoint(self.replica.parameters())
-            with moving() if heals else nullcontext():
+            with self.replica.moving(None) if heals else nullcontext():
                 load_tensors(module, values)
         self.repairs += 1
         if damage:

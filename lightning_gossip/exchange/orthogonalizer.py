@@ -4,35 +4,32 @@ The update U is never accumulated, because that would touch every weight in ever
 *origin*, with U = θ − origin. Changes that do not come from a training step are kept out of U:
 
 * An exchange moves the origin together with the weights.
-* A matrix that is overwritten between two steps, or healed, starts again with U = 0.
-
-Writes are detected by the tensor's version counter and address, which launches no kernel. Like autograd, this misses
-in-place writes through ``.data``. Validation and checkpoints replace the weights and restore them, so hashes of the
-values are compared there instead.
+* A matrix that is overwritten between two steps (:mod:`~lightning_gossip.replica.writes.record`), or healed,
+  starts again with U = 0.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
+from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.outer_state import for_saving
-from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import NotFinite
-from lightning_gossip.exchange.wrapper import ExchangeWrapper
 from lightning_gossip.host.attributes import changed
+from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.momenta import momenta_of
 from lightning_gossip.replica.origins import MoveWithOrigins, Origins
 from lightning_gossip.replica.sharding import local, whole
 from lightning_gossip.replica.snapshots.chunks import alone_in_storage, chunk_size, host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped, stacked_on, to_host
-from lightning_gossip.replica.tensors import digests
-from lightning_gossip.replica.updates import Move, Moved, moving
+from lightning_gossip.replica.updates import Move, Moved
 from lightning_gossip.rules import orthogonal
 from lightning_gossip.rules.mixing import is_finite
 
@@ -47,32 +44,34 @@ class _Block(NamedTuple):
     damping: Tensor
 
 
-class Orthogonalizer(ExchangeWrapper):
-    """Orthogonalizes a replica's updates between the calls of its exchange; the innermost wrapper.
+class Orthogonalizer:
+    """Orthogonalizes a replica's updates. Each shard of a sharded matrix is orthogonalized separately.
 
-    Each shard of a sharded matrix is orthogonalized separately.
+    Args:
+        optimizers: returns the optimizers that have updated the replica.
     """
 
-    @classmethod
-    def attach(cls, run: Run) -> None:
-        """Wrap the exchange, unless this rank only copies the result of its replica's first rank."""
-        if run.exchanges:
-            super().attach(run)
-
-    def __init__(self, run: Run) -> None:
-        super().__init__(run)
-        run.closing.callback(self.forget_updates)
-        self._gain = run.replica.orthogonalize
-        self._optimizers = run.copies.optimizers
-        self._timing = run.scheme.orthogonalize_timing() or {}
-        self._outer_momentum = run.scheme.as_json().get("outer_momentum", 0.0)
+    def __init__(
+        self,
+        scheme: Scheme,
+        exchange: Exchange,
+        replica: Replica,
+        membership: Membership,
+        optimizers: Callable[[], Sequence[Optimizer]],
+    ) -> None:
+        self._exchange = exchange
+        self._replica = replica
+        self._membership = membership
+        self._optimizers = optimizers
+        self._gain = replica.orthogonalize
+        self._timing = scheme.orthogonalize_timing() or {}
+        self._outer_momentum = scheme.as_json().get("outer_momentum", 0.0)
         self._parameters: dict[str, Tensor] = {}
-        self._origins = Origins(run.replica.device)
+        self._origins = Origins(replica.device)
         self._damping: dict[str, Tensor] = {}  # by block, in host memory
         self._is_correcting = False
-        # What the last step left. Both are empty during a step, and a hash takes precedence over a version.
-        self._versions: dict[str, tuple[int, int]] = {}
-        self._hashes: dict[str, str] = {}
+        self._edits = replica.writes.reader(compares_whole=True)
+        self._restarted: set[str] = set()  # since the last correction
         self._warned: set[str] = set()
 
     @property
@@ -82,90 +81,72 @@ class Orthogonalizer(ExchangeWrapper):
         return orthogonal.default_gain(replicas, self._outer_momentum) if self._gain is True else self._gain
 
     def begin_step(self) -> None:
-        """Begin a step of the exchange."""
-        self._restart_overwritten()
-        self.call(self._exchange.begin_step)
+        """Start again with the matrices that the script has overwritten."""
+        if self._edits.writes:
+            self._restart_overwritten(self._edits.writes)
+            self._edits.writes.clear()
         if not self._parameters:
             self._track_trained()
 
-    def end_step(self) -> None:
-        """End a step of the exchange. If the rule is due, apply it right before the snapshot that sends its result."""
-        if not self._exchange.overlap:
-            self._apply_if_due(self._exchange.current_step)
-        self.call(self._exchange.end_step)
-        if self._exchange.overlap:
-            self._apply_if_due(self._exchange.step + 1)
-        self._note_versions()
-
-    def _apply_if_due(self, step: int) -> None:
-        if orthogonal.is_due(step, **self._timing):
-            self._track_trained()
-            self._orthogonalize(step)
-
-    def finish(self) -> None:
-        """Apply the exchanges in flight."""
-        self.call(self._exchange.finish)
+    def correct_if_due(self, step: int) -> None:
+        """Apply the rule if the snapshot of ``step``, which comes next, is due to send its result."""
+        if not orthogonal.is_due(step, **self._timing):
+            return
+        self._track_trained()
+        # writes through `.data` show only in the sample, for which a device is not awaited in every step
+        self._restart_overwritten(self._edits.find(self._parameters) - self._restarted)
+        self._edits.names.clear()
+        self._restarted.clear()
+        self._orthogonalize(step)
 
     @contextmanager
-    def around_move(self, moved: Moved) -> Iterator[Move | None]:
+    def around_move(self, moved: Moved) -> Iterator[Move]:
         """Keep the changes of the weights in this context out of U."""
         if self._is_correcting:  # all origins are set afterwards
-            yield None
+            yield Move()
             return
-        is_between_steps = bool(self._versions or self._hashes)
-        has_values = bool(self._hashes)
-        self._restart_overwritten()
         move = MoveWithOrigins(self._origins, self._weights(), moved or {})
         if moved is None:  # anything may change, so the origins hold −U meanwhile
             self._origins.add(self._weights(), -1)
         try:
-            yield move if move.has_origins else None
+            yield move if move.has_origins else Move()
         finally:
             if moved is None:
                 self._origins.add(self._weights(), 1)
-            if is_between_steps:
-                self._note_versions()
-        if has_values:
-            self.before_swap()
-
-    def before_swap(self) -> None:
-        """Prepare for weights that are replaced and then restored before the next step."""
-        if self._versions and not self._hashes:
-            unchanged = {name: p for name, p in self._parameters.items() if _version(p) == self._versions[name]}
-            self._hashes = dict.fromkeys(self._parameters, "overwritten") | _hashes(unchanged)
 
     def keep_on(self, device: torch.device) -> None:
-        """Keep the origins, and the state of the exchange, in the memory of ``device`` from now on."""
+        """Keep the origins in the memory of ``device`` from now on."""
         self._origins.keep_on(device)
-        self.inner.keep_on(device)
 
     def forget_updates(self) -> None:
         """Release the origins. The next step starts with U = 0."""
         self._parameters = {}
-        self._versions = {}
-        self._hashes = {}
         self._origins.arrange({})
 
     def state_dict(self) -> dict[str, Any]:
-        """Add the origins, hashes of the weights to which they belong, and the state of the damping."""
-        state = self._exchange.state_dict()
-        self.before_swap()
+        """Return the origins, hashes of the weights to which they belong, and the state of the damping."""
+        self._replica.writes.before_swap()
         origins = {name: alone_in_storage(o) if o.is_cpu else o for name, o in self._origins.by_name().items()}
-        own = {"origins": for_saving(origins), "hashes": dict(self._hashes), "damping": for_saving(self._damping)}
-        return state | {"orthogonalizer": own}
+        return {
+            "origins": for_saving(origins),
+            "hashes": dict(self._replica.writes.hashes),
+            "damping": for_saving(self._damping),
+            "edits": self._edits.state_dict(),
+            "restarted": sorted(self._restarted),
+        }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from :meth:`state_dict`. Without its entry, as on a rank that rejoins, U starts at 0."""
-        self._exchange.load_state_dict(state)
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from :meth:`state_dict`. From an empty one, as on a rank that rejoins, U starts at 0."""
         self.forget_updates()
-        self._damping = {}
-        if own := state.get("orthogonalizer"):
-            self._damping = {key: host_copy(value) for key, value in own["damping"].items()}
-            self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in own["origins"]}
-            saved = {name: own["origins"][name] for name in self._parameters}
+        self._damping = {key: host_copy(value) for key, value in state.get("damping", {}).items()}
+        self._edits.load_state_dict(state.get("edits", {}))
+        self._restarted = set(state.get("restarted", ()))
+        if state:
+            self._parameters = {n: whole(p) for n, p in self._replica.parameters().items() if n in state["origins"]}
+            saved = {name: state["origins"][name] for name in self._parameters}
             self._origins.arrange(saved)
             self._origins.set_to(saved)
-            self._hashes = dict(own["hashes"])
+            self._replica.writes.hashes = dict(state["hashes"])
 
     def call(self, method: Callable[[], None]) -> None:
         """Call a method of the exchange that may find a replica with NaN or infinite weights."""
@@ -197,18 +178,10 @@ class Orthogonalizer(ExchangeWrapper):
         self._origins.arrange(weights)
         self._origins.set_to({name: weights[name] for name in names})
 
-    def _note_versions(self) -> None:
-        self._versions = {name: _version(p) for name, p in self._parameters.items()}
-
-    def _restart_overwritten(self) -> None:
-        if self._hashes:
-            overwritten = [name for name, value in _hashes(self._parameters).items() if value != self._hashes[name]]
-        else:
-            overwritten = [name for name, value in self._versions.items() if value != _version(self._parameters[name])]
-        self._versions = {}
-        self._hashes = {}
-        if overwritten:
+    def _restart_overwritten(self, written: Container[str]) -> None:
+        if overwritten := [name for name in self._parameters if name in written]:
             self._restart(overwritten)
+            self._restarted.update(overwritten)
             self._warn_once(
                 "Parameter '%s' was changed between two steps, so `orthogonalize` skips its updates before that change."
                 " This is harmless unless it happens after most steps.",
@@ -220,7 +193,8 @@ class Orthogonalizer(ExchangeWrapper):
         device = self._replica.device
         finite = list[bool]()
         # `moving` also updates the optimizers' own copies of the weights
-        with changed(self, _is_correcting=True), moving(), torch.autocast(device.type, enabled=False), overlapped():
+        moving = self._replica.moving(None)
+        with changed(self, _is_correcting=True), moving, torch.autocast(device.type, enabled=False), overlapped():
             for factor, blocks in self._stacks():
                 self._correct(blocks, step, factor, finite)
         self._origins.set_to(self._weights())
@@ -298,11 +272,3 @@ def _at_once(block: _Block) -> int:
     # the update and two iterates, the Gram matrix and its polynomial, and the damping's samples
     nbytes = (3 * origin.numel() + 2 * short**2 + 2 * len(block.damping)) * origin.itemsize
     return max(1, (4 if device.type == "cpu" else 40) * chunk_size(device) // nbytes)
-
-
-def _version(parameter: Tensor) -> tuple[int, int]:
-    return parameter._version, local(parameter).data_ptr()
-
-
-def _hashes(parameters: Mapping[str, Tensor]) -> dict[str, str]:
-    return {name: value.hex() for name, value in digests({n: local(p) for n, p in parameters.items()}).items()}

@@ -6,18 +6,17 @@ with it in both places, so they give the same bits. From the host, it crosses th
 
 from __future__ import annotations
 
-import threading
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.exchange.host_memory import needed_bytes
-from lightning_gossip.exchange.run import Run
-from lightning_gossip.exchange.wrapper import ExchangeWrapper
+from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
+from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import whole
 from lightning_gossip.replica.snapshots.chunks import HOST
-from lightning_gossip.replica.updates import UpdateHook
 
 STEPS = 3
 """Updates before the decision. The second one is the first with both the optimizer's state and activations.
@@ -29,13 +28,11 @@ _STILL_TO_COME = 4
 """Copies of a parameter that its first update may add: the gradient, two moments, and a temporary one."""
 
 
-def place_state(run: Run) -> None:
-    """Wrap the exchange of a replica on a GPU, if it has such state. A replica on several devices has no one place."""
-    replica = run.replica
+def has_state_to_place(scheme: Scheme, replica: Replica) -> bool:
+    """Whether a replica on a GPU has such state. A replica on several devices has no one place."""
     if replica.device.type == "cpu" or any(p.device != replica.device for p in replica.parameters().values()):
-        return
-    if run.exchanges and needed_bytes(run.scheme, replica).movable:
-        _Placement.attach(run)
+        return False
+    return bool(needed_bytes(scheme, replica).movable)
 
 
 def room_on(device: torch.device, to_come: float) -> float | None:
@@ -59,42 +56,51 @@ def room_on(device: torch.device, to_come: float) -> float | None:
     return max(0.0, float(allowed - peak - to_come) / 2)
 
 
-class _Placement(ExchangeWrapper):
-    """Lies outside the wrappers that hold state. It decides again if unfrozen parameters change the peak memory."""
+class Placement:
+    """Decides after :data:`STEPS` updates, and again if unfrozen parameters change the peak memory.
 
-    def __init__(self, run: Run) -> None:
-        super().__init__(run)
-        self._scheme = run.scheme
-        self._steps = 0
+    Args:
+        keep_on: moves the state to the memory of a device.
+    """
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        exchange: Exchange,
+        replica: Replica,
+        membership: Membership,
+        keep_on: Callable[[torch.device], None],
+    ) -> None:
+        self._scheme = scheme
+        self._exchange = exchange
+        self._replica = replica
+        self._membership = membership
+        self._keep_on = keep_on
+        self._steps = 0  # with an update
         self._frozen: list[Tensor] = []  # while the state is on the GPU
         self._updated: set[int] = set()  # ids of the parameters of the optimizers that have made an update
         self._has_updated = False  # in this step
-        self._thread = 0
-        self._hook = UpdateHook(self._before_update)
-        self._hook.switch(on=True)
-        run.closing.callback(self._hook.switch, on=False)
 
-    def begin_step(self) -> None:
+    def before_step(self) -> None:
+        """Move the state to the host if parameters were unfrozen."""
         if any(p.requires_grad for p in self._frozen):
             self._steps = 0
             self._frozen = []
-            self._hook.switch(on=True)
-            self.inner.keep_on(HOST)
-        self._thread = threading.get_ident()
-        self.inner.begin_step()
+            self._keep_on(HOST)
 
-    def end_step(self) -> None:
-        self.inner.end_step()
-        self._steps += self._has_updated
-        self._has_updated = False
-        if self._hook.is_on and self._steps == STEPS:
-            self._hook.switch(on=False)
-            self._decide()
-
-    def _before_update(self, optimizer: Optimizer) -> None:
-        if self._thread == threading.get_ident():  # other threads may train other replicas
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Note an update, until the decision."""
+        if self._steps < STEPS:
             self._has_updated = True
             self._updated.update(id(p) for group in optimizer.param_groups for p in group["params"])
+
+    def after_step(self) -> None:
+        """Decide if that is due."""
+        if self._has_updated:
+            self._has_updated = False
+            self._steps += 1
+            if self._steps == STEPS:
+                self._decide()
 
     def _decide(self) -> None:
         replica = self._replica
@@ -106,7 +112,7 @@ class _Placement(ExchangeWrapper):
         room = 0.0 if replica.shares_device else room_on(replica.device, to_come)
         has_room = room is not None and needed.movable <= room
         if has_room:
-            self.inner.keep_on(replica.device)
+            self._keep_on(replica.device)
             self._frozen = [p for name, p in parameters.items() if not (p.requires_grad or name in trained)]
         if self._membership.place.rank == self._membership.members[0]:
             where = f"on {replica.device}" if has_room else "in host memory, which slows each exchange"

@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import whole
-from lightning_gossip.replica.updates import UpdateHook
 
 
 @dataclass(eq=False)
@@ -29,6 +28,7 @@ class Trained:
     Attributes:
         names: names of the trained parameters; the same on all ranks.
         owned: names of those that optimizers own, as far as they are known.
+        is_watching: whether :meth:`before_update` must be called. It needs a current :meth:`among`.
     """
 
     on_first_update: Callable[[Mapping[str, Tensor]], None] = lambda new: None
@@ -39,7 +39,7 @@ class Trained:
         self.owned: set[str] = set()
         self._parameters: Mapping[str, Tensor] = {}
         self._others: dict[str, Tensor] = {}
-        self._hook = UpdateHook(self._before_update)
+        self.is_watching = False
 
     def among(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters to exchange: the trained ones, and those that require a gradient now.
@@ -51,14 +51,8 @@ class Trained:
             self.names.update(name for name, p in parameters.items() if p.requires_grad)
         self._parameters = dict(parameters)  # a copy: optimizers of other threads read it, too
         self._others = {name: parameters[name] for name in parameters.keys() - self.names}
-        if not self._hook.is_on and not self._knows_all():
-            self._hook.switch(on=True)
+        self.is_watching = not self._knows_all()
         return {name: p for name, p in parameters.items() if p.requires_grad or name in self.names}
-
-    @property
-    def is_watching(self) -> bool:
-        """Whether updates are compared with the parameters of the last :meth:`among`, which must be current then."""
-        return self._hook.is_on
 
     def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
         """Return the names of the parameters that the script sets itself, such as those of a copy of a network.
@@ -79,19 +73,15 @@ class Trained:
         self.names = set(state["trained"])
         self.owned = set(state["owned"])
 
-    def close(self) -> None:
-        """Stop watching the updates of optimizers, until the next :meth:`among`."""
-        self._hook.switch(on=False)
-
-    def _before_update(self, optimizer: Optimizer) -> None:
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Note the parameters that require a gradient at an update, and those that its optimizer owns."""
         self._note(optimizer)
         new = {name: p for name, p in self._others.items() if p.requires_grad}
         if new:
             self._others = {name: p for name, p in self._others.items() if name not in new}
             self.names.update(new)
             self.on_first_update(new)
-        if self._knows_all():
-            self.close()
+        self.is_watching = not self._knows_all()
 
     def _knows_all(self) -> bool:
         """Whether no update can add to the names."""
@@ -101,4 +91,8 @@ class Trained:
         """Note the parameters of an optimizer. If it has other tensors too, such as wider copies, it may own any."""
         tensors = {id(p) for group in optimizer.param_groups for p in group["params"]}
         found = {name for name, p in self._parameters.items() if id(whole(p)) in tensors}
-        self.owned |= found if len(found) >= len(tensors) else self._parameters.keys() if found else found
+        has_others = len(found) < len(tensors)
+        if found and has_others:
+            self.owned.update(self._parameters)
+        else:
+            self.owned.update(found)

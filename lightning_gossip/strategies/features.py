@@ -1,13 +1,9 @@
 """Selects a strategy's optional features, such as fault tolerance, and imports each only if it is turned on."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
-from lightning_gossip.exchange.followed_buffers import follow_buffers
-from lightning_gossip.exchange.placement import place_state
-from lightning_gossip.exchange.run import Attach
-from lightning_gossip.exchange.watched_edits import watch_edits
 from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.trainer.data.shards import BatchDistribution
 from lightning_gossip.trainer.epochs.decisions import runs_ahead
@@ -26,7 +22,6 @@ class Features:
         ranks: connects this process to the other ranks, with or without fault tolerance.
         layout: groups the ranks that train one replica together (``replica_size``).
         tensors: converts between the tensors in a checkpoint and those of a module that FSDP2 has sharded.
-        attachments: functions that wrap the weight exchange, for example to orthogonalize updates; the innermost first.
         batches: creates ``strategy.batches``, which distributes the training batches over the ranks.
         align: evens out the ranks' evaluation batches, if their batch sizes may differ.
     """
@@ -34,7 +29,6 @@ class Features:
     ranks: FixedRanks
     layout: SingleRank
     tensors: WholeTensors
-    attachments: list[Attach] = field(default_factory=list)
     batches: Callable[..., BatchDistribution] = BatchDistribution
     align: AlignBatches | None = None
 
@@ -45,13 +39,11 @@ def select_features(strategy: RunStrategy) -> Features:
     is_sharded = module is not None and bool(sharded_layers(module))
     features = Features(FixedRanks(), SingleRank(strategy), WholeTensors(module))
     if options.min_replicas is not None:
-        from lightning_gossip.exchange.gossip.broken_links import reconnect_partners
         from lightning_gossip.trainer.data.remaining_batches import ElasticBatches
         from lightning_gossip.trainer.failover.install import ElasticRanks
 
         features.ranks = ElasticRanks()
         features.batches = ElasticBatches
-        features.attachments.append(reconnect_partners)
     if options.load_balancing or runs_ahead(strategy.scheme):
         from lightning_gossip.trainer.data.evaluation_batches import aligning_batches
         from lightning_gossip.trainer.load_balancing.distribution import HeterogeneousBatches
@@ -62,20 +54,10 @@ def select_features(strategy: RunStrategy) -> Features:
         from lightning_gossip.trainer.speedup import SpeedupMeter
 
         features.batches = partial(features.batches, meter=SpeedupMeter)
-    if options.orthogonalize:
-        from lightning_gossip.exchange.orthogonalizer import Orthogonalizer
-
-        features.attachments.append(Orthogonalizer.attach)
     if options.replica_size != 1 or is_sharded or _may_shard(module):
-        from lightning_gossip.exchange.shared_replica import share_replica
         from lightning_gossip.trainer.replica_size.layout import SeveralRanks
 
         features.layout = SeveralRanks(strategy)
-        features.attachments.append(share_replica)
-    if options.ddp.get("broadcast_buffers", True):
-        features.attachments.append(follow_buffers)
-    features.attachments.append(watch_edits)
-    features.attachments.append(place_state)
     if is_sharded:
         from lightning_gossip.trainer.replica_size.checkpoints import ShardedTensors
 

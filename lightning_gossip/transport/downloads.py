@@ -29,10 +29,11 @@ class Downloads:
     """One rank's end of the offers and the downloads of a run.
 
     Args:
+        coordinator: returns this rank's coordinator, which a joining rank may replace before its first step.
         connect: returns a new connection to the run's store.
     """
 
-    def __init__(self, coordinator: Coordinator, connect: Callable[[], Store]) -> None:
+    def __init__(self, coordinator: Callable[[], Coordinator], connect: Callable[[], Store]) -> None:
         self._coordinator = coordinator
         self._connect = connect
         self._offered: dict[int, Tensor] = {}  # by step; replaced and never changed, because links' threads read it
@@ -43,7 +44,7 @@ class Downloads:
     def offer(self, step: int, value: Tensor, readers: Iterable[int]) -> dict[str, str]:
         """Offer ``value`` (1-D, uint8, host memory) to these ranks; return the name of each one's link, by process."""
         self._offered = dict([*self._offered.items(), (step, value)][-_KEPT:])
-        processes = [str(self._coordinator.process_of(rank)) for rank in readers]
+        processes = [str(self._coordinator().process_of(rank)) for rank in readers]
         for process in self._serving.keys() - processes:
             self._serving.pop(process)[1].abort()
         for process in processes:
@@ -100,13 +101,14 @@ class Downloads:
             self._reading = None
 
     def _link(self, name: str, own: str, peer: str) -> Link:
-        coordinator = self._coordinator
+        coordinator = self._coordinator()
         store = PrefixStore(f"downloads/{name}", self._store)
         return Link(store, self._device, own, peer, coordinator.timeout, coordinator.threads, coordinator.link_monitor)
 
     @property
     def _process(self) -> str:
-        return str(self._coordinator.process_of(self._coordinator.rank))
+        coordinator = self._coordinator()
+        return str(coordinator.process_of(coordinator.rank))
 
     @cached_property
     def _store(self) -> Store:

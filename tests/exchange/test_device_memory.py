@@ -18,7 +18,7 @@ from benchmarks.memory.training import Layers, peaks
 from benchmarks.shared.rows import read
 from lightning_gossip import DiLoCoStrategy, ElasticGossipStrategy, LocalSGD, LocalSGDStrategy
 from lightning_gossip.exchange import host_memory as footprint
-from lightning_gossip.replica import edits
+from lightning_gossip.replica.writes import samples
 
 
 @pytest.mark.long
@@ -26,7 +26,7 @@ from lightning_gossip.replica import edits
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("setup", [name for name in SETUPS if name not in ("alone", *WITH_ROOM)])
 def test_only_gossip_keeps_a_copy_of_the_model_on_a_full_device(setup, dtype, monkeypatch):
-    monkeypatch.setattr(edits, "_ELEMENTS", 1)  # chunks are 512 times smaller here, and so is each parameter's sample
+    monkeypatch.setattr(samples, "_ELEMENTS", 1)  # chunks are 512 times smaller here, and so is each parameter's sample
     module = Layers(64, 64, DTYPES[dtype])
     found = on_device(partial(peaks, *SETUPS[setup], module, has_room=False), traced=False)
     trained, pieces = sum(p.nbytes for p in module.parameters()), 16 * 4 * 2**11  # 64 MB with chunks of the real size

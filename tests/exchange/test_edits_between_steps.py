@@ -12,7 +12,7 @@ from lightning.pytorch.callbacks import StochasticWeightAveraging
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from lightning_gossip.replica.edits import Edits
+from lightning_gossip.replica.writes.record import Writes
 
 pytestmark = pytest.mark.forks
 
@@ -216,11 +216,12 @@ def test_weights_that_differ_between_ranks_end_at_their_mean(tmp_path):
 
 def test_a_change_after_every_step_is_a_part_of_training():
     student, teacher = nn.Linear(3, 1, bias=False), nn.Linear(3, 1, bias=False)
-    edits = Edits(lambda: {"teacher": teacher.weight})
+    writes = Writes(lambda: {"teacher": teacher.weight})
+    edits = writes.reader()
     found = []
     for step in range(30):
-        edits.begin_step()
-        edits.end_step()
+        writes.begin_step()
+        writes.end_step()
         teacher.weight.data.lerp_(student.weight.data, 0.05)
         if step in (20, 21):
             teacher.weight.data.add_(10)

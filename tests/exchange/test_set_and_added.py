@@ -56,6 +56,7 @@ class Networks(nn.Module):
         for group in self.optimizer.param_groups:
             for p in group["params"]:
                 p.grad = torch.tensor(gradient(p.detach().numpy(), rank, step))
+        exchange.trained.before_update(self.optimizer)
         self.optimizer.step()
         exchange.end_step()
         if step % EVERY == 0:
@@ -185,21 +186,5 @@ def test_an_update_in_another_thread_is_not_disturbed_by_a_parameter_that_is_add
         return parameter
 
     monkeypatch.setattr(trained, "whole", adding)
-    try:
-        module.optimizer.step()
-    finally:
-        watching.close()
+    watching.before_update(module.optimizer)
     assert watching.owned == {"network"}
-
-
-def test_a_closed_exchange_does_not_follow_later_updates() -> None:
-    def body(rank: Rank) -> None:
-        module = Networks()
-        module.target.requires_grad_(False)
-        module.train_step(exchange := rounds(OuterStep())(rank, module), rank.rank)
-        exchange.close()
-        module.target.requires_grad_(True)
-        module.optimizer.step()
-        assert set(exchange.global_parameters) == {"network"}
-
-    run_ranks(1, body)

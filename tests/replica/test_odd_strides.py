@@ -11,10 +11,10 @@ from torch.utils.data import DataLoader
 from lightning_gossip.checkpointing import references, transfer
 from lightning_gossip.checkpointing.content import record_of
 from lightning_gossip.parameter_server.messages import as_bytes
-from lightning_gossip.replica.checks.trained_weights import TrainedWeights
 from lightning_gossip.replica.consensus.mean import same
 from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, alone_in_storage
 from lightning_gossip.replica.tensors import digest
+from lightning_gossip.replica.writes.samples import Samples
 
 VIEWS = {
     "one": lambda values: values[-1:, 0],
@@ -31,7 +31,7 @@ USES = {
     "chunk": lambda tensor: Chunks(HOST).read(tensor, slice(0, tensor.numel())).view(torch.uint8).tolist(),
     "file": lambda tensor: tensor.numel() and alone_in_storage(tensor).tolist(),
     "transfer": lambda tensor: transfer._broadcast(tensor, 0, sends=True),
-    "trained": lambda tensor: TrainedWeights(lambda: {"value": nn.Parameter(tensor)}).note(),
+    "trained": lambda tensor: Samples({"value": nn.Parameter(tensor)}).take(),
 }
 
 

@@ -14,22 +14,21 @@ def exchanges(moves_from, undoes):
     parameters = {name: nn.Parameter(torch.randn(16)) for name in ("first", "late")}
     optimizer, looked_at, number = torch.optim.SGD(parameters.values(), lr=0.1), set(), 0
     check = ReturnCheck(lambda: looked_at.add(number) or parameters)
-    try:
-        while not check.is_over:
-            number += 1
-            assert number < 100
-            before = parameters["late"].detach().clone()
-            check.before_exchange()
-            parameters["first"].data += 1
-            parameters["late"].data += number >= moves_from
-            check.after_exchange()
-            if undoes:
-                parameters["late"].data.copy_(before)
-            for p in parameters.values():
-                p.grad = torch.randn(16)
-            optimizer.step()
-    finally:
-        check._hook.switch(on=False)
+    while not check.is_over:
+        number += 1
+        assert number < 100
+        before = parameters["late"].detach().clone()
+        check.before_exchange()
+        parameters["first"].data += 1
+        parameters["late"].data += number >= moves_from
+        check.after_exchange()
+        if undoes:
+            parameters["late"].data.copy_(before)
+        for p in parameters.values():
+            p.grad = torch.randn(16)
+        if check.is_due:
+            check.before_update()
+        optimizer.step()
     return sorted(looked_at)
 
 

@@ -58,7 +58,6 @@ class StartsTogether(Callback):
 def _no_hooks_of_earlier_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their exchanges may still exist, and forked ranks would call them."""
     monkeypatch.setattr(updates, "_called", updates._called and ())
-    monkeypatch.setattr(updates._followers, "methods", [])
 
 
 def calls(folder: Path, *callbacks: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
@@ -78,8 +77,8 @@ def calls(folder: Path, *callbacks: Callback, module: Any = None, **arguments: A
 
 def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path) -> None:
     found = calls(tmp_path, period=100)
-    assert found.total() <= 20, found
-    assert len({file for file, _ in found}) <= 9, found
+    assert found.total() <= 23, found
+    assert len({file for file, _ in found}) <= 10, found
 
 
 def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_path: Path) -> None:

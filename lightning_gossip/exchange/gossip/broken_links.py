@@ -16,7 +16,7 @@ from functools import partial
 
 from lightning_gossip.coordination.heartbeat import HEARTBEAT
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.interface import Exchange
 from lightning_gossip.exchange.stats import Misses
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.transport.interface import LinkFailure
@@ -25,11 +25,11 @@ RECONNECT = "new connections between gossip partners"
 """The name of the action that resets broken links, and of its barrier."""
 
 
-def reconnect_partners(run: Run) -> None:
+def reconnect_partners(exchange: Exchange, membership: Membership) -> None:
     """Register the action that resets broken links. Under synchronous gossip, this rank may also request it."""
-    run.membership.actions.register(RECONNECT, partial(reconnect, run.membership))
-    if isinstance(run.exchange, PairwiseExchange):
-        run.exchange.after_exchange = BrokenLinks(run.membership).after_exchange
+    membership.actions.register(RECONNECT, partial(reconnect, membership))
+    if isinstance(exchange, PairwiseExchange):
+        exchange.after_exchange = BrokenLinks(membership).after_exchange
 
 
 def reconnect(membership: Membership) -> None:

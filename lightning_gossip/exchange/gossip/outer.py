@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.exchange.outer_state import OuterState, for_saving
-from lightning_gossip.replica.edits import Edits
 from lightning_gossip.replica.snapshots.chunks import (
     HOST,
     Chunks,
@@ -28,6 +27,7 @@ from lightning_gossip.replica.snapshots.chunks import (
 from lightning_gossip.replica.snapshots.flat import FlatBuffer
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.trained import Trained
+from lightning_gossip.replica.writes.record import Edits
 from lightning_gossip.rules.moves import Move, Places
 from lightning_gossip.rules.outer import OuterStep
 
@@ -70,9 +70,9 @@ class OuterGossip:
     def propose(self, step: int, parameters: Mapping[str, Tensor]) -> Proposal:
         """Make the outer step of the run's ``step``, and leave its result in the global parameters."""
         outer = self.state.step.at(step)
-        edited = self._edits.find(parameters)
+        edited = self._edits.find_for_round(parameters)
         self._edits.names -= edited
-        others = self._trained.without_optimizer(parameters) | edited
+        others = self._trained.without_optimizer(parameters) | edited | self._edits.frozen_among(parameters)
         copy_all({name: self.state.global_parameters[name] for name in others}, parameters)
         stepped = {name: p for name, p in parameters.items() if name not in others}
         moves = {} if self.state.step.moves_by_momentum else self._room_for_moves(stepped)

@@ -218,6 +218,8 @@ class PairwiseGossip(Scheme):
             "nonfinite": replica.nonfinite,
             "optimizers": replica.optimizers,
             "on_heal": replica.on_heal,
+            "moving": replica.moving,
+            "writes": replica.writes,
             "elastic": membership.elastic,
         }
 

@@ -202,6 +202,8 @@ class BackgroundStep(Staged):
     @override
     def on_received(self, number: int, payload: Tensor) -> Tensor:
         """Make the outer step, now that the transfer is complete."""
+        if self._round.remarks.mark:
+            self._round.averaged = {*self._round.averaged, *self._round.frozen}
         with beside_training(self._round.buffers.device):
             self._aggregation.outer_step(self._round, self.received, self._state, self._rank)
         return payload

@@ -8,76 +8,70 @@ out instead would make its global parameters and momentum differ from those of t
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from lightning_gossip.coordination.barrier import Barrier
+from lightning_gossip.exchange.interface import Exchange, Replica
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.run import Run
-from lightning_gossip.exchange.wrapper import ExchangeWrapper
-from lightning_gossip.replica.checks.trained_weights import TrainedWeights
-from lightning_gossip.replica.updates import Move, Moved
+from lightning_gossip.exchange.shared_replica import SharedReplica
+from lightning_gossip.membership.fixed import Membership
 
 log = logging.getLogger(__name__)
 
 
-class RoundFollower(ExchangeWrapper):
+class RoundFollower:
     """Takes part in rounds while this rank waits at a barrier.
 
     All ranks skip those rounds instead if the barrier is within a step, or if the script has swapped other weights in.
+
+    Args:
+        shared: the ranks that train this replica under DDP; None if there are no others.
+        may_move: returns whether a barrier may change the parameters now.
+        call: calls a method of the exchange that may change them between two steps.
     """
 
-    def __init__(self, run: Run) -> None:
-        super().__init__(run)
-        self._run = run
-        self._trained = TrainedWeights(run.replica.parameters)
-        run.closing.callback(self._trained.forget)
-        self._notes_weights = run.replica.may_swap and run.exchanges and run.membership.place.world_size > 1
+    def __init__(
+        self,
+        exchange: Exchange,
+        replica: Replica,
+        membership: Membership,
+        shared: SharedReplica | None,
+        may_move: Callable[[], bool],
+        call: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._exchange = exchange
+        self._membership = membership
+        self._may_move = may_move
+        self._call = call
+        self._shared = shared
+        self._writes = replica.writes
+        self._may_swap = replica.may_swap and isinstance(exchange, Rounds) and membership.place.world_size > 1
+        self._writes.is_on |= self._may_swap
         self._paused_at = 0
         self._has_followed = self._has_warned = False
 
-    def end_step(self) -> None:
-        """End a step, and note the weights that it has left."""
-        self.inner.end_step()
-        if self._notes_weights:
-            self._trained.note()
-
-    @contextmanager
-    def around_move(self, moved: Moved) -> Iterator[Move | None]:
-        """Count the result of a round between two steps as trained weights."""
-        with self.inner.around_move(moved) as move:
-            yield move
-        if self._notes_weights and self._run.may_move:
-            self._trained.note()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a checkpoint, whose weights count as trained."""
-        self._trained.forget()
-        self.inner.load_state_dict(state)
-
-    def continue_from(self, step: int) -> None:
-        """Continue from a checkpoint without replicas, whose weights count as trained."""
-        self._trained.forget()
-        self.inner.continue_from(step)
+    def _has_trained_weights(self) -> bool:
+        return not self._may_swap or self._writes.has_trained_weights()
 
     def pause(self) -> None:
         """Complete the transfers in flight, and follow the others' rounds from now on."""
         self._exchange.pause()
         if not self._has_followed:  # else a barrier interrupts a wait in which rounds have advanced the step
             self._paused_at = self._exchange.step
-        self._set_following(self._run.may_move)
+        self._set_following(self._may_move())
 
     def resume(self, barrier: Barrier) -> None:
         """Continue at the step of the rank that has trained the longest."""
-        lags = barrier.clock > self._paused_at and self._run.may_move and not self._membership.joining
+        lags = barrier.clock > self._paused_at and self._may_move() and not self._membership.joining
         self._exchange.resume(barrier)
-        lags = lags and self.inner.decide(self._trained.are_in_module())
-        if isinstance(self._exchange, Rounds) and (lags or self._has_followed):
-            self._run.call_between_steps(self._exchange.apply_due)
         if lags:
-            self.inner.copy_first()
+            lags = self._has_trained_weights()
+            lags = lags if self._shared is None else self._shared.decide(lags)
+        if isinstance(self._exchange, Rounds) and (lags or self._has_followed):
+            self._call(self._exchange.apply_due)
+        if lags and self._shared is not None:
+            self._shared.copy_first()
         self._paused_at, self._has_followed = self._exchange.step, False
         self._set_following(True)  # for a wait that this barrier has interrupted
 
@@ -93,12 +87,12 @@ class RoundFollower(ExchangeWrapper):
             return
         if step <= rounds.posted_at:
             return
-        if not self._trained.are_in_module():
+        if not self._has_trained_weights():
             self._warn_of_swap(rounds.rank)
         elif content == rounds.content():
             self._has_followed = True
             posted.note_found()
-            self._run.call_between_steps(partial(rounds.follow, first, step))
+            self._call(partial(rounds.follow, first, step))
             return
         else:
             log.warning(

@@ -15,8 +15,6 @@ from lightning_gossip.coordination.round_start import Rendezvous
 from lightning_gossip.exchange.interface import Replica, Scheme, check_overlap, too_rare
 from lightning_gossip.exchange.rounds.adaptive import AdaptiveRounds
 from lightning_gossip.exchange.rounds.exchange import Rounds
-from lightning_gossip.exchange.rounds.follower import RoundFollower
-from lightning_gossip.exchange.run import Attach
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.membership.rank_layout import RankLayout
 from lightning_gossip.rules.outer import OuterStep
@@ -89,10 +87,6 @@ class PeriodicAveraging(Scheme):
         """Return the period with which ``orthogonalize`` is aligned; nothing for an adaptive sync interval."""
         return {} if self.period == "auto" else {"period": self.period}
 
-    def attachments(self) -> list[Attach]:
-        """With a fixed period, keep a rank that has run out of data in the rounds."""
-        return [] if self.is_adaptive else [RoundFollower.attach]
-
     @property
     def _steps(self) -> int:
         """The least number of steps from one round to the next."""
@@ -143,6 +137,8 @@ class PeriodicAveraging(Scheme):
             optimizers=replica.optimizers,
             on_heal=replica.on_heal,
             overlap=self.overlap,
+            moving=replica.moving,
+            writes=replica.writes,
         )
 
 

@@ -9,19 +9,16 @@ the following update, once its gradient is computed. An optimizer that adds its 
 from __future__ import annotations
 
 import math
-import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from lightning_gossip.replica.snapshots.chunks import host_copy
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.tensors import sample, sample_stride
-from lightning_gossip.replica.updates import UpdateHook
 
 _PARAMETERS = 8
 """Number of parameters from which elements are compared."""
@@ -49,6 +46,7 @@ class ReturnCheck:
 
     Attributes:
         is_over: whether nothing is left to check.
+        is_due: whether :meth:`before_update` must be called.
     """
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
@@ -56,31 +54,29 @@ class ReturnCheck:
         self._parameters = parameters
         self._trusted: set[str] = set()
         self._returns: Counter[str] = Counter()
-        self._exchanges = self._next_check = self._thread = 0
+        self._exchanges = self._next_check = 0
         self._empty_checks = 0  # number of checks in a row that have found no move
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._last: dict[str, Tensor] = {}
-        self._hook = UpdateHook(self._before_update)
+        self.is_due = False
 
     def before_exchange(self) -> None:
         """Note elements of the parameters, as the last update left them."""
-        if not self._hook.is_on:
+        if not self.is_due:
             self._exchanges += 1
             if self._exchanges >= self._next_check:
                 self._before = self._samples()
-                self._thread = threading.get_ident()
-                self._hook.switch(on=True)
+                self.is_due = True
 
     def after_exchange(self) -> None:
         """Note the same elements again."""
-        if self._hook.is_on:
+        if self.is_due:
             self._after = self._samples()
 
-    def _before_update(self, optimizer: Optimizer) -> None:
-        if self._thread != threading.get_ident():
-            return
-        self._hook.switch(on=False)
+    def before_update(self) -> None:
+        """Compare the elements a third time; raise ``RuntimeError`` if they keep returning."""
+        self.is_due = False
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # reading would break the graph
             self.is_over = True
             return

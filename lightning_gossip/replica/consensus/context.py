@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from lightning_gossip.replica.consensus.model import Consensus, without_max_norm
-from lightning_gossip.replica.edits import Edits
+from lightning_gossip.replica.writes.record import Writes
 
 
 @dataclass(eq=False)
@@ -32,7 +32,7 @@ class ConsensusContext:
         module: this rank's replica.
         consensus: consensus model of the replicas.
         build: builds a consensus model; the second argument is the reason, as text.
-        edits: learns which parameters hooks have written, if the exchange needs to know.
+        writes: learns which parameters hooks have written.
         has_start_hooks: whether the script, on any rank, has a hook before the batches of a validation.
         has_batch_hooks: whether it has a hook around each of these batches.
     """
@@ -40,10 +40,11 @@ class ConsensusContext:
     module: nn.Module
     consensus: Consensus
     build: Callable[[Consensus, str], object]
-    edits: Edits | None
+    writes: Writes
     has_start_hooks: bool
     has_batch_hooks: bool
     _written: Collection[str] = ()  # the parameters that the start hooks have changed
+    _may_swap_back = False  # whether the module had other weights than the replica's when training hooks began
 
     def begin(self, reason: str) -> None:
         """Replace the replica by the consensus model; a collective."""
@@ -53,8 +54,10 @@ class ConsensusContext:
     @contextmanager
     def showing(self, reason: str) -> Iterator[None]:
         """Hold the consensus model for training hooks; a collective. If they only read, training keeps every bit."""
+        may_swap_back = self.writes.is_on and bool(self.writes.changed_now())
         self.build(self.consensus, reason)
         self.consensus.show()
+        self._may_swap_back = may_swap_back
         try:
             yield
         except BaseException:
@@ -84,10 +87,10 @@ class ConsensusContext:
 
     def end(self) -> None:
         """Restore the replica, also after an error; does nothing if the module holds it."""
-        is_shown = self.consensus.is_shown  # a training hook may have swapped the replica back, which `edits` can tell
         written = self.consensus.leave()
-        if self.edits is not None and not is_shown:
-            self.edits.names.update(written)
+        if not self._may_swap_back:  # else only a comparison with the last step can tell
+            self.writes.by_hooks(written)
+        self._may_swap_back = False
 
     def before_exception_hooks(self, swap_back: Callable[[], None] = lambda: None) -> None:
         """End a failed validation, unless an ``on_exception`` hook may have to take its weights out of the module.

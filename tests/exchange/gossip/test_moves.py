@@ -8,8 +8,8 @@ from helpers.threaded_ranks import Script, run_ranks
 from torch import nn
 
 from lightning_gossip.exchange.gossip import base
-from lightning_gossip.replica.updates import around_moves
 from lightning_gossip.rules.mixing import ElasticMixing
+from lightning_gossip.rules.moves import Move
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Schedule
 
@@ -21,7 +21,7 @@ class Depths(list):
     def moving(self, moved):
         self.depth += 1
         self.append(self.depth)
-        yield
+        yield Move()
         self.depth -= 1
 
 
@@ -33,10 +33,10 @@ def test_an_outer_step_with_unequal_weights_and_a_nonfinite_partner_nests_no_mov
     def body(rank):
         theta = nn.Parameter(torch.full((4,), math.nan if rank.rank == 2 else 1.0))
         exchange = rank.exchange(schedule, ElasticMixing(0.5), {"theta": theta}, outer=OuterStep(0.5), nonfinite="heal")
-        remove = around_moves((depths := Depths()).moving)
+        depths = Depths()
+        exchange.moving = depths.moving
         exchange.begin_step()
         exchange.end_step()
-        remove()
         return depths
 
     assert run_ranks(3, body)[0] == [1, 1], "the outer step, and then the finite partner"

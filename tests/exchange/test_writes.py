@@ -1,0 +1,157 @@
+"""The outer step, `orthogonalize` and Downpour's server agree on what the script has written, and what is frozen."""
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+import torch
+from helpers.forked_fit import Linear, fit, regression
+from helpers.schemes import strategy_of
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from lightning.pytorch.callbacks import ModelCheckpoint
+from torch import nn
+from torch.distributed import HashStore
+from torch.utils.data import DataLoader
+
+from lightning_gossip import DiLoCo, Gossip
+from lightning_gossip.replica import updates
+
+OUTER = {
+    "diloco": (DiLoCo, {"period": 4, "outer_warmup": 0}),
+    "diloco, delay": (DiLoCo, {"period": 4, "delay": 2, "outer_warmup": 0}),
+    "diloco, fragments": (DiLoCo, {"period": 4, "fragments": 2, "outer_warmup": 0}),
+    "gossip": (Gossip, {"period": 4, "outer_momentum": 0.5, "outer_warmup": 0}),
+}
+
+
+def in_threads_of(kind, body):
+    options = {"world_size": 2, "store": HashStore(), "min_replicas": 1, "timeout": TIMEOUT, "lost_after": LOST_AFTER}
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(lambda rank: body(rank, partial(kind, rank=rank, **options)), range(2), timeout=LIMIT))
+
+
+def train(scheme, between, lr, steps=48, **options):
+    """Train two layers on two ranks with different data; return each rank's first weight after each step."""
+    kind, arguments = OUTER[scheme]
+
+    def body(rank, create):
+        generator = torch.Generator().manual_seed(rank)
+        module = nn.Sequential(nn.Linear(64, 300, bias=False), nn.Linear(300, 1, bias=False)).double()
+        for parameter in module.parameters():
+            nn.init.normal_(parameter, std=0.1, generator=generator)
+        optimizer = torch.optim.SGD(module.parameters(), lr, momentum=0.5)
+        seen = {}
+        with create(module, **arguments | options) as replicas:
+            for step in range(1, steps + 1):
+                with replicas.step():
+                    optimizer.zero_grad()
+                    x = torch.randn(8, 64, dtype=torch.float64, generator=generator)
+                    (module(x) - rank).square().mean().backward()
+                    optimizer.step()
+                between(module[0].weight, rank, step)
+                seen[step] = module[0].weight.detach().clone()
+        return seen
+
+    return in_threads_of(kind, body)
+
+
+W = torch.randn(300, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(5))
+
+
+@pytest.mark.parametrize(
+    ("scheme", "options"), [("diloco", {}), ("gossip", {}), ("gossip", {"outer_momentum": 0})], ids=str
+)
+@pytest.mark.parametrize("at", [5, 16])
+def test_weights_that_are_written_through_data_are_not_orthogonalized(scheme, options, at):
+    def load(weight, rank, step):
+        if step == at:
+            weight.data.copy_(W)
+
+    for seen in train(scheme, load, lr=0, orthogonalize=True, **options):
+        torch.testing.assert_close(seen[48], W)
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_the_outer_momentum_leaves_a_layer_alone_that_all_ranks_have_frozen(scheme):
+    def freeze(weight, rank, step):
+        weight.requires_grad_(not 16 <= step < 40)
+
+    for seen in train(scheme, freeze, lr=0.01):
+        torch.testing.assert_close(seen[40], seen[24], rtol=0, atol=1e-4 if "diloco" in scheme else 1e-15)
+        assert torch.dist(seen[48], seen[40]) > 0.01
+
+
+@pytest.mark.parametrize("scheme", ["diloco", "diloco, fragments"])
+def test_a_layer_that_one_rank_freezes_keeps_its_outer_step(scheme):
+    def freeze(weight, rank, step):
+        weight.requires_grad_(rank == 0 or step < 16)
+
+    def rest(weight, rank, step):
+        if step == 16 and rank == 1:
+            weight.register_post_accumulate_grad_hook(lambda p: setattr(p, "grad", None))
+
+    torch.testing.assert_close(train(scheme, freeze, lr=0.01), train(scheme, rest, lr=0.01), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_a_row_that_the_sample_misses_is_set_once(scheme):
+    def set_row(weight, rank, step):
+        if step == 5:
+            with torch.no_grad():
+                weight[1] = 1
+
+    for seen in train(scheme, set_row, lr=0):
+        torch.testing.assert_close(seen[48][1], torch.ones(64, dtype=torch.float64))
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_writes_that_change_nothing_or_recur_leave_the_outer_step_alone(scheme):
+    @torch.no_grad()
+    def swap(weight, rank, step):
+        if step % 10 == 0:
+            own = weight.clone()
+            weight.copy_(W).copy_(own)
+
+    @torch.no_grad()
+    def clamp(weight, rank, step):
+        weight.clamp_(-9, 9)
+
+    untouched = train(scheme, lambda *_: None, lr=0.01)
+    for between in (swap, clamp) if "fragments" not in scheme else (swap,):
+        torch.testing.assert_close(train(scheme, between, lr=0.01), untouched, rtol=0, atol=0)
+
+
+@pytest.mark.forks
+@pytest.mark.cases("on_validation_epoch_end")
+@pytest.mark.parametrize("hook", ["on_validation_start", "on_validation_epoch_end", "on_train_epoch_start"])
+def test_downpour_keeps_what_a_hook_gives_a_parameter_without_an_optimizer(tmp_path, hook):
+    class Calibrated(Linear):
+        def __init__(self):
+            super().__init__()
+            self.temperature = nn.Parameter(torch.ones((), dtype=torch.float64))
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.layer.parameters(), 0.01)
+
+    setattr(Calibrated, hook, lambda self: self.temperature.data.fill_(2.64 + self.current_epoch))
+    saves = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1, save_on_train_epoch_end=True)
+    flags = {"callbacks": [saves], "enable_checkpointing": True, "num_sanity_val_steps": 0, "max_epochs": 3}
+    module = Calibrated()
+    strategy = strategy_of("downpour", reduction="mean", n_push=5, n_pull=5)
+    fit(tmp_path, module, strategy, train=DataLoader(regression(104), 4), val=DataLoader(regression(8), 4), **flags)
+    saved = [torch.load(tmp_path / f"epoch={epoch}.ckpt")["state_dict"]["temperature"].item() for epoch in range(3)]
+    assert [*saved, module.temperature.item()] == pytest.approx([2.64, 3.64, 4.64, 4.64], abs=1e-12)
+
+
+def test_a_run_has_one_optimizer_hook_until_it_ends():
+    def body(rank, create):
+        module = nn.Linear(2, 2)
+        with create(module, orthogonalize=True) as replicas:
+            with replicas.step():
+                module(torch.ones(2)).sum().backward()
+                torch.optim.SGD(module.parameters(), 0.1).step()
+            run = replicas._run
+            during = [hook for hook in updates._called if getattr(hook.method(), "__self__", None) is run]
+        return len(during), [hook for hook in updates._called if hook in during]
+
+    assert in_threads_of(DiLoCo, body) == [(1, [])] * 2
