@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from textwrap import dedent
 from urllib.parse import unquote
 
 import pytest
@@ -170,3 +171,10 @@ def test_the_reference_lists_the_environment_variables_of_the_package() -> None:
     variable = re.compile(r"LIGHTNING_GOSSIP_[A-Z_]+")
     listed = variable.findall((ROOT / "docs" / "reference.md").read_text())
     assert set(listed) == set(variable.findall(" ".join(strings())))
+
+
+@pytest.mark.parametrize("method", ["begin_step", "_before_update", "end_step"])
+def test_the_tour_has_the_text_of_a_step(method: str) -> None:
+    source = (ROOT / "lightning_gossip/exchange/run.py").read_text()
+    [node] = [node for node in ast.walk(ast.parse(source)) if getattr(node, "name", None) == method]
+    assert dedent(ast.get_source_segment(source, node, padded=True)) in (ROOT / "docs/design.md").read_text()

@@ -10,6 +10,8 @@ from lightning_gossip.parameter_server.exchange import DownpourExchange
 from lightning_gossip.parameter_server.scheme import Downpour
 from lightning_gossip.parameter_server.shard_links import connect_store
 from lightning_gossip.parameter_server.worker.pending_requests import PendingRequests
+from lightning_gossip.replica.updates import unobserved
+from lightning_gossip.replica.writes.record import Writes
 
 DEFAULTS = {
     "n_push": 5,
@@ -30,6 +32,7 @@ class Client:
         self.replica = SimpleNamespace(
             parameters=lambda: self.parameters, nonfinite=nonfinite, optimizers=optimizers, on_heal=lambda: None
         )
+        self.replica.moving, self.replica.writes = unobserved, Writes(self.replica.parameters)
         membership = SimpleNamespace(
             coordinator=coordinator,
             elastic=isinstance(coordinator, ElasticCoordinator),

@@ -270,10 +270,13 @@ def test_the_state_is_one_copy_of_the_matrices_that_optimizers_train():
         assert loop.replicas.state_dict()["orthogonalizer"]["origins"].keys() == {"weight", "frozen"}
 
 
-def test_ordinary_steps_run_no_tensor_operation():
+def test_ordinary_steps_read_only_a_sample_and_wait_for_no_value():
     class Forbidding(TorchDispatchMode):
-        def __torch_dispatch__(self, function, *args, **kwargs):
-            raise AssertionError(function)
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            result = function(*args, **kwargs or {})
+            assert isinstance(result, torch.Tensor), function
+            assert result.numel() <= 128, function
+            return result
 
     with Loop() as loop:
         loop.train(16)

@@ -17,6 +17,7 @@ from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, alone_in_storage, copy_all, host_copy
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.reserve import Reserve
+from lightning_gossip.replica.updates import unobserved
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Schedule
@@ -126,7 +127,7 @@ def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
     ReducedMean().encode(round_, state.global_parameters, model)
     assert buffers.rounded.views["p"].tolist() == [6, 6, 6]
     ReducedMean().outer_step(round_, buffers.sent, state, rank=0)
-    round_.apply(state.global_parameters)
+    round_.apply(state.global_parameters, unobserved)
     assert model["p"].tolist() == state.global_parameters["p"].tolist() == [5, 5, 5]
 
 

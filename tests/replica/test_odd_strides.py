@@ -31,7 +31,7 @@ USES = {
     "chunk": lambda tensor: Chunks(HOST).read(tensor, slice(0, tensor.numel())).view(torch.uint8).tolist(),
     "file": lambda tensor: tensor.numel() and alone_in_storage(tensor).tolist(),
     "transfer": lambda tensor: transfer._broadcast(tensor, 0, sends=True),
-    "trained": lambda tensor: Samples({"value": nn.Parameter(tensor)}).take(),
+    "trained": lambda tensor: Samples({"value": nn.Parameter(tensor)}).take().tolist(),
 }
 
 
