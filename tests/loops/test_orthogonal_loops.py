@@ -274,8 +274,8 @@ def test_ordinary_steps_read_only_a_sample_and_wait_for_no_value():
     class Forbidding(TorchDispatchMode):
         def __torch_dispatch__(self, function, types, args=(), kwargs=None):
             result = function(*args, **kwargs or {})
-            assert isinstance(result, torch.Tensor), function
-            assert result.numel() <= 128, function
+            assert function != torch.ops.aten._local_scalar_dense.default
+            assert not isinstance(result, torch.Tensor) or result.numel() <= 128, function
             return result
 
     with Loop() as loop:
