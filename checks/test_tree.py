@@ -36,15 +36,6 @@ def test_the_package_imports_no_old_path() -> None:
     assert [f"{module} imports {name}" for module, name in names if f"{name}.".startswith(old)] == []
 
 
-def test_every_call_of_the_store_says_whether_it_uses_libuv():
-    package = ROOT / PACKAGE
-    files = [*package.rglob("*.py"), *package.with_name("examples").rglob("*.py")]
-    calls = [node for file in files for node in ast.walk(ast.parse(file.read_bytes())) if isinstance(node, ast.Call)]
-    calls = [ast.unparse(call) for call in calls if ast.unparse(call.func).endswith("TCPStore")]
-    assert calls
-    assert [call for call in calls if "use_libuv=" not in call] == []
-
-
 def folders_in(root: Path) -> set[str]:
     """Return the names of the folders directly below ``root`` that contain Python files."""
     return {file.relative_to(root).parts[0] for file in root.glob("*/**/*.py")}

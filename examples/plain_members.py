@@ -10,7 +10,6 @@ the others.
 from __future__ import annotations
 
 import argparse
-import sys
 
 import torch
 from common.devices import add_accelerator_option, choose_device
@@ -38,8 +37,7 @@ def main() -> None:
 
     device = choose_device(args.accelerator, args.rank, args.ranks)
     host, port = args.store.split(":")
-    has_libuv = sys.platform != "win32" or torch.__version__ >= "2.16"
-    store = TCPStore(host, int(port), use_libuv=has_libuv)
+    store = TCPStore(host, int(port))
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 2)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)

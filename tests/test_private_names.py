@@ -8,7 +8,6 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
-from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -91,15 +90,12 @@ LIGHTNING: dict[str, str] = {
 
 TRANSFORMERS: dict[str, str] = {
     "trainer": """
-        _inner_training_loop _load_best_model _load_from_checkpoint _load_optimizer_and_scheduler _load_rng_state
+        _inner_training_loop _load_best_model _load_from_checkpoint _load_rng_state
         _maybe_log_save_evaluate _save_checkpoint _save_rng_state _train_batch_size
     """,
     "trainer_jit_checkpoint": "_original_sigterm_handler",
 }
 """The names, by the module of ``transformers`` that defines them."""
-
-SINCE = {"_original_sigterm_handler": (5, 0)}
-"""The first version that has a name, if the oldest supported one lacks it. The package does without it there."""
 
 OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
@@ -178,13 +174,11 @@ def test_the_installed_library_has_the_listed_names(library: str) -> None:
     """The source is read, because most are attributes of instances, and transformers takes seconds to import."""
     if (spec := find_spec(library)) is None:
         pytest.skip(f"{library} is not installed")
-    installed = tuple(int(number) for number in version(library).split(".")[:2])
     missing = []
     for module, names in (LIGHTNING if library == "lightning" else TRANSFORMERS).items():
         file = Path(str(spec.origin)).parent.joinpath(*module.split(".")).with_suffix(".py")
         defined = defined_in(file.read_text()) if file.exists() else set()
-        expected = {name for name in names.split() if installed >= SINCE.get(name, (0, 0))}
-        missing += [f"{module}: {name}" for name in sorted(expected - defined)]
+        missing += [f"{module}: {name}" for name in sorted(set(names.split()) - defined)]
     assert missing == []
 
 

@@ -3,7 +3,6 @@
 import ast
 import hashlib
 import inspect
-from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +13,6 @@ from helpers import forked_fit
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_gossip import DiLoCoStrategy
-from lightning_gossip.membership import process_groups
 from lightning_gossip.trainer.internals import patches
 from lightning_gossip.trainer.usage_errors import NOT_IN_REPLICAS
 
@@ -120,11 +118,3 @@ def test_replicas_accept_the_arguments_of_the_installed_ddp(tmp_path):
     assert strategy._ddp_kwargs == defaults
     ranks = forked_fit.fit(tmp_path, forked_fit.Linear(), strategy, devices=4, max_epochs=1)
     torch.testing.assert_close(ranks[0]["state"], ranks[3]["state"])
-
-
-def test_the_private_name_for_timeouts_is_not_needed_beside_the_public_one(monkeypatch):
-    calls = []
-    monkeypatch.setattr(torch.distributed, "set_timeout", lambda *given: calls.append(given), raising=False)
-    monkeypatch.delattr(torch.distributed.distributed_c10d, "_set_pg_timeout", raising=False)
-    process_groups._set_timeout(timedelta(seconds=1), None)
-    assert calls == [(timedelta(seconds=1), None)]

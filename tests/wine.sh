@@ -40,7 +40,7 @@ if [ ! -e "$folder/venv" ]; then
 fi >&2
 if [ ! -e "$folder/installed" ]; then
   # pip judges requirements by the system that it runs on, and would look for torch's CUDA libraries of Linux
-  wheels --no-deps torch==2.14.1 torchvision==0.29.1 torchmetrics {,pytorch-}'lightning>=2.6.0,!=2.6.2,!=2.6.3,<2.7'
+  wheels --no-deps torch==2.16.0 torchvision==0.29.2 torchmetrics {,pytorch-}'lightning>=2.6.6,<2.7'
   wheels filelock sympy networkx jinja2 'fsspec[http]' lightning-utilities pyyaml tqdm colorama tzdata setuptools \
     tensorboard packaging psutil tabulate cryptography numpy scikit-learn rich charset-normalizer \
     matplotlib pandas plotly tbparse 'jsonargparse[signatures]<5' pytest pytest-timeout pytest-xdist \

@@ -3,11 +3,9 @@
 A rank's threads have one :class:`ThreadOwner`. When a part of the run closes, it only asks its threads to end. The
 owner closes last, and waits for all of them with one deadline.
 
-If a daemon thread returns from native code while the interpreter ends, CPython ends the thread inside C++ frames that
-do not allow it. The process then aborts ("terminate called without an active exception", exit status 134), although its
-training succeeded (CPython up to 3.13; https://github.com/python/cpython/issues/87135). The interpreter would wait for
-a non-daemon thread without limit. Therefore running helper threads are asked to end at the interpreter's exit, and get
-a few seconds for it.
+A daemon thread that returns from native code while the interpreter ends hangs there, with the locks that it holds.
+The interpreter would wait for a non-daemon thread without limit. Therefore running helper threads are asked to end at
+the interpreter's exit, and get a few seconds for it.
 """
 
 from __future__ import annotations

@@ -10,23 +10,11 @@ from typing import Any
 
 import psutil
 
-from lightning_gossip.host.versions import installed_version, minor_version
-
 LINUX = sys.platform == "linux"
 WINDOWS = sys.platform == "win32"
 
 _NEW_PROCESS_GROUP = 0x200  # `subprocess` has the name only on Windows
 _HANDLES = range(4, 2**16, 4)
-
-
-def uses_libuv() -> bool:
-    """Return ``use_libuv`` for a ``TCPStore``.
-
-    Before 2.16, torch for Windows lacks that server, and refuses it to clients, too. Since then there is no other, and
-    False causes a warning.
-    """
-    lacks_it = WINDOWS and minor_version(installed_version("torch") or "0") < (2, 16)
-    return os.environ.get("USE_LIBUV", "0" if lacks_it else "1") == "1"
 
 
 def gloo_wakes_waits() -> bool:

@@ -12,8 +12,8 @@ from importlib.metadata import PackageNotFoundError, version
 from packaging.version import Version
 
 _LIGHTNING = ("lightning", "pytorch-lightning")
-TESTED = {"torch": ((2, 10), (2, 16)), "transformers": ((4, 57), (5, 27))} | dict.fromkeys(_LIGHTNING, ((2, 6), (2, 6)))
-"""The oldest and the newest minor version of each package with which the tests pass."""
+TESTED = {"torch": "2.16", "transformers": "5.27"} | dict.fromkeys(_LIGHTNING, "2.6")
+"""The minor version of each package with which the tests pass."""
 
 COMPROMISED = ("2.6.2", "2.6.3")
 """Releases of ``lightning`` and ``pytorch-lightning`` that attackers published with malicious code."""
@@ -45,13 +45,12 @@ def warn_of_untested(package: str) -> None:
     """
     if (installed := installed_version(package)) is None:
         return
-    oldest, newest = TESTED[package]
-    if not oldest <= minor_version(installed) <= newest:
-        tested = _words(oldest) if oldest == newest else f"{_words(oldest)} to {_words(newest)}"
+    tested = TESTED[package]
+    if minor_version(installed) != minor_version(tested):
         excluded = f",{_EXCLUDED}" if package in _LIGHTNING else ""
         warnings.warn(
             f"lightning-gossip is tested with {package} {tested}, but {package} {installed} is installed. If training"
-            f" fails, install a tested version: pip install '{package}=={_words(newest)}.*{excluded}'",
+            f" fails, install a tested version: pip install '{package}=={tested}.*{excluded}'",
             stacklevel=2,
         )
 
@@ -65,9 +64,5 @@ def installed_version(package: str) -> str | None:
 
 
 def minor_version(text: str) -> tuple[int, ...]:
-    """Return the first two numbers of a version, such as ``(2, 9)`` for ``"2.9.1+cpu"``."""
+    """Return the first two numbers of a version, such as ``(2, 16)`` for ``"2.16.1+cpu"``."""
     return Version(text).release[:2]
-
-
-def _words(numbers: tuple[int, int]) -> str:
-    return ".".join(map(str, numbers))

@@ -64,7 +64,7 @@ def write_emergency(trainer: Trainer, path: str, entry: dict[str, Any]) -> None:
         folder = Path(temporary, "new")
         with changed_process_state(trainer, process_index=0, local_process_index=0, **ALONE), ExitStack() as stack:
             model: Any = trainer.model
-            for module in model.modules():  # in a process group, transformers 5 writes weights only on rank 0
+            for module in model.modules():  # in a process group, transformers writes weights only on rank 0
                 if hasattr(type(module), "should_save_on_this_rank"):
                     stack.enter_context(changed(module, should_save_on_this_rank=lambda is_main_process: True))
             type(trainer).save_model(trainer, str(folder), True)  # the instance's method builds the consensus model

@@ -39,7 +39,7 @@ def barrier(strategy: RunStrategy, name: str | None, saves_end_with_one: bool) -
 
 def _barrier_of_group(strategy: RunStrategy, name: str | None) -> None:
     if dist.is_initialized() and collective_device().type == "cpu":
-        all_reduce_(torch.zeros(1, device="cpu"))  # since torch 2.15, `barrier` would connect NCCL beside gloo
+        all_reduce_(torch.zeros(1, device="cpu"))  # `barrier` would connect NCCL beside gloo
     else:  # NCCL's barrier also waits for the device
         DDPStrategy.barrier(strategy, name)
 

@@ -27,10 +27,8 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
 def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
     """Return the arguments of a new process group whose NCCL takes ``device``, and connects only when it is used.
 
-    A connection needs GPU memory, a GPU for each rank, and a network that NCCL can use. Since torch 2.15, a group
-    connects at once unless its options say otherwise, and without a ``device_id`` it takes the GPU whose index is
-    ``LOCAL_RANK``, whichever is selected. In older versions a ``device_id`` makes it connect at once, and without one
-    it takes the GPU of its first tensor.
+    A connection needs GPU memory, a GPU for each rank, and a network that NCCL can use. By default, a group
+    connects at once, and without a ``device_id`` it takes the GPU whose index is ``LOCAL_RANK``, whichever is selected.
 
     Args:
         backend: the backend of the group, such as ``"cpu:gloo,cuda:nccl"``.
@@ -39,8 +37,6 @@ def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
     if device is None or f"{device.type}:nccl" not in backend or not dist.is_nccl_available():
         return {}
     options: Any = dist.ProcessGroupNCCL.Options()  # one for each group, since torch writes the group's name into it
-    if not hasattr(options, "lazy_init"):
-        return {}
     options.lazy_init = True
     return {"device_id": device, "pg_options": options}
 

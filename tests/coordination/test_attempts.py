@@ -12,7 +12,6 @@ from helpers.waiting import LIMIT, TIMEOUT
 from torch.distributed import HashStore, Store, TCPStore
 
 from lightning_gossip.coordination.store.attempts import agree, prefix, store_of_attempt, store_of_group
-from lightning_gossip.host.systems import uses_libuv
 
 RANKS = 3
 SHORT = timedelta(seconds=0.3)
@@ -85,7 +84,7 @@ def test_an_attempt_does_not_see_the_keys_of_the_previous_one(by_torchrun: pytes
 
 
 def test_a_process_group_does_not_see_the_keys_of_an_earlier_one(by_torchrun: pytest.MonkeyPatch) -> None:
-    agent = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False, use_libuv=uses_libuv())
+    agent = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False)
     by_torchrun.setenv("MASTER_ADDR", "127.0.0.1")
     by_torchrun.setenv("MASTER_PORT", str(agent.port))
     before, after = store_of_group(), store_of_group()

@@ -158,7 +158,7 @@ def test_the_address_of_the_store_command(machines):
         ([], {"GLOO_SOCKET_IFNAME": "eth0"}, machines.address(0)),
         ([], ALLOWED, "127.0.0.1"),
         (["--allow-public"], {"MASTER_ADDR": machines.address(0)}, machines.address(0)),
-        (["--host", machines.address(0)], {"USE_LIBUV": "0"}, machines.address(0)),
+        (["--host", machines.address(0)], {}, machines.address(0)),
         (["--host", "203.0.113.1", "--allow-public"], {}, "203.0.113.1"),
     ]:
         store = machines.fork(0, partial(main, ["store", *arguments]), **environment)

@@ -22,7 +22,6 @@ from lightning_gossip.coordination.elastic.failure_detection import FaultToleran
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.coordination.store import server as run_store
 from lightning_gossip.coordination.store.server import VARIABLE, connect, serve_store, value_of
-from lightning_gossip.host.systems import uses_libuv
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults]
 
@@ -145,7 +144,7 @@ def test_a_disconnected_rank_does_not_wait_for_keys_that_others_delete(
 
 
 def test_a_deleted_key_has_no_value_on_a_tcp_store() -> None:
-    server = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False, use_libuv=uses_libuv())
+    server = TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False)
     server.set("word", "1:2")
     was_read = threading.Event()
 

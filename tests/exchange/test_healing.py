@@ -124,7 +124,6 @@ def test_an_fp16_overflow_does_not_ruin_batch_norm(tmp_path, scheme, rank):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not hasattr(pl.callbacks, "EMAWeightAveraging"), reason="needs a newer Lightning")
 @pytest.mark.parametrize("step", [3, STEPS])
 @pytest.mark.parametrize("scheme", KINDS)
 def test_healing_includes_batch_norm_and_the_average_of_a_callback(tmp_path, scheme, step):

@@ -1,4 +1,4 @@
-"""Groups with NCCL get the GPU of their rank, and connect only when they are used, in every version of torch."""
+"""Groups with NCCL get the GPU of their rank, and connect only when they are used."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ from lightning_gossip.trainer.launch import connecting
 
 # -- torch's own backend, which needs no GPU until it connects or is destroyed -----------------------------------------
 
-needs_new_backend = pytest.mark.skipif(
-    torch.__version__ < "2.15" or not dist.is_nccl_available(), reason="needs NCCL of torch 2.15 or newer"
-)
+needs_nccl = pytest.mark.skipif(not dist.is_nccl_available(), reason="needs a torch with NCCL")
 
 
 def as_under_the_launcher():
@@ -51,7 +49,7 @@ def state_of(group):
 
 
 @pytest.mark.forks
-@needs_new_backend
+@needs_nccl
 def test_torch_binds_the_default_group_to_the_trainers_devices(tmp_path):
     def body():
         strategy = connect_on([2, 3])
@@ -65,7 +63,7 @@ def test_torch_binds_the_default_group_to_the_trainers_devices(tmp_path):
 
 
 @pytest.mark.forks
-@needs_new_backend
+@needs_nccl
 @pytest.mark.parametrize("launcher", [False, True])
 def test_torch_binds_the_groups_of_replicas_to_the_trainers_devices(tmp_path, launcher):
     def body():
@@ -82,14 +80,11 @@ def test_torch_binds_the_groups_of_replicas_to_the_trainers_devices(tmp_path, la
 
 # -- whole runs on the mock GPU ----------------------------------------------------------------------------------------
 
-in_both_versions = pytest.mark.parametrize("version", ["2.10", "2.16"])
 
-
-def connected(folder, version, ranks, train):
-    """Return the groups that each rank connects in `train`, by the rules of this version of torch."""
+def connected(folder, ranks, train):
+    """Return the groups that each rank connects in `train`."""
 
     def body():
-        nccl.follow(version)
         train()
         return sorted(nccl.used)
 
@@ -108,43 +103,39 @@ def fit_and_save(folder, devices, scheme, **options):
 
 @pytest.mark.device
 @needs_mock_gpu
-@pytest.mark.cases("2.16-elastic")
+@pytest.mark.cases("elastic")
 @pytest.mark.parametrize("scheme", ["elastic", "asynchronous", "downpour"])
-@in_both_versions
-def test_by_default_nccl_never_connects(tmp_path, version, scheme):
-    assert connected(tmp_path, version, 2, lambda: fit_and_save(tmp_path, 2, scheme)) == [[], []]
+def test_by_default_nccl_never_connects(tmp_path, scheme):
+    assert connected(tmp_path, 2, lambda: fit_and_save(tmp_path, 2, scheme)) == [[], []]
 
 
 @pytest.mark.device
 @pytest.mark.long
 @needs_mock_gpu
-@in_both_versions
-def test_nccl_connects_only_within_a_replica(tmp_path, version):
-    found = connected(tmp_path, version, 4, lambda: fit_and_save(tmp_path, 4, "diloco, unrounded", replica_size=2))
+def test_nccl_connects_only_within_a_replica(tmp_path):
+    found = connected(tmp_path, 4, lambda: fit_and_save(tmp_path, 4, "diloco, unrounded", replica_size=2))
     assert found == [[(0, 1)]] * 2 + [[(2, 3)]] * 2
 
 
 @pytest.mark.device
 @pytest.mark.long
 @needs_mock_gpu
-@in_both_versions
-def test_under_the_launcher_a_loop_gives_its_replica_the_modules_device(tmp_path, version):
+def test_under_the_launcher_a_loop_gives_its_replica_the_modules_device(tmp_path):
     def train():
         dist.init_process_group("gloo", rank=int(os.environ["LOCAL_RANK"]), world_size=4)
         as_under_the_launcher()
         with Gossip(torch.nn.Linear(3, 1).to(device()), replica_size=2) as replicas:
             dist.all_reduce(torch.ones(1, device=device()), group=replicas.replica_group)
 
-    assert connected(tmp_path, version, 4, train) == [[(0, 1)]] * 2 + [[(2, 3)]] * 2
+    assert connected(tmp_path, 4, train) == [[(0, 1)]] * 2 + [[(2, 3)]] * 2
 
 
 @pytest.mark.device
 @pytest.mark.long
 @needs_mock_gpu
-@in_both_versions
-def test_gossip_over_nccl_has_its_device_although_the_script_has_made_a_group_of_gloo(tmp_path, version):
+def test_gossip_over_nccl_has_its_device_although_the_script_has_made_a_group_of_gloo(tmp_path):
     def train():
         dist.init_process_group("gloo", rank=int(os.environ["LOCAL_RANK"]), world_size=2)
         fit_and_save(tmp_path, 2, "elastic", process_group_backend="nccl")
 
-    assert connected(tmp_path, version, 2, train) == [[(0, 1)]] * 2
+    assert connected(tmp_path, 2, train) == [[(0, 1)]] * 2

@@ -5,20 +5,17 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.distributed as dist
-import torchmetrics
 from gpu_fits import Counts, Network, states, train
 from helpers.on_device import LIKE_THE_CPU, needs_mock_gpu, on_device
 from helpers.schemes import strategy_of
 from torchmetrics import CatMetric, MeanMetric
 
 from benchmarks.shared.mock_gpu import nccl
-from lightning_gossip.host.versions import minor_version
 
 pytestmark = pytest.mark.device
 
 RANKS = 4
 # A check for NaN waits for the GPU, which could hide a race. Old versions cannot leave it out.
-NANS = "disable" if minor_version(torchmetrics.__version__) >= (1, 7) else "warn"
 
 
 class WithMetrics(Network):
@@ -26,7 +23,7 @@ class WithMetrics(Network):
 
     def __init__(self):
         super().__init__()
-        self.mean, self.ranks = MeanMetric(nan_strategy=NANS), CatMetric(nan_strategy=NANS)
+        self.mean, self.ranks = MeanMetric(nan_strategy="disable"), CatMetric(nan_strategy="disable")
 
     def validation_step(self, batch, index):
         super().validation_step(batch, index)

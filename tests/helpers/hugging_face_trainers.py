@@ -26,7 +26,7 @@ AS_DDP = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "save_strate
 def texts(rows: int = 40) -> list[dict[str, Tensor]]:
     """Return sequences that count upwards from a random number."""
     starts = torch.randint(0, 20, (rows, 1), generator=torch.Generator().manual_seed(rows))
-    first = torch.arange(8) == 0  # it is never predicted, and older versions would count it as a label
+    first = torch.arange(8) == 0  # it is never predicted
     return [{"input_ids": text, "labels": text.masked_fill(first, -100)} for text in starts + torch.arange(8)]
 
 

@@ -1,4 +1,4 @@
-"""Versions outside the tested range cause a warning; a release of Lightning with malicious code is refused."""
+"""Versions other than the tested ones cause a warning; a release of Lightning with malicious code is refused."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from lightning_gossip.host import versions
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("installed", ["2.9.1", "2.17.0a0+git", "3.0.1"])
+@pytest.mark.parametrize("installed", ["2.15.1", "2.17.0a0+git", "3.0.1"])
 def test_an_untested_version_causes_a_warning(installed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "version", lambda package: installed)
-    text = f"is tested with torch 2.10 to 2.16, but torch {installed} is installed"
+    text = f"is tested with torch 2.16, but torch {installed} is installed"
     with pytest.warns(UserWarning, match=re.escape(text)):
         versions.warn_of_untested("torch")
 
 
-@pytest.mark.parametrize("installed", ["2.10.0", "2.14.1+cpu", "2.16.0", None])
+@pytest.mark.parametrize("installed", ["2.16.0", "2.16.1+cpu", None])
 def test_a_tested_or_missing_version_causes_no_warning(installed: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     def version(package: str) -> str:
         if installed is None:
@@ -91,32 +91,16 @@ def test_no_requirement_allows_the_compromised_releases() -> None:
         assert not any(entry.specifier.contains(release) for entry in named for release in versions.COMPROMISED)
 
 
-def test_only_lightning_has_an_upper_bound_which_follows_its_newest_tested_version() -> None:
+def test_only_lightning_has_an_upper_bound_which_follows_its_tested_version() -> None:
     required = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
     bounds = {entry.name: part.version for entry in required for part in entry.specifier if part.operator == "<"}
-    major, minor = versions.TESTED["lightning"][1]
+    major, minor = versions.minor_version(versions.TESTED["lightning"])
     assert bounds == dict.fromkeys(("lightning", "pytorch-lightning"), f"{major}.{minor + 1}")
 
 
-def test_the_oldest_tested_versions_are_the_lower_bounds() -> None:
-    bounds = lower_bounds()
-    bounds["transformers"] = re.findall(r"transformers==(.*)", (ROOT / "constraints-oldest.txt").read_text())[0]
-    for package, (oldest, _) in versions.TESTED.items():
-        assert tuple(map(int, bounds[package].split(".")[:2])) == oldest
-
-
-def test_constraints_oldest_contains_the_lower_bounds() -> None:
-    lines = [line for line in (ROOT / "constraints-oldest.txt").read_text().splitlines() if not line.startswith("#")]
-    oldest = dict(line.split("==") for line in lines)
-    bounds = lower_bounds()
-    assert set(bounds) <= set(oldest)
-    for package, bound in bounds.items():
-        assert f"{oldest[package]}.".startswith(f"{bound}."), package
-
-
-def lower_bounds() -> dict[str, str]:
-    """Return the minimum version of each package in pyproject.toml."""
-    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    specifiers = {entry.name: entry.specifier for entry in map(Requirement, required)}
-    assert {part.operator for specifier in specifiers.values() for part in specifier} <= {">=", "!=", "<"}
-    return {name: part.version for name, specifier in specifiers.items() for part in specifier if part.operator == ">="}
+def test_the_tested_versions_are_the_lower_bounds() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    required = map(Requirement, [*project["dependencies"], *project["optional-dependencies"]["huggingface"]])
+    bounds = {entry.name: part.version for entry in required for part in entry.specifier if part.operator == ">="}
+    for package, tested in versions.TESTED.items():
+        assert versions.minor_version(bounds[package]) == versions.minor_version(tested), package

@@ -255,13 +255,7 @@ def terminated(trainer, at):
     return trainer
 
 
-has_jit = pytest.mark.skipif(
-    not hasattr(transformers.TrainingArguments, "enable_jit_checkpoint"), reason="new in transformers 5"
-)
-
-
 @pytest.mark.long
-@has_jit
 @pytest.mark.faults
 def test_sigterm_saves_one_checkpoint_that_resumes_exactly(tmp_path):
     def body(rank):
@@ -309,7 +303,6 @@ def test_saves_that_are_asked_for_after_a_log_or_an_evaluation_fall_on_the_same_
     assert saved[0] == 3 < saved[1]
 
 
-@has_jit
 @pytest.mark.faults
 @pytest.mark.long
 def test_sigterm_to_one_process_leaves_the_other_training(tmp_path):
@@ -334,7 +327,7 @@ def test_sigterm_to_one_process_leaves_the_other_training(tmp_path):
 
 
 def test_an_untested_version_of_transformers_gets_a_warning(monkeypatch):
-    for version in ("4.56.2", "6.0.0"):
+    for version in ("5.26.0", "6.0.0"):
         monkeypatch.setattr("lightning_gossip.host.versions.version", {"transformers": version}.get)
-        with pytest.warns(UserWarning, match=f"tested with transformers 4.57 to .*, but transformers {version} is"):
+        with pytest.warns(UserWarning, match=f"tested with transformers 5.27, but transformers {version} is"):
             ReplicaCallback(LocalSGD)

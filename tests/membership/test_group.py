@@ -15,7 +15,6 @@ from helpers.forked_ranks import run_processes
 from helpers.waiting import SOON, TIMEOUT
 
 from lightning_gossip.coordination.barrier import Barrier
-from lightning_gossip.membership import process_groups as group_of_torch
 from lightning_gossip.membership.process_groups import DefaultGroup
 
 pytestmark = [pytest.mark.processes, pytest.mark.faults, pytest.mark.linux]
@@ -60,7 +59,7 @@ def when_the_last_key_was_read(group: DefaultGroup, loss: Loss) -> None:
 
 
 def before_the_timeout_is_set(group: DefaultGroup, loss: Loss) -> None:
-    vars(group_of_torch)["_set_timeout"] = loss.after(vars(group_of_torch)["_set_timeout"])
+    dist.set_timeout = loss.after(dist.set_timeout)
 
 
 def within_the_collective(group: DefaultGroup, loss: Loss) -> None:

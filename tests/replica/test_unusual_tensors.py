@@ -42,7 +42,7 @@ KINDS: dict[str, Any] = {
     "quantized": lambda: torch.quantize_per_tensor(torch.arange(3.0), 0.1, 0, torch.qint8),
     "conjugate": lambda: torch.randn(3, dtype=torch.complex64, generator=torch.Generator().manual_seed(1)).conj(),
     "bool": lambda: torch.tensor([True, False]),
-    "uint4": lambda: torch.arange(4, dtype=torch.uint8).view(torch.uint4) if hasattr(torch, "uint4") else torch.ones(1),
+    "uint4": lambda: torch.arange(4, dtype=torch.uint8).view(torch.uint4),
 }
 
 

@@ -135,7 +135,6 @@ def test_two_runs_on_one_port(tmp_path: Path) -> None:
         other.listen()
         port = str(other.getsockname()[1])
         command, environment = [sys.executable, str(program)], LEAN | {"MASTER_PORT": port, "NODE_RANK": "0"}
-        environment["USE_LIBUV"] = "0"  # torch's two servers report a port in use in different words
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=LIMIT, cwd=tmp_path)
     assert done.returncode not in (0, None)
     assert (

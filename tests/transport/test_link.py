@@ -16,7 +16,6 @@ from helpers.waiting import LIMIT, TIMEOUT, until
 from torch import nn
 from torch.distributed import HashStore, PrefixStore, TCPStore
 
-from lightning_gossip.host.systems import uses_libuv
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.header import Header, Kind, LinkError
@@ -38,7 +37,7 @@ def connections(port: int) -> int:
 @pytest.mark.linux
 def test_all_links_of_a_process_share_its_connection_to_the_store() -> None:
     ends = 6
-    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False, use_libuv=uses_libuv())
+    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False)
     processes = [Links(server.clone(), f"rank{rank}", TIMEOUT) for rank in range(ends)]
     before = connections(server.port)
     assert before >= ends
@@ -74,7 +73,7 @@ def test_a_link_is_closed_while_gloo_waits_for_the_other_ends_address() -> None:
 
 
 def test_links_leave_no_keys_behind() -> None:
-    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False, use_libuv=uses_libuv())
+    server = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False)
     for generation in range(3):
         ends = [Links(server.clone(), own, TIMEOUT) for own in "ab"]
         for end in ends:

@@ -4,9 +4,8 @@
 * Sends and receives run on a stream of their own. Nothing tells a rank that its partner has left or ended.
 * Destroying a group waits for all its ranks, unless it was aborted.
 * A group inherits the ``device_id`` of the default group. The barrier of a group with a device uses NCCL.
-* Up to torch 2.14, a group with a ``device_id`` connects at once, and any other on first use.
-* Since torch 2.15, every group connects at once unless its options have ``lazy_init``. Without a ``device_id`` it takes
-  the GPU whose index is ``LOCAL_RANK``, which is reported. See :func:`follow`.
+* A group connects at once unless its options have ``lazy_init``. Without a ``device_id`` it takes the GPU whose index
+  is ``LOCAL_RANK``, which is reported.
 
 A wait of more than :data:`WATCHDOG` seconds is reported as a hang. Collectives block the host, which NCCL's do not.
 """
@@ -27,7 +26,6 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from benchmarks.shared.mock_gpu import memory, streams, tracer
 from benchmarks.shared.mock_gpu.streams import NAME
-from lightning_gossip.host.versions import minor_version
 
 WATCHDOG = 20.0
 """Seconds that stand for NCCL's ten minutes."""
@@ -41,22 +39,13 @@ _without_gloo: set[str] = set()
 _bound: set[str] = set()  # the groups that have NCCL and a device
 
 
-def follow(version: str) -> None:
-    """Connect groups as this version of torch does, instead of the installed one; before the ranks start."""
-    options = {"lazy_init": False} if minor_version(version) >= (2, 15) else {}
-    dist.ProcessGroupNCCL = SimpleNamespace(Options=lambda: SimpleNamespace(**options))
-
-
 def _bind(name: str, ranks: list[int], has_device: bool, options: Any) -> None:
     """Give a new group of NCCL its device, and connect it if torch would."""
-    connects = has_device = has_device or (dist.is_initialized() and dist.group.WORLD.group_name in _bound)
-    if hasattr(usual := dist.ProcessGroupNCCL.Options(), "lazy_init"):
-        if not has_device:
-            streams.report(f"wrong GPU: LOCAL_RANK selects it for a group without `device_id` at {streams.where()}")
-        connects, has_device = not (options or usual).lazy_init, True
-    if has_device:
-        _bound.add(name)
-    if connects:
+    inherits_device = dist.is_initialized() and dist.group.WORLD.group_name in _bound
+    if not (has_device or inherits_device):
+        streams.report(f"wrong GPU: LOCAL_RANK selects it for a group without `device_id` at {streams.where()}")
+    _bound.add(name)
+    if options is None or not options.lazy_init:
         used.add(tuple(ranks))
 
 
@@ -146,7 +135,7 @@ def _batch_isend_irecv(operations: list[dist.P2POp]) -> list[_Work]:
 
 def install() -> None:
     """Let ``torch.distributed`` serve the device."""
-    follow(torch.__version__)
+    dist.ProcessGroupNCCL = SimpleNamespace(Options=lambda: SimpleNamespace(lazy_init=False))
     tracer.handlers.update(c10d=_collective, _c10d_functional=_collective)
     dist.Backend.backend_capability["gloo"].append(NAME)  # gloo takes tensors of a GPU, too
     dist.Backend.default_device_backend_map[NAME] = "nccl"
@@ -188,7 +177,7 @@ def install() -> None:
     def all_reduce(tensor: Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None, async_op: bool = False) -> Any:
         if op != dist.ReduceOp.AVG:
             return reduce(tensor, op, group, async_op)
-        reduce(tensor, group=group)  # gloo has no mean of integers, and in older versions none at all
+        reduce(tensor, group=group)  # gloo has no mean of integers
         tensor.div_(dist.get_world_size(group), rounding_mode=None if tensor.is_floating_point() else "floor")
         return None
 

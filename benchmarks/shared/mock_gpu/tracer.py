@@ -58,8 +58,8 @@ class Tracer(TorchDispatchMode):
         if kind.__name__.startswith("_foreach_") and kind.__name__.endswith("_"):
             torch.autograd.graph.increment_version(args[0])  # CUDA's kernels do this themselves
         if kind is aten._foreach_copy_ and len({each.dtype for each in args[0] if is_there(each)}) > 1:
-            # https://github.com/pytorch/pytorch/issues/173383
-            report(f"targets of several dtypes at {where()}: CUDA writes them wrongly in torch 2.10")
+            # https://github.com/pytorch/pytorch/pull/173531
+            report(f"targets of several dtypes at {where()}: CUDA needs a kernel for each tensor")
         if (copied := self._copy(func, args, kwargs)) is not NotImplemented:
             return copied
         names, changed = _arguments(func)

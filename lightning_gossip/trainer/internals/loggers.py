@@ -54,7 +54,7 @@ def point_to_run(logger: Any, name: Any, version: Any) -> None:
         if logger._experiment_key != version:  # rank 0 creates an experiment in the constructor
             assign(logger, _experiment=None)
         assign(logger, _experiment_key=version, _mode="get_or_create")
-    elif isinstance(logger, getattr(pl.loggers, "LitLogger", ())):
+    elif isinstance(logger, pl.loggers.LitLogger):
         assign(logger, _name=name, _version=version)
     elif getattr(getattr(type(logger), "version", None), "fset", None) is not None:
         logger.version = version

@@ -28,7 +28,7 @@ _LOOK = 0.4
 
 
 def terminated() -> SystemExit:
-    """Return Lightning's exception for SIGTERM with the shell's exit code, which only some versions take or set."""
+    """Return Lightning's exception for SIGTERM with the shell's exit code, which Lightning does not set."""
     error = SIGTERMException()
     error.code, error.args = TERMINATED, (TERMINATED,)
     return error

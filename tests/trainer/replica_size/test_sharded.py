@@ -183,9 +183,7 @@ class Copied(Network):
     ],
 )
 def test_features_work_as_with_ddp(tmp_path, kind, options, scheme):
-    # older versions of `clip_grad_norm_` add their 1e-6 to the norm of each shard, instead of the whole norm
-    atol = 1e-6 if kind is LoRA and torch.__version__ < (2, 14) else 1e-12
-    assert_alike(*(train(tmp_path, kind(shards), scheme, **options) for shards in (True, False)), atol)
+    assert_alike(*(train(tmp_path, kind(shards), scheme, **options) for shards in (True, False)), 1e-12)
 
 
 @pytest.mark.long
