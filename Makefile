@@ -1,5 +1,5 @@
 # `make demo` and `make test` set up everything they need; a second call installs nothing again.
-# CONTRIBUTING.md says what `test-quick`, `test`, `test-further`, `test-long` and `soak` run.
+# CONTRIBUTING.md says what `test`, `test-newest`, `test-long` and `soak` run.
 # Two tests run at a time on each core, up to four in all, because many wait. `load` hands them out in their order.
 # The first of these that runs, is at least 3.14 and can make virtual environments; `make PYTHON=…` names another.
 # .python-version names 3.14, because Ray has no build for 3.15.
@@ -21,7 +21,6 @@ TABLE ?= mnist-short
 RESULTS_DIR ?= logs/results
 VENV := .venv
 BIN := $(VENV)/bin
-OLDEST := .venv-oldest
 NEWEST := .venv-newest
 DEMO := $(VENV)/.installed-demo
 THESIS := $(VENV)/.installed-thesis
@@ -31,7 +30,7 @@ PYDOCLINT := $(VENV)/pydoclint
 
 export OMP_NUM_THREADS ?= 1
 
-.PHONY: help demo demo-faults thesis benchmark test test-further test-quick test-long coverage test-compat test-gpu test-wine soak test-oldest test-newest lint types docs build clean
+.PHONY: help demo demo-faults thesis benchmark test test-long coverage test-compat test-gpu test-wine soak test-newest lint types docs build clean
 
 demo: $(DEMO) ## train Iris on 4 ranks with elastic gossip (the default target)
 	$(BIN)/python examples/iris.py --devices 4 --strategy elastic-gossip
@@ -51,12 +50,6 @@ benchmark: $(THESIS) ## time to 60 and 65 % on CIFAR-10: one node against gossip
 
 test: $(INSTALLED) ## run the short test suite: the cheap cases, and real ranks of each kind
 	$(BIN)/python -m pytest --short $(IN_ORDER) $(ARGS)
-
-test-further: $(INSTALLED) ## run the other standard tests, as CI does after `make test`
-	$(BIN)/python -m pytest --further $(IN_ORDER) $(ARGS)
-
-test-quick: $(INSTALLED) ## run only the part of `make test` that starts no processes
-	$(BIN)/python -m pytest --short -m "not processes and not slow" -n $(WORKERS) --maxprocesses 4 --dist worksteal
 
 test-long: $(INSTALLED) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
 	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
@@ -91,25 +84,20 @@ soak: $(INSTALLED) ## run randomized and chaos tests for MINUTES=60
 	$(BIN)/python -m pytest --soak --minutes $(QUARTER) -m "not processes" $(IN_ORDER)
 	MINUTES=$(QUARTER) $(BIN)/python -m pytest --soak -m storm
 
-# The oldest versions that are supported, without torchvision and so without the examples.
-test-oldest: $(OLDEST)/.installed ## run the standard tests with the oldest supported dependencies
-	@$(OLDEST)/bin/python -c '$(VERSIONS)'
-	$(OLDEST)/bin/python -m pytest --ignore tests/examples --ignore tests/benchmarks $(IN_ORDER)
-
-$(OLDEST)/.installed: pyproject.toml constraints-oldest.txt
-	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
-	$(OLDEST)/bin/python -m pip install --constraint constraints-oldest.txt --editable '.[huggingface,report,test]' peft
-	touch $@
-
-# Every call upgrades all packages to their newest releases for this Python. uv does so in seconds, and does not
-# read pip's configuration, whose constraints could hold a release back.
-test-newest: CANDIDATES := python3.15 $(CANDIDATES)
-test-newest: ## run the standard tests with the newest releases of Python and all dependencies
-	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
+# Every call upgrades all packages to their newest releases. uv does so in seconds, with hard links into its cache, and
+# does not read pip's configuration, whose constraints could hold a release back.
+test-newest: CANDIDATES := python3.15 python3 python
+test-newest: SUITS := import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 15))
+test-newest: ## run the short test suite with Python 3.15 and the newest release of each dependency [ARGS=…]
+	@$(NEWEST)/bin/python -c '$(SUITS)' 2>/dev/null || { \
+	  $(or $(PYTHON),false) -c '$(SUITS)' 2>/dev/null || { \
+	    echo "make test-newest needs Python 3.15 with its venv and ensurepip modules. Install it, or name it:" \
+	      "make test-newest PYTHON=/path/to/python3.15" >&2; exit 1; }; \
+	  $(or $(PYTHON),false) -m venv --clear $(NEWEST); }
 	$(NEWEST)/bin/python -m pip install --quiet --upgrade uv
-	$(NEWEST)/bin/python -m uv pip install --python $(NEWEST)/bin/python --upgrade --compile-bytecode --editable '.[dev,huggingface]'
+	$(NEWEST)/bin/python -m uv pip install --python $(NEWEST)/bin/python --upgrade --editable '.[dev,huggingface]'
 	@$(NEWEST)/bin/python -c '$(VERSIONS)'
-	$(NEWEST)/bin/python -m pytest $(IN_ORDER)
+	$(NEWEST)/bin/python -m pytest --short $(IN_ORDER) $(ARGS)
 
 lint: $(INSTALLED) $(PYDOCLINT)/.installed ## check formatting, imports, docstrings and the manual's pages
 	$(BIN)/ruff format --check .
@@ -155,4 +143,4 @@ $(DEMO) $(THESIS) $(INSTALLED): pyproject.toml
 	touch $@ $(DEMO) $(if $(filter dev,$(EXTRA)),$(THESIS))
 
 clean: ## remove the virtual environments, build output and caches
-	rm -rf $(VENV) $(OLDEST) $(NEWEST) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) $(NEWEST) build dist *.egg-info .hypothesis .pytest_cache .mypy_cache .ruff_cache

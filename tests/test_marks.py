@@ -72,20 +72,20 @@ def test_long_runs_every_case_of_a_slow_test_without_processes(collect):
     [
         ("faults", None, "--short"),
         ("faults", 0.9, "--short"),
-        ("faults", 1.0, "--further"),
-        ("slow", None, "--further"),
+        ("faults", 1.0, "--without-short"),
+        ("slow", None, "--without-short"),
         ("slow", 0.9, "--short"),
-        ("forks", None, "--further"),
-        ("launches", None, "--further"),
-        ("forks", 0.5, "--further"),
+        ("forks", None, "--without-short"),
+        ("launches", None, "--without-short"),
+        ("forks", 0.5, "--without-short"),
         ("forks", 0.01, "--short"),
-        ("device", 0.01, "--further"),
+        ("device", 0.01, "--without-short"),
     ],
 )
-def test_a_standard_case_is_either_short_or_further(collect, monkeypatch, mark, seconds, suite):
+def test_a_standard_case_runs_either_with_the_short_suite_or_without_it(collect, monkeypatch, mark, seconds, suite):
     monkeypatch.setattr(short_suite, "durations", lambda: {} if seconds is None else {"test_it.py::test": seconds})
     source = f"@pytest.mark.{mark}\ndef test(): pass"
-    assert [option for option in ("--short", "--further") if collect(source, option)] == [suite]
+    assert [option for option in ("--short", "--without-short") if collect(source, option)] == [suite]
     assert collect(source) == collect(source, "--long") == ["test"]
 
 
@@ -93,7 +93,7 @@ def test_the_table_moves_a_case_of_any_suite_into_the_short_one(collect, monkeyp
     monkeypatch.setattr(short_suite, "cases_of", lambda kind: [f"test_it.py::test[{id}]" for id in ("a-1", "b-2")])
     source = COMBINED.format(named="'b-2', 'c-2'")
     assert collect(source, "--short") == ["test[a-1]", "test[b-2]"]
-    assert collect(source, "--further") == ["test[c-2]"]
+    assert collect(source, "--without-short") == ["test[c-2]"]
     assert sorted(collect(source, "--soak")) == ["test[a-2]", "test[b-1]", "test[c-1]"]
 
 

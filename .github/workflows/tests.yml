@@ -13,6 +13,9 @@ on:
 permissions:
   contents: read
 
+env:
+  OMP_NUM_THREADS: "1"
+
 jobs:
   two-commands:
     strategy:
@@ -35,7 +38,9 @@ jobs:
       - if: runner.os != 'Windows'
         run: make demo PYTHON=python
       - if: runner.os != 'Windows'
-        run: make test test-further
+        run: |
+          make test
+          .venv/bin/python -m pytest --without-short -n 4 --dist loadgroup
       - name: Install on Windows
         if: runner.os == 'Windows'
         run: |
@@ -48,7 +53,6 @@ jobs:
         if: runner.os == 'Windows'
         env:
           PYTHONUTF8: "1"
-          OMP_NUM_THREADS: "1"
         run: .venv\Scripts\python -m pytest -n 4
 
   checks:
@@ -82,4 +86,4 @@ jobs:
           .venv/bin/pip install --pre torch torchvision --index-url https://download.pytorch.org/whl/nightly/cpu
           make .venv/.installed  # first, because it would replace a Lightning above the upper bound
           .venv/bin/pip install --pre --upgrade lightning pytorch-lightning torchmetrics transformers accelerate
-      - run: make test test-further
+      - run: .venv/bin/python -m pytest -n 4 --dist loadgroup

@@ -25,6 +25,14 @@ def test_help_describes_every_target():
     assert set(re.findall(r"^  ([a-z-]+) +\w", make("help"), re.MULTILINE)) == set(targets)
 
 
+@pytest.mark.parametrize("python", ["", "false"], ids=["none found", "another version"])
+def test_the_newest_tests_say_that_they_need_their_python(tmp_path, python):
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        make("test-newest", f"PYTHON={python}", f"NEWEST={tmp_path / 'venv'}")
+    assert "needs Python 3.15" in failure.value.stderr
+    assert not (tmp_path / "venv").exists()
+
+
 def test_the_demo_shows_the_progress_of_its_installation():
     [install] = re.findall(r".*pip install.*", make("--dry-run", "--always-make", "demo", "PYTHON=python3"))
     assert "--quiet" not in install

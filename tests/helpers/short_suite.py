@@ -1,4 +1,4 @@
-"""The cases of `make test`: the cheap ones, and those in `KINDS`. `make test-further` runs the other standard cases."""
+"""The cases of `make test`: the cheap ones, and those in `KINDS`."""
 
 from __future__ import annotations
 

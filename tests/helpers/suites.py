@@ -1,7 +1,7 @@
 """Which cases each suite has, and in which order they run. `conftest.py` has these hooks.
 
-Every case is in one of four suites: short, further, long and soak. Without an option, pytest runs the first two, which
-are the standard cases that CI runs.
+Every case is standard, long or soak. Without an option, pytest runs the standard cases, as CI does. The short suite of
+`make test` is a selection of them.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ ON_LINUX = sys.platform == "linux"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    for option, suites, text in [
-        ("--short", ["short"], "run only the cheap cases and those that short_suite.py names"),
-        ("--further", ["further"], "run the standard cases that --short leaves out"),
-        ("--long", ["short", "further", "long"], "also run what is marked `long`"),
-        ("--soak", ["soak"], "run what --long leaves out, in the order of $SEED"),
+    for option, text in [
+        ("--short", "run only the cheap cases and those that short_suite.py names"),
+        ("--without-short", "run the standard cases that --short leaves out"),
+        ("--long", "also run what is marked `long`"),
+        ("--soak", "run what --long leaves out, in the order of $SEED"),
     ]:
-        parser.addoption(option, dest="suites", action="store_const", const=suites, help=text)
+        parser.addoption(option, dest="selection", action="store_const", const=option, help=text)
     parser.addoption("--examples", type=int, default=50, help="number of inputs of each property-based test")
     parser.addoption("--minutes", type=float, help="skip the cases that have not begun after this time")
 
@@ -60,13 +60,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         mark_unnamed_as_long(cases)
         mark_spare_combinations_as_soak(cases)
     config.stash[COLLECTED] = {item.nodeid: item for item in items}
-    suites = config.getoption("suites") or ["short", "further"]
+    selection = config.getoption("selection")
     if not by_name:
         named = {case for kind in short_suite.KINDS for case in short_suite.cases_of(kind)}
-        chosen = {item for item in items if ("short" if item.nodeid in named else suite_of(item)) in suites}
+        chosen = {item for item in items if is_selected(item, selection, item.nodeid in named)}
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
         items[:] = [item for item in items if item in chosen]
-    if suites == ["soak"]:
+    if selection == "--soak":
         random.Random(os.environ.get("SEED", "0")).shuffle(items)
     else:
         # the first test of the mock GPU compiles it, and the others would wait for that
@@ -95,7 +95,18 @@ def suite_of(item: pytest.Item) -> str:
     """Return the suite of a case, unless the table of the short suite names it."""
     if has(item, "soak") or has(item, "long"):
         return "soak" if has(item, "soak") else "long"
-    return "short" if short_suite.is_cheap(item) else "further"
+    return "standard"
+
+
+def is_selected(item: pytest.Item, option: str | None, is_named: bool) -> bool:
+    """Whether a case runs with this option of the command. One that the short suite's table names is standard."""
+    suite = "standard" if is_named else suite_of(item)
+    if suite != "standard":
+        return option == f"--{suite}"
+    if option in ("--short", "--without-short"):
+        is_short = is_named or short_suite.is_cheap(item)
+        return is_short == (option == "--short")
+    return option != "--soak"
 
 
 def mark_unnamed_as_long(cases: list[Any]) -> None:
@@ -119,7 +130,7 @@ def mark_spare_combinations_as_soak(cases: list[Any]) -> None:
     if not has(cases[0], "processes") or not hasattr(cases[0], "callspec"):
         return
     spare = [case for case in cases if suite_of(case) == "long"]
-    missing = values_of(spare) - values_of(case for case in cases if suite_of(case) in ("short", "further"))
+    missing = values_of(spare) - values_of(case for case in cases if suite_of(case) == "standard")
     while missing:
         best = max(spare, key=lambda case: len(values_of([case]) & missing))
         spare.remove(best)
