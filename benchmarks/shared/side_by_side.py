@@ -293,7 +293,7 @@ def run_rank(
     try:
         for round_ in rounds:
             go_on = [time.monotonic() - began < seconds]
-            dist.broadcast_object_list(go_on)
+            dist.broadcast_object_list(go_on, weights_only=True)
             if not go_on[0]:
                 return
             for index in plan.order(round_, len(setups)):

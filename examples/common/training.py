@@ -244,11 +244,11 @@ def end_with(error: object) -> NoReturn:
 
 
 def gather[T](value: T) -> list[T]:
-    """Return the values of all remaining ranks."""
+    """Return the values of all remaining ranks, which must be plain data."""
     if not dist.is_initialized():
         return [value]
     values = [value] * dist.get_world_size()
-    dist.all_gather_object(values, value)
+    dist.all_gather_object(values, value, weights_only=True)
     return values
 
 

@@ -33,14 +33,26 @@ _SMALLEST_PART = 1024
 
 
 def gathered[T](value: T) -> list[T]:
-    """Return the values of all ranks, which must be picklable; a collective."""
+    """Return the values of all ranks, which must be picklable; a collective. Prefer :func:`gathered_plain`."""
+    return _gathered(value, weights_only=False)
+
+
+def gathered_plain[T](value: T) -> list[T]:
+    """Return the values of all ranks without running code that they name; a collective.
+
+    They may consist of numbers, strings, None, tensors and Python's own containers, but not of named tuples.
+    """
+    return _gathered(value, weights_only=True)
+
+
+def _gathered[T](value: T, weights_only: bool) -> list[T]:
     if avoids_rings():
         texts = gathered_json(as_text(value, _LONGEST_TEXT))
         if None not in texts:
             return list(map(from_text, texts))
     values = [value] * group_size()
     if len(values) > 1:
-        dist.all_gather_object(values, value, group=_group.get())
+        dist.all_gather_object(values, value, group=_group.get(), weights_only=weights_only)
     return values
 
 

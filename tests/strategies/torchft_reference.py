@@ -63,7 +63,7 @@ def with_torchft(rank, rendezvous):
     # the manager has no argument for this, and would listen on all interfaces
     torchft.manager.ManagerServer = lambda **options: ManagerServer(**options | {"bind": f"{host}:0"})
     lighthouse = LighthouseServer(f"{host}:0", RANKS) if rank == 0 else None
-    dist.broadcast_object_list(port := [lighthouse and lighthouse.address().rpartition(":")[2]])
+    dist.broadcast_object_list(port := [lighthouse and lighthouse.address().rpartition(":")[2]], weights_only=True)
     store, group = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False), torchft.ProcessGroupGloo(TIMEOUT)
     manager = torchft.Manager(
         group,
@@ -89,7 +89,7 @@ def with_torchft(rank, rendezvous):
         state = module.train_plainly(rank, inner)
     assert manager.current_step() == STEPS // PERIOD
     replicas = [None] * RANKS
-    dist.all_gather_object(replicas, {name: tensor.tolist() for name, tensor in state.items()})
+    dist.all_gather_object(replicas, {name: tensor.tolist() for name, tensor in state.items()}, weights_only=True)
     manager.shutdown()
     if rank == 0:
         record = {"torchft": version("torchft"), "torch": version("torch"), "replicas": replicas}

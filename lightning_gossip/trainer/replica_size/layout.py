@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from lightning_gossip.coordination.collectives import gathered
+from lightning_gossip.coordination.collectives import gathered_plain
 from lightning_gossip.membership.replica_group import create_group
 from lightning_gossip.membership.replica_size import ReplicaGroup, ranks_per_replica
 from lightning_gossip.replica.sharding import sharded_layers
@@ -28,7 +28,7 @@ class SeveralRanks(SingleRank):
         """Create the replica's process groups and the module's ``device_mesh``, unless ranks can be lost."""
         strategy, options = self.strategy, self.strategy.options
         if options.replica_size != 1 and not options.elastic:
-            ranks = self._join(ranks_per_replica(options.replica_size, gathered(strategy.node_rank)))
+            ranks = self._join(ranks_per_replica(options.replica_size, gathered_plain(strategy.node_rank)))
             if strategy.lightning_module is not None:
                 patches.assign(strategy.lightning_module, _device_mesh=ranks.mesh)
 

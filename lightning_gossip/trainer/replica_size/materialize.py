@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from lightning_gossip.coordination.collectives import gathered
+from lightning_gossip.coordination.collectives import gathered_plain
 from lightning_gossip.replica.sharding import along, is_distributed, local
 
 _RANDOM = (nn.init.uniform_, nn.init.normal_, nn.init.kaiming_uniform_)
@@ -79,7 +79,7 @@ def initialize(module: nn.Module, empty: set[str], device: torch.device) -> None
         places = {_unwrapped(name): name for name in tensors}
         own = [places[name] for name in empty & places.keys() if local(tensors[places[name]]).isnan().any()]
         with along(module, "member"):
-            missing.update(*gathered(own))
+            missing.update(*gathered_plain(own))
     if not missing:
         return
     first = {id(tensor): name for name, tensor in reversed(tensors.items())}
