@@ -5,7 +5,7 @@ Any rank of a node may be the one that died, so all of them try to save. They ta
 has trained further than the checkpoint that is already there.
 
 The prefix ``last-`` marks one that a script may get when it asks for its last checkpoint. The writer decides on the
-prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:func:`last_of`).
+prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:mod:`.last`).
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from fsspec.core import url_to_fs
 
@@ -44,6 +44,12 @@ _STOP_NAME_PATTERN = re.compile(r"last-signal-(?P<run>[0-9a-f]{8})\..*")
 def is_emergency(path: str | os.PathLike[str]) -> bool:
     """Whether ``path`` has the name of an emergency checkpoint."""
     return _FILE_NAME_PATTERN.fullmatch(os.path.basename(path)) is not None
+
+
+def is_marked_last(path: str) -> bool:
+    """Whether ``path`` has the name of an emergency checkpoint that may be a script's last checkpoint."""
+    name = _FILE_NAME_PATTERN.fullmatch(os.path.basename(path))
+    return bool(name and name["last"])
 
 
 def is_of_signal(path: str) -> bool:
@@ -169,25 +175,6 @@ class EmergencyCheckpoints:
         return [self.step_in(path) or 0 for path in paths if path != self._provisional]
 
 
-def last_of(
-    regular: str | None, paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in
-) -> str | None:
-    """Return the local checkpoint that a script gets if it asks for its last one.
-
-    That is the latest emergency checkpoint among ``paths`` that is marked as last, was written after the ``regular``
-    one, and has more steps. Time alone would prefer a rank that left early and saved slowly, and steps alone an
-    abandoned run in the same directory.
-    """
-    names = ((path, _FILE_NAME_PATTERN.fullmatch(os.path.basename(path))) for path in paths)
-    marked = [path for path, name in names if name and name["last"]]
-    if regular is not None and marked:
-        written = os.path.getmtime(regular)
-        step = step_in(regular) or 0
-        later = [path for path in marked if os.path.getmtime(path) >= written]
-        marked = [path for path in later if (step_in(path) or 0) > step]
-    return max(marked, key=os.path.getmtime) if marked else regular
-
-
 def _emergencies_in(directory: str) -> dict[str, re.Match[str]]:
     matches = filter(None, map(_FILE_NAME_PATTERN.fullmatch, names_in(directory)))
     return {os.path.join(directory, match[0]): match for match in matches}
@@ -204,20 +191,6 @@ def _remove(path: str) -> None:
             filesystem.rm(name, recursive=True)
     except OSError as error:
         log.warning("The emergency checkpoint %s is no longer needed, but cannot be deleted: %s", path, str(error))
-
-
-def warn_of_unused(newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:
-    """Warn if a script finds no last checkpoint, although a node has an emergency checkpoint."""
-    unused = [(*found, rank) for rank, found in newest_by_rank.items() if found and is_emergency(found[1])]
-    if unused:
-        step, path, rank = max(unused)
-        log.warning(
-            "No checkpoint is loaded, but the node of rank %d has an emergency checkpoint: %s at step %d. To resume"
-            " from it, pass its path on all nodes.",
-            rank,
-            path,
-            step,
-        )
 
 
 @contextmanager
@@ -243,36 +216,3 @@ def _locked(directory: str) -> Iterator[bool]:
                         except BlockingIOError:
                             time.sleep(0.02)
         yield is_locked
-
-
-class Stored(NamedTuple):
-    """A checkpoint on a rank's disk."""
-
-    step: int
-    path: str
-
-
-def newest(paths: Iterable[str], step_in: Callable[[str], int | None] = global_step_in) -> tuple[int, str] | None:
-    """Return the fields of the :class:`Stored` with the highest step, as a tuple that can travel with a barrier."""
-    steps = ((step_in(path), path) for path in paths)
-    return max(((step, path) for step, path in steps if step is not None), default=None)
-
-
-def warn_of_newer(source: int, loaded: Stored, newest_by_rank: Mapping[int, tuple[int, str] | None]) -> None:
-    """Warn if a rank has a newer checkpoint than the one that is ``loaded`` from the disk of rank ``source``."""
-    stored = {rank: Stored(*found) for rank, found in newest_by_rank.items() if found}
-    if not stored:
-        return
-    rank = max(stored, key=lambda rank: (stored[rank].step, rank == source))
-    # whoever picks an earlier one among the regular checkpoints of one disk knows of the later ones
-    is_deliberate = rank == source and not is_emergency(stored[rank].path) and not is_emergency(loaded.path)
-    if stored[rank].step > loaded.step and not is_deliberate:
-        log.warning(
-            "Resuming from %s at step %d, but the node of rank %d has a newer checkpoint: %s at step %d. To resume from"
-            " that one, pass its path on all nodes.",
-            loaded.path,
-            loaded.step,
-            rank,
-            stored[rank].path,
-            stored[rank].step,
-        )

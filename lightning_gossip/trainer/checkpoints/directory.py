@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from lightning_gossip.checkpointing.disk import local_path, names_in
-from lightning_gossip.checkpointing.emergency import global_step_in, is_emergency, last_of, newest
+from lightning_gossip.checkpointing.last import newest
 from lightning_gossip.trainer.internals import counters
 from lightning_gossip.trainer.internals.names import _PATH, ModelCheckpoint, pl
 
@@ -57,14 +57,6 @@ class NodeDirectory:
         while shared.name and shared.name == own.name:  # also covers the log directories of earlier runs
             shared, own = shared.parent, own.parent
         return str(own / file.relative_to(shared)) if file.is_relative_to(shared) else None
-
-
-def without_worse_emergencies(paths: set[str]) -> set[str]:
-    """Return the candidates for ``ckpt_path="last"``, without the emergency checkpoints that are not the best one."""
-    regular = {path for path in paths if not is_emergency(path)}
-    if regular == paths or None in map(global_step_in, paths):  # the step of a remote file is unknown
-        return paths
-    return {str(last_of(max(regular, key=os.path.getmtime, default=None), paths))}
 
 
 def _can_create(file: Path) -> bool:
