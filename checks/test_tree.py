@@ -45,6 +45,15 @@ def test_the_folders_of_the_tests_mirror_the_package() -> None:
     assert folders_in(ROOT / "tests") == folders_in(ROOT / PACKAGE) | OTHER_TEST_FOLDERS
 
 
+def test_each_package_names_the_folders_of_its_tests() -> None:
+    for file in sorted((ROOT / PACKAGE).rglob("__init__.py")):
+        docstring = ast.get_docstring(ast.parse(file.read_bytes())) or ""
+        folders = re.findall(r"``(tests/[\w/]*)``", docstring.partition("\nTests: ")[2])
+        assert folders, f"The docstring of {file} must end with a line such as: Tests: ``tests/rules/``."
+        for folder in folders:
+            assert any((ROOT / folder).glob("test_*.py")), f"{file} names {folder}, which has no tests."
+
+
 def test_no_test_file_imports_another() -> None:
     """What several test files need belongs in a helper."""
     files = sorted((ROOT / "tests").rglob("*.py"))

@@ -2,4 +2,6 @@
 
 Read ``batch_queue`` first: it has the protocol. ``queue_client`` is one rank's access to the queue, and ``sampler``
 connects it to a DataLoader.
+
+Tests: ``tests/batches/``.
 """

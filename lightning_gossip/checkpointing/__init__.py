@@ -18,4 +18,6 @@ A *replica set* is the folder of replica files with one save id.
 * Replica files are found by their save id, and stay while a checkpoint in their directory contains it.
 * When a run ends early, each node saves its own replica as a checkpoint that needs no other file (``emergency``).
 * ``last`` chooses the checkpoint of a script that asks for its last one, for all front ends.
+
+Tests: ``tests/checkpointing/``.
 """

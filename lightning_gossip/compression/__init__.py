@@ -5,4 +5,6 @@
 
 Payloads have a fixed size, so that receivers allocate their buffers in advance and no sizes are exchanged. Checkpoints
 contain payloads and the names of their formats; ``tests/replica/test_stored_format.py`` pins both.
+
+Tests: ``tests/compression/``.
 """

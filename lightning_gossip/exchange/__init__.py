@@ -5,4 +5,6 @@ order of their calls, and each folder's ``scheme`` has the arguments of its algo
 
 Synchronous and asynchronous gossip are two classes: the first knows its partner from the schedule, the second
 negotiates.
+
+Tests: ``tests/exchange/``.
 """

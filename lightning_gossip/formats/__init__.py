@@ -8,6 +8,8 @@
 * :mod:`.run_folders`: logged values
 
 To change what is stored after a release, raise :data:`FORMAT`, and add a step from the number before it.
+
+Tests: ``tests/formats/``, ``tests/compatibility/``.
 """
 
 from __future__ import annotations

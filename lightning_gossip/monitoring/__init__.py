@@ -12,4 +12,6 @@ This subpackage may import Lightning, ``strategies`` and the layers below ``stra
 * ``shipping`` sends the scalars of other nodes to rank 0's log folder.
 
 The planner and the report are in :mod:`lightning_gossip.tools`.
+
+Tests: ``tests/monitoring/``.
 """

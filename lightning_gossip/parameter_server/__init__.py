@@ -10,4 +10,6 @@ This package may import ``exchange`` and the layers below. Read ``protocol`` fir
 * ``scheme`` and ``exchange``: Downpour behind the interface that all training loops use.
 
 Shards start with ``python -m``, because ``spawn`` would run a script again that has no ``__main__`` guard.
+
+Tests: ``tests/parameter_server/``.
 """

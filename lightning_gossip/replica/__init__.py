@@ -2,4 +2,6 @@
 
 Read ``comparison`` first: which tensors ranks share, and whether they agree. ``updates``, ``writes`` and ``checks``
 have what exchanges need to know about optimizers and the script.
+
+Tests: ``tests/replica/``.
 """

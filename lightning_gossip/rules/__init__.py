@@ -4,4 +4,6 @@ This subpackage may import only ``arguments`` from the package, and uses no proc
 ``topologies``, ``graphs``, ``request_order`` (partners in asynchronous gossip), ``mixing``, ``outer`` (the outer step),
 ``fragments`` (parts of a model that are exchanged at different times), ``sync_interval`` (when adaptive rounds are
 due).
+
+Tests: ``tests/rules/``.
 """

@@ -25,4 +25,6 @@ Behaviour of gloo in torch 2.14, on Linux:
 
 In NCCL (read, not run), ``wait()`` does not raise by default, and one call per partner can deadlock: there is one
 ``batch_isend_irecv`` for all partners.
+
+Tests: ``tests/transport/``.
 """

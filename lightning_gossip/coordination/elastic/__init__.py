@@ -7,4 +7,6 @@ loss.
 
 A few store keys remain for each fault: a process that joins later reads the whole log, and the earlier claims of its
 rank.
+
+Tests: ``tests/coordination/``.
 """

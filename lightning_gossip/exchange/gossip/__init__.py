@@ -1,1 +1,4 @@
-"""Synchronous gossip (``pairwise``), and the parts that it shares with asynchronous gossip."""
+"""Synchronous gossip (``pairwise``), and the parts that it shares with asynchronous gossip.
+
+Tests: ``tests/exchange/gossip/``.
+"""

@@ -1,1 +1,4 @@
-"""LocalSGD and DiLoCo: rounds in which all replicas average their changes."""
+"""LocalSGD and DiLoCo: rounds in which all replicas average their changes.
+
+Tests: ``tests/exchange/rounds/``.
+"""

@@ -15,4 +15,6 @@ The relay only copies, so a session can move between a direct path and the relay
 
 One TLS connection for each lets the system share the line as it does without a launcher: a heartbeat never waits behind
 a snapshot. SSH channels share one connection, and with asyncssh a byte costs twice the processor time.
+
+Tests: ``tests/tools/``.
 """

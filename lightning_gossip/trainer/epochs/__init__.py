@@ -7,4 +7,6 @@ If all ranks have the same number of batches, four modules are enough. ``decisio
 Otherwise, one of the ``modes`` adapts the loop, and ``progress`` tells the ``lr_schedules`` how far the run is.
 ``throttle`` keeps fast ranks from running ahead. The other modules handle the script's own logs, checkpoints and
 collectives within an epoch.
+
+Tests: ``tests/trainer/epochs/``.
 """

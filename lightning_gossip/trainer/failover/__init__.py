@@ -4,4 +4,6 @@ A *successor* is a rank that takes over the duties of rank 0. Ranks learn of a l
 so the modules here act after barriers. :mod:`.install` connects them to a call of the Trainer.
 
 A successor never repeats a script's start hooks: one that opens a file for writing would erase what rank 0 wrote.
+
+Tests: ``tests/trainer/failover/``.
 """

@@ -12,4 +12,6 @@ Behaviour of Lightning 2.6, beside what ``hooks`` and ``trainer.launch.launchers
 * An exception skips ``on_validation_end``: ``on_exception`` restores the replica.
 * The learning-rate finder starts and ends training twice in one ``setup``: links and servers end in ``teardown``.
 * ``trainer.log_dir`` is a collective: use ``trainer.logger.log_dir``.
+
+Tests: ``tests/trainer/``.
 """

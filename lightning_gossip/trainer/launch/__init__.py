@@ -1,1 +1,4 @@
-"""Starts, connects, watches and restarts the processes of a Trainer. Read ``launchers`` first."""
+"""Starts, connects, watches and restarts the processes of a Trainer. Read ``launchers`` first.
+
+Tests: ``tests/trainer/launch/``.
+"""
