@@ -40,7 +40,7 @@ def gathered[T](value: T) -> list[T]:
 def gathered_plain[T](value: T) -> list[T]:
     """Return the values of all ranks without running code that they name; a collective.
 
-    They may consist of numbers, strings, None, tensors and Python's own containers, but not of named tuples.
+    They may consist of numbers, strings, None, tensors and Python's own containers, but not of named tuples or bytes.
     """
     return _gathered(value, weights_only=True)
 
