@@ -4,7 +4,8 @@
 count. Between two copies, each rank's steps change its own buffers.
 
 Every few steps, rank 0 posts the set (:mod:`.changing_buffers`) in the store. A large set goes over links instead, and
-only once rank 0's exchanges have sent as many bytes as its copies will. While no buffer has changed, no rank reads.
+rarely enough to add at most the bytes of rank 0's exchanges, or those of a small set. While no buffer has changed, no
+rank reads.
 
 In a synchronous scheme, a rank waits for the post of its own step, so results are reproducible. Otherwise it takes the
 latest post after an exchange, unless that is older than its own epoch or the last consensus model. It leaves a set
@@ -85,6 +86,7 @@ class FollowedBuffers:
         self._downloads = Downloads(lambda: membership.coordinator, membership.place.connect)
         self._epoch = 0
         self._sent = 0  # by the exchanges, at the last interval
+        self._allowed = self._allowed_before = 0  # bytes for each rank's copies so far, and until the last interval
         self._digests: dict[int, str] = {}  # of this rank's set, by step
         self._barriers = 0  # a copy from before this barrier is too old
         self._read_after = 0  # the number of exchanges at the last read
@@ -111,12 +113,13 @@ class FollowedBuffers:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what is known of the buffers."""
-        return self._changing.state_dict(self._exchange.step) | {"sent": self._sent}
+        return self._changing.state_dict(self._exchange.step) | {"sent": self._sent, "allowed": self._allowed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from :meth:`state_dict`. From an empty one, as on a joining rank, watch the buffers anew."""
         self._changing.load_state_dict(state)
-        self._sent = state.get("sent", 0)
+        self._sent = state.get("sent", self._exchange.stats.bytes_sent)
+        self._allowed = state.get("allowed", 0)
         self._digests = {}
         self._last_read = self._arriving = None
         self._bulletin.withdraw()
@@ -128,6 +131,7 @@ class FollowedBuffers:
 
     def _synchronize(self, step: int) -> None:
         membership = self._membership
+        self._earn()
         buffers = self._changing.update(step, self._can_afford)
         # Ranks learn at different steps that the first member is lost. Only a barrier lets them rely on its successor.
         first, leader = membership.members[0], membership.coordinator.active[0]
@@ -135,12 +139,18 @@ class FollowedBuffers:
             self._post(step, buffers)
         if membership.place.rank != leader and self._changing.names:
             self._follow(leader, step, buffers, is_certain=leader == first)
-        self._sent = self._exchange.stats.bytes_sent
 
-    def _can_afford(self, nbytes: int, times: int = 1) -> bool:
-        """Whether a value is small, or the exchanges have sent ``times`` its size since it was last affordable."""
-        cost = nbytes * times
-        return nbytes <= LARGEST or (cost > 0 and self._exchange.stats.bytes_sent // cost > self._sent // cost)
+    def _earn(self) -> None:
+        """Allow the copies the bytes that the exchanges have sent in this interval, but each those of a small set."""
+        sent = self._exchange.stats.bytes_sent
+        readers = max(1, len(self._membership.coordinator.active) - 1)
+        self._allowed_before = self._allowed
+        self._allowed += max(LARGEST, (sent - self._sent) // readers)
+        self._sent = sent
+
+    def _can_afford(self, nbytes: int) -> bool:
+        """Whether the allowance has passed a further multiple of ``nbytes`` in this interval."""
+        return nbytes <= LARGEST or self._allowed // nbytes > self._allowed_before // nbytes
 
     def _note_digest(self, step: int, buffers: Mapping[str, Tensor]) -> str:
         found = hashlib.blake2b(repr(hashes_of(buffers)).encode(), digest_size=8).hexdigest()
@@ -155,7 +165,7 @@ class FollowedBuffers:
         readers = [rank for rank in coordinator.active if rank != coordinator.rank]
         places, nbytes = _places_of(buffers)
         self._downloads.withdraw(before=step - KEPT * self._interval)
-        if not nbytes or not self._can_afford(nbytes, len(readers)):
+        if not nbytes or not self._can_afford(nbytes):
             if self._waits:  # other ranks look only now and then, and must find the last copy
                 self._bulletin.post(step, None)
             return
@@ -226,10 +236,12 @@ class FollowedBuffers:
             self._write(note, packed)
 
     def _write(self, note: _Note, packed: Tensor) -> None:
-        """Write a copy to the buffers that have its shapes and dtypes, unless it would bring NaN into one."""
+        """Write a copy, unless it would bring NaN into a buffer. A layer with another shape keeps all of its own."""
         present = dict(self._replica.module.named_buffers())
         named = elements_of(present, note.places.keys() & present.keys())
-        buffers = {name: own for name, own in named.items() if describe(own) == note.places[name][0]}
+        unlike = {_layer_of(name) for name, own in named.items() if describe(own) != note.places[name][0]}
+        unlike.update(map(_layer_of, note.places.keys() - named.keys()))
+        buffers = {name: own for name, own in named.items() if _layer_of(name) not in unlike}
         values = _views(packed, buffers, note)
         with_nan = {name: buffers[name] for name in nonfinite_among(values, may_be_infinite=values)}
         if len(nonfinite_among(with_nan, may_be_infinite=with_nan)) < len(with_nan):
@@ -238,6 +250,10 @@ class FollowedBuffers:
             for name, own in buffers.items():
                 own.copy_(values[name])
         self._on_copied(buffers)
+
+
+def _layer_of(name: str) -> str:
+    return name.rpartition(".")[0]
 
 
 def _places_of(buffers: Mapping[str, Tensor]) -> tuple[dict[str, tuple[str, int]], int]:

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from lightning_gossip.coordination.collectives import gathered, group_rank, over
+from lightning_gossip.coordination.collectives import gathered_plain, group_rank, over
 
 if TYPE_CHECKING:  # these imports take a second, so their classes are looked up only in scripts that have made them
     from torch.distributed.tensor import DTensor
@@ -106,7 +106,7 @@ def assembled(state: Mapping[str, Any], module: nn.Module) -> dict[str, Any]:
         RuntimeError: if the ranks have different sharded entries.
     """
     with along(module, "member"):
-        shapes = gathered([tuple(value.shape) for value in tree_leaves(state) if is_distributed(value)])
+        shapes = gathered_plain([tuple(value.shape) for value in tree_leaves(state) if is_distributed(value)])
         keeps = group_rank() == 0
     if any(other != shapes[0] for other in shapes):
         raise RuntimeError("The ranks of a replica save different sharded tensors. Change checkpoints on all ranks.")

@@ -12,6 +12,7 @@ from helpers.forked_fit import fit, recorded
 from helpers.forked_ranks import run_processes
 from helpers.on_device import Accelerator, on_device
 from helpers.schemes import SCHEMES, strategy_of
+from helpers.slow_ranks import rounds_within
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
@@ -91,7 +92,8 @@ def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name):
     options = {"load_balancing": False} | ({"reduction": "mean"} if name == "downpour" else {})
     options |= {"outer_momentum": 0.5} if name == "diloco" else {}
     strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name, **options)
-    loss, _ = train(tmp_path, strategy, Identity(momentum=0.01), max_epochs=8)
+    with rounds_within(4):  # copies follow the rounds
+        loss, _ = train(tmp_path, strategy, Identity(momentum=0.01), max_epochs=8)
     assert loss < 0.03
 
 
@@ -337,14 +339,27 @@ def test_buffers_may_appear_change_their_size_and_vanish():
     def change(module, rank, step):
         module.late = None if step < 10 or step > 43 else torch.full((2,), rank + step / 64)
         module.grows = torch.full((step // 20 + 1,), rank + step / 64)
-        module.uneven = torch.full((rank + 1,), rank + step / 64)
+        module.uneven.table = torch.full((rank + 1,), rank + step / 64)
+        module.uneven.length.fill_(rank + 1)
 
-    buffers = {"late": None, "grows": torch.zeros(1), "uneven": torch.zeros(1)}
+    uneven = nn.Identity()
+    uneven.table, uneven.length = nn.Buffer(torch.zeros(1)), nn.Buffer(torch.tensor(0))
+    buffers = {"late": None, "grows": torch.zeros(1), "uneven": uneven}
     first, second = in_threads(buffers, change, lambda loop: loop.train(50))
     assert values(second, "late")[17] == values(first, "late")[17]
     assert "late" not in second[46]
     assert values(second, "grows")[25] == values(first, "grows")[25]
-    assert values(second, "uneven")[33] == [1.5, 1.5]
+    assert values(second, "uneven.table")[33] == [1.5, 1.5]
+    assert values(second, "uneven.length")[33] == 2
+
+
+def test_a_set_that_is_barely_large_follows_almost_as_often_as_a_small_one():
+    def change(module, rank, step):
+        drift(module, rank, step)
+        module.bank[0] += rank + 1
+
+    first, second = map(values, in_threads(VALUE | {"bank": torch.zeros(300_000)}, change, lambda loop: loop.train(81)))
+    assert sum(second[step] == first[step] for step in range(3, 82)) == 8
 
 
 @pytest.mark.parametrize(("kind", "period"), [(Gossip, 1), (LocalSGD, 8)])
@@ -377,7 +392,7 @@ def test_large_buffers_take_links_and_add_at_most_the_bytes_of_the_exchanges(siz
     monkeypatch.setattr(PrefixStore, "set", set_small)
     large = torch.rand(1_100_000)
     (first, sent), *others = in_threads(
-        {"value": large, "ballast": nn.Linear(600, 600)}, drift, body, LocalSGD, size, period=8
+        {"value": large, "ballast": nn.Linear(700, 700)}, drift, body, LocalSGD, size, period=8
     )
     for other, _ in others:
         copies = sum(other[step] == first[step] for step in range(3, 81))

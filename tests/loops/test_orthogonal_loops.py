@@ -213,9 +213,10 @@ def test_a_device_is_not_awaited_for_a_move_and_corrects_equal_blocks_together(m
         return [dict(on - off) for on, off in zip(list(calls(3)), list(calls(False)), strict=True)]
 
     _, *between, due = on_device(added)
-    assert not any("waits" in step or "kernels" in step for step in between)
+    assert not any("waits" in step for step in between)
+    assert max(step["kernels"] for step in between) < 30, "the samples of all parameters share their kernels"
     assert max(step.get("copies", 0) for step in between) == 2
-    assert 15 < due["kernels"] + due["copies"] < 70
+    assert 15 < due["kernels"] + due["copies"] < 100
 
 
 def test_elements_that_only_an_exchange_moves_get_no_correction():

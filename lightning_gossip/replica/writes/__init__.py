@@ -3,5 +3,5 @@
 It combines what ``samples`` of the values and the tensors' ``versions`` show. ``edits`` tells the script's changes that
 belong to training from those that replace its result.
 
-Tests: ``tests/replica`` and ``tests/exchange``.
+Tests: ``tests/exchange/``.
 """

@@ -5,12 +5,13 @@ That state has the hook's changes already, such as a lower learning rate or a la
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
-import torch
+import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
@@ -26,10 +27,12 @@ from lightning_gossip.trainer.internals.names import pl
 def keeping_loaded_state(trainer: pl.Trainer, attributes: list[tuple[object, set[str]]]) -> Iterator[None]:
     """Restore everything that a checkpoint contains after the block, also the ``attributes`` that hooks have loaded."""
     module = trainer.lightning_module
-    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    schedulers = _schedulers_of(trainer)
     owners = [*epoch_hooks.callbacks(trainer), *schedulers, vars(trainer).get("datamodule")]
     with ExitStack() as keeping:
         keeping.callback(restore_rng_state, rng_state())
+        keeping.callback(_pass_on, list(trainer.optimizers), lambda: trainer.optimizers)
+        keeping.callback(_pass_on, schedulers, partial(_schedulers_of, trainer))
         keeping.enter_context(_keeping_values(module.state_dict))
         for layer in module.modules():
             if type(layer).set_extra_state is not nn.Module.set_extra_state:
@@ -41,8 +44,23 @@ def keeping_loaded_state(trainer: pl.Trainer, attributes: list[tuple[object, set
                 keeping.callback(owner.load_state_dict, deepcopy(state))
         for holder, names in attributes:
             loaded = {name: value for name, value in vars(holder).items() if name in names}
-            keeping.callback(vars(holder).update, tree_map_only(Tensor, torch.clone, loaded))
+            keeping.callback(vars(holder).update, tree_map_only((Tensor, np.ndarray), _copied, loaded))
         yield
+
+
+def _schedulers_of(trainer: pl.Trainer) -> list[Any]:
+    return [config.scheduler for config in trainer.lr_scheduler_configs]
+
+
+def _pass_on(loaded: Sequence[Any], current: Callable[[], Sequence[Any]]) -> None:
+    """Give the states of optimizers or schedulers to their replacements, from which the checkpoint was saved."""
+    for old, new in zip(loaded, current(), strict=False):
+        if new is not old:
+            new.load_state_dict(old.state_dict())
+
+
+def _copied(values: Any) -> Any:
+    return values.clone() if isinstance(values, Tensor) else values.copy()
 
 
 def _keep_optimizer(optimizer: Optimizer, keeping: ExitStack) -> None:

@@ -8,6 +8,7 @@ checkpoint contains, such as a temperature or the number of accumulated batches.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
@@ -19,6 +20,8 @@ from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
 from lightning_gossip.trainer.internals import epoch_hooks, interruptions, methods
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.schedule_free import postponing_modes
+
+log = logging.getLogger(__name__)
 
 _KEY = "rng_at_epoch_start"
 """Key, in the state of Lightning's epoch loop, of the random states with which the hook has run."""
@@ -105,7 +108,19 @@ class EpochStart:
                 stack.enter_context(keeping_loaded_state(self._trainer, self._loaded))
             if self._random is not None:
                 restore_rng_state(self._random)
-            epoch_hooks.call_hook(self._trainer)
+            epoch_hooks.call_hook(self._trainer, self._try_hook)
+
+    def _try_hook(self, hook: Callable[..., None], *args: Any) -> None:
+        """Call a hook that may need what earlier epochs have left in this process. Its result may be saved anyway."""
+        try:
+            hook(*args)
+        except Exception:
+            self._membership.check()
+            log.warning(
+                "`on_train_epoch_start` has failed when it ran again for the resumed epoch, which continues with the"
+                " checkpoint's state. Attributes that the hook sets may be missing.",
+                exc_info=True,
+            )
 
     @contextmanager
     def _showing_consensus(self) -> Iterator[None]:

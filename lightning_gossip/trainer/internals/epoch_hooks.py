@@ -7,6 +7,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from torch import nn
+
 from lightning_gossip.trainer.internals import hooks, loaders
 from lightning_gossip.trainer.internals.names import call, is_overridden, pl
 from lightning_gossip.trainer.internals.patches import around, assign
@@ -47,10 +49,13 @@ def has_batches_left(trainer: pl.Trainer) -> bool:
     return loaders.is_in_step(trainer) or not trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
 
 
-def call_hook(trainer: pl.Trainer) -> None:
-    """Call the hook of the callbacks and of the module, as Lightning does."""
-    call._call_callback_hooks(trainer, HOOK)
-    call._call_lightning_module_hook(trainer, HOOK)
+def call_hook(trainer: pl.Trainer, wrapper: Callable[..., None]) -> None:
+    """Call the hook of the callbacks and of the module as Lightning does, each through ``wrapper(hook, …)``."""
+    with ExitStack() as patches:
+        for owner in (*callbacks(trainer), trainer.lightning_module):
+            around(patches, owner, HOOK, wrapper)
+        call._call_callback_hooks(trainer, HOOK)
+        call._call_lightning_module_hook(trainer, HOOK)
 
 
 def end_restart(trainer: pl.Trainer) -> None:
@@ -59,15 +64,24 @@ def end_restart(trainer: pl.Trainer) -> None:
 
 
 def note_loaded_attributes(trainer: pl.Trainer, closing: ExitStack, note: Callable[[object, set[str]], None]) -> None:
-    """Call ``note`` with each module or callback whose ``on_load_checkpoint`` runs, and the attributes that it sets."""
+    """Call ``note`` with each object whose attributes an ``on_load_checkpoint`` assigns, and their names."""
 
     def load(owner: object, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        before = dict(vars(owner))
+        before = [(holder, dict(vars(holder))) for holder in _holders(owner)]
         hook(*args, **kwargs)
-        note(owner, {name for name, value in vars(owner).items() if name not in before or before[name] is not value})
+        for holder, values in before:
+            if names := {name for name, now in vars(holder).items() if name not in values or values[name] is not now}:
+                note(holder, names)
 
     owners: list[object] = [*hooks.callbacks_with(trainer, "on_load_checkpoint")]
     if is_overridden("on_load_checkpoint", trainer.lightning_module):
         owners.append(trainer.lightning_module)
     for owner in owners:
         around(closing, owner, "on_load_checkpoint", partial(load, owner))
+
+
+def _holders(owner: object) -> list[object]:
+    """Return a module with its layers, or a callback, and the objects that their attributes refer to."""
+    layers: list[object] = [*owner.modules()] if isinstance(owner, nn.Module) else [owner]
+    values = (value for layer in layers for value in vars(layer).values() if not isinstance(value, pl.Trainer))
+    return [*layers, *(value for value in values if type(getattr(value, "__dict__", None)) is dict)]

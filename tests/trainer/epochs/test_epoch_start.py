@@ -3,6 +3,7 @@
 import signal
 
 import lightning.pytorch as pl
+import numpy as np
 import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded, regression
@@ -219,6 +220,43 @@ class Anneals(Tuned):
         self.temperature = checkpoint["temperature"]
 
 
+class Replaces(Tuned):
+    """Starts a new optimizer and scheduler, and halves values within a layer and an array."""
+
+    def __init__(self):
+        super().__init__()
+        self.backbone.gain, self.weights = 1.0, np.ones(1)
+
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        return [optimizer], [
+            {"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, 12), "interval": "step"}
+        ]
+
+    def on_train_epoch_start(self):
+        self.trainer.strategy.setup_optimizers(self.trainer)
+        self.backbone.gain *= 0.5
+        self.weights *= 0.5
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step((batch[0] * self.backbone.gain * self.weights[0], batch[1]), batch_idx)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["own"] = self.backbone.gain, self.weights.tolist()
+
+    def on_load_checkpoint(self, checkpoint):
+        self.backbone.gain, self.weights = checkpoint["own"][0], np.array(checkpoint["own"][1])
+
+
+class NeedsLastEpoch(Tuned):
+    def on_train_epoch_start(self):
+        if self.current_epoch:
+            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * self.last_batch_idx
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.last_batch_idx = batch_idx
+
+
 class Unfreezes(callbacks.BaseFinetuning):
     def freeze_before_training(self, pl_module):
         self.freeze(pl_module.backbone)
@@ -243,6 +281,8 @@ WITH_HOOK = {
     "rates": (Tuned, callbacks.LearningRateMonitor, 2),
     "tqdm": (Tuned, callbacks.TQDMProgressBar, 2),
     "rich": (Tuned, callbacks.RichProgressBar, 2),
+    "replacements": (Replaces, pl.Callback, 2),
+    "failing hook": (NeedsLastEpoch, lambda: callbacks.GradientAccumulationScheduler({0: 2}), 2),
     "module": (Anneals, pl.Callback, 2),
 }
 """A module, a callback, and the epoch that is interrupted."""
@@ -290,6 +330,7 @@ def test_a_resumed_epoch_ends_as_the_uninterrupted_one(tmp_path, name, case):
     assert run_nodes(tmp_path, "aa", script(Preempts())) == [None, None]
     resumed = run_nodes(tmp_path, "aa", script())
     assert None not in resumed, logs_of(tmp_path, 0)
+    assert ("has failed when it ran again" in logs_of(tmp_path, 0)) == (case == "failing hook")
     # a run that has no batch left mixes the exchange in flight before the average, which rounds otherwise
     torch.testing.assert_close(resumed, unbroken, rtol=0, atol=1e-15 if case == "swa, statistics" else 0)
 
