@@ -12,7 +12,7 @@ from helpers.forked_fit import fit, recorded
 from helpers.forked_ranks import run_processes
 from helpers.on_device import Accelerator, on_device
 from helpers.schemes import SCHEMES, strategy_of
-from helpers.slow_ranks import rounds_within
+from helpers.slow_ranks import steps_lasting
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import Gossip, LocalSGD
 from lightning_gossip.coordination.bulletin import Bulletin
+from lightning_gossip.rules import sync_interval
 
 INTERVAL = 8
 
@@ -88,11 +89,12 @@ def train(folder, strategy, module=None, max_epochs=2, **arguments):
 @pytest.mark.parametrize(
     "name", ["ddp", "elastic", "pull", "asynchronous", "local sgd", "local sgd, auto", "diloco", "downpour"]
 )
-def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name):
+def test_a_layer_with_its_own_statistics_learns_as_under_ddp(tmp_path, name, monkeypatch):
     options = {"load_balancing": False} | ({"reduction": "mean"} if name == "downpour" else {})
     options |= {"outer_momentum": 0.5} if name == "diloco" else {}
     strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name, **options)
-    with rounds_within(4):  # copies follow the rounds
+    monkeypatch.setattr(sync_interval, "seconds_between_rounds", lambda *_: 0)  # copies follow the rounds
+    with steps_lasting(1, 1):  # a rank that runs ahead of rank 0 finds no new copy
         loss, _ = train(tmp_path, strategy, Identity(momentum=0.01), max_epochs=8)
     assert loss < 0.03
 
