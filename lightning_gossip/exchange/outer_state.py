@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, copies_on, copy_one, empty_on, flattened
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, copies_on, copy_one, host_empty
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules.outer import OuterStep, Rows
@@ -42,6 +42,17 @@ def for_saving(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {**tensors, **shared, **copies}
 
 
+def check_fits(saved: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
+    """Raise ``ValueError`` if ``saved`` global parameters do not fit the ``parameters`` of this replica."""
+    for name, start in saved.items():
+        if name not in parameters or parameters[name].shape != start.shape:
+            there = tuple(parameters[name].shape) if name in parameters else "missing"
+            raise ValueError(
+                f"the outer step's state does not fit this model: '{name}' had shape {tuple(start.shape)}, and now"
+                f" it is {there}. Resume with the same model."
+            )
+
+
 class Cut(Mapping[str, Tensor]):
     """Views of ``rows`` of ``tensors``. They are taken at each use, because a parameter's memory may be replaced."""
 
@@ -65,20 +76,17 @@ class Cut(Mapping[str, Tensor]):
 class OuterState:
     """Global parameters and momentum by the parameters' names, from the step at which each one is first exchanged.
 
+    They are in host memory, in float32 or wider. Gossip has :class:`~.gossip.outer_state.FlatOuterState` instead.
+
     Args:
         step: outer step that is made with the pseudo-gradients.
-        widens: whether the state of parameters that are narrower than float32 is kept in float32.
-        home: where the state is kept.
     """
 
-    def __init__(self, step: OuterStep, widens: bool = True, home: torch.device = HOST) -> None:
+    def __init__(self, step: OuterStep) -> None:
         self.step = step
-        self.home = home
-        self._widens = widens
         self.global_parameters: dict[str, Tensor] = {}
         self.velocities: dict[str, Tensor] = {}
         self._tracked: dict[str, Tensor] = {}  # the parameters to which the global values belong
-        self._flat: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
 
     def new_among(self, exchanged: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters without a global value: new ones, and those that replace one of the same name."""
@@ -90,24 +98,10 @@ class OuterState:
         """Add new parameters of ``exchanged``, with their current values and zero momentum."""
         for name, parameter in self.new_among(exchanged).items():
             self._tracked[name] = parameter
-            self._flat = None
-            dtype = wide(parameter.dtype) if self._widens else parameter.dtype
-            self.global_parameters[name] = copy_one(empty_on(self.home, parameter.shape, dtype), parameter)
+            dtype = wide(parameter.dtype)
+            self.global_parameters[name] = copy_one(host_empty(parameter.shape, dtype), parameter)
             if self.step.momentum > 0:
-                self.velocities[name] = empty_on(self.home, parameter.shape, dtype).zero_()
-
-    def keep_on(self, device: torch.device) -> None:
-        """Keep the state in the memory of ``device`` from now on."""
-        self.home = device
-        self._flat = None
-        self.global_parameters = copies_on(device, self.global_parameters)
-        self.velocities = copies_on(device, self.velocities)
-
-    def flat(self) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
-        """Return 1-D views of the global parameters and of the momentum."""
-        if self._flat is None:
-            self._flat = flattened(self.global_parameters), flattened(self.velocities)
-        return self._flat
+                self.velocities[name] = host_empty(parameter.shape, dtype).zero_()
 
     def of(self, parameters: Mapping[str, Tensor]) -> OuterState:
         """Return the state that fits ``parameters``: this one, or views of it for a :class:`Cut`."""
@@ -138,17 +132,10 @@ class OuterState:
             ValueError: if the state does not fit the parameters.
         """
         global_parameters = state["starts"]
-        for name, start in global_parameters.items():
-            if name not in parameters or parameters[name].shape != start.shape:
-                there = tuple(parameters[name].shape) if name in parameters else "missing"
-                raise ValueError(
-                    f"the outer step's state does not fit this model: '{name}' had shape {tuple(start.shape)}, and now"
-                    f" it is {there}. Resume with the same model."
-                )
+        check_fits(global_parameters, parameters)
         self.global_parameters = {}
         self.velocities = {}
         self._tracked = {}
-        self._flat = None
         self.track_new({name: parameters[name] for name in global_parameters})
         for kept, saved in ((self.global_parameters, global_parameters), (self.velocities, state["velocities"])):
             for name in kept.keys() & saved.keys():

@@ -13,9 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, batches, chunk_size, empty_bytes
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, chunk_size, empty_bytes
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.replica.updates import Move
+from lightning_gossip.rules.stretches import batches
 from lightning_gossip.transport.pinned_memory import host_bytes
 
 

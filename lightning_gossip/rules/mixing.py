@@ -10,17 +10,16 @@ from __future__ import annotations
 import cmath
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
-from operator import itemgetter, methodcaller
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.rules.graphs import Choices, choosers_of, chosen_by
-from lightning_gossip.rules.moves import Move, Places
+from lightning_gossip.rules.moves import Move
+from lightning_gossip.rules.stretches import Stretch, stretches, strided
 
 CHUNK = 2**17
 """Number of elements processed at a time; a few copies of them fit into a core's cache."""
@@ -126,26 +125,28 @@ class Chunk(NamedTuple):
     """Some elements of the parameters and of the snapshots, few enough to stay in the cache while they are mixed.
 
     Attributes:
-        theta: the parameters' elements, which mixing changes in place.
-        places: where ``theta`` lies in the parameters.
+        stretch: where the elements lie in the parameters and in the snapshots.
+        theta: the parameters' elements, with the shapes of the stretch. Mixing changes them in place.
         own: the same elements of this rank's snapshot, in one tensor.
         theirs: those of each partner's snapshot, in ascending rank, so that a replay of the sum is exact.
         scratch: room for the difference, with the shape of ``own``. Differences are computed and summed in its dtype.
-        split: returns views of such a difference with the shapes of ``theta``.
         is_checked: whether the snapshots are known to be finite.
     """
 
+    stretch: Stretch
     theta: list[Tensor]
-    places: Places
     own: Tensor
     theirs: Iterable[Tensor]
     scratch: Tensor
-    split: Callable[[Tensor], list[Tensor]]
     is_checked: bool = False
 
 
+Absorb = Callable[[Stretch, Tensor, float], None]
+"""Is told that the parameters in a stretch have moved by a flat tensor times a factor."""
+
+
 @torch.no_grad()
-def subtract_differences(chunks: Iterable[Chunk], alpha: float, move: Move) -> bool:
+def subtract_differences(chunks: Iterable[Chunk], alpha: float, move: Move, absorb: Absorb | None = None) -> bool:
     """Apply the mixing formula, on any device and for any codec.
 
         θ −= α · Σ_k (own − theirs_k)
@@ -154,57 +155,61 @@ def subtract_differences(chunks: Iterable[Chunk], alpha: float, move: Move) -> b
         Whether all differences were finite. If not, the chunks before the first such difference have changed, and the
         caller must call :func:`roll_back`.
     """
-    for theta, places, own, theirs, scratch, split, is_checked in chunks:
+    for stretch, theta, own, theirs, scratch, is_checked in chunks:
         own_minus_theirs = sum_of_differences(own, theirs, out=scratch)
         if not (is_checked or is_finite(own_minus_theirs)):
             return False
-        move.subtract(places, theta, split(own_minus_theirs), alpha=alpha)
+        move.subtract(stretch.batch, theta, stretch.views(own_minus_theirs), alpha=alpha)
+        if absorb is not None:
+            absorb(stretch, own_minus_theirs.view(-1), -alpha)
     return True
 
 
-def roll_back(chunks: Iterable[Chunk], alpha: float, move: Move) -> None:
+def roll_back(chunks: Iterable[Chunk], alpha: float, move: Move, absorb: Absorb | None = None) -> None:
     """Undo a :func:`subtract_differences` that has failed, except for rounding. ``chunks`` are the same ones again."""
-    subtract_differences(chunks, -alpha, move)  # it stops at the same chunk
+    subtract_differences(chunks, -alpha, move, absorb)  # it stops at the same chunk
 
 
 def chunks_of(
-    targets: Sequence[Tensor],
-    own: Tensor,
-    received: Sequence[Tensor],
-    scratch: Tensor | None = None,
-    names: Sequence[str] = (),
+    targets: Mapping[Any, Tensor], cut: Sequence[Stretch], own: Tensor, received: Sequence[Tensor], scratch: Tensor
 ) -> Iterator[Chunk]:
-    """Cut parameters and flat snapshots into chunks.
+    """Yield the chunks of parameters and of flat snapshots.
 
     The last targets come first, because the optimizer has just left them in the cache. The first layers are then in the
     cache for the next forward pass.
 
     Args:
-        targets: tensors of one dtype. Differences are computed and summed in it, or in that of ``own`` if it is wider.
+        targets: tensors of one dtype.
+        cut: their stretches.
         own: this rank's snapshot, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
         received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank. At least one.
-        scratch: a 1-D buffer with the dtype of the differences, whose size is that of a chunk. None makes one chunk of
-            all elements. Snapshots in host memory are copied to its device chunk by chunk.
-        names: the names of the targets. Without them, places have indices.
+        scratch: a 1-D buffer with the dtype of the differences. Snapshots are copied to its device chunk by chunk.
     """
-    chunk_size = own.numel() if scratch is None else scratch.numel()
-    for stretch, places, theta in reversed(_cut(targets, names or range(len(targets)), chunk_size)):
-        size, device = stretch.stop - stretch.start, (theta[0] if scratch is None else scratch).device
-        if scratch is not None and size <= chunk_size:
-            out = scratch[:size]
-        else:  # also for a tensor that cannot be split
-            out = torch.empty(size, dtype=torch.promote_types(theta[0].dtype, own.dtype), device=device)
-        mine, *theirs = map(itemgetter(stretch), (own, *received))
-        on_device = map(methodcaller("to", device), theirs)  # one at a time
-        yield Chunk(theta, places, mine.to(device), on_device, out, partial(_split_like, theta))
+    device = scratch.device
+    for stretch in reversed(cut):
+        if stretch.numel <= scratch.numel():
+            out = scratch[: stretch.numel]
+        else:  # a tensor that cannot be cut
+            out = torch.empty(stretch.numel, dtype=torch.promote_types(stretch.dtype, own.dtype), device=device)
+        mine = own[stretch.where].to(device)
+        theirs = (snapshot[stretch.where].to(device) for snapshot in received)  # one at a time
+        yield Chunk(stretch, stretch.of(targets), mine, theirs, out)
 
 
 def mix(
     targets: Sequence[Tensor], own: Tensor, received: Sequence[Tensor], weight: float, scratch: Tensor | None = None
 ) -> bool:
-    """Mix flat snapshots into ``targets``. If a difference is not finite, undo that and return False."""
-    if not (is_mixed := subtract_differences(chunks_of(targets, own, received, scratch), weight, Move())):
-        roll_back(chunks_of(targets, own, received, scratch), weight, Move())
+    """Mix flat snapshots into ``targets``. If a difference is not finite, undo that and return False.
+
+    Chunks have the size of ``scratch``; see :func:`chunks_of`. Without it, one chunk has all elements.
+    """
+    if scratch is None:
+        scratch = targets[0].new_empty(own.numel(), dtype=torch.promote_types(targets[0].dtype, own.dtype))
+    by_index = dict(enumerate(targets))
+    cut = stretches(by_index, scratch.numel(), uncut=strided(by_index))
+    is_mixed = subtract_differences(chunks_of(by_index, cut, own, received, scratch), weight, Move())
+    if not is_mixed:
+        roll_back(chunks_of(by_index, cut, own, received, scratch), weight, Move())
     return is_mixed
 
 
@@ -227,39 +232,3 @@ def sum_of_differences(own: Tensor, received: Iterable[Tensor], out: Tensor) -> 
     for snapshot in snapshots:
         out += wide - snapshot  # rounded before it is added, so that the partner computes exactly the negative
     return out
-
-
-def _split_like(tensors: Sequence[Tensor], flat: Tensor) -> list[Tensor]:
-    if tensors[0].shape == flat.shape and len(tensors) == 1:  # most chunks of a large model
-        return [flat]
-    return list(map(Tensor.view_as, flat.split(list(map(Tensor.numel, tensors))), tensors, strict=True))
-
-
-def _cut(tensors: Sequence[Tensor], keys: Sequence[Any], chunk_size: int) -> list[tuple[slice, Places, list[Tensor]]]:
-    """Split consecutive tensors into sections of about ``chunk_size`` elements; small tensors stay together.
-
-    Returns each section's position in the whole, and the places and views of the tensors in it. Tensors that are not
-    contiguous are not split.
-    """
-    sections: list[tuple[slice, Places, list[Tensor]]] = []
-    end = 0
-    places = list[tuple[Any, slice]]()
-    chunks = list[Tensor]()
-    size = 0
-    for key, tensor in zip(keys, tensors, strict=True):
-        start = 0
-        cuttable = tensor.numel() > chunk_size and tensor.is_contiguous()
-        for chunk in tensor.view(-1).split(chunk_size) if cuttable else (tensor,):
-            if chunks and size + chunk.numel() > chunk_size:
-                sections.append((slice(end - size, end), places, chunks))
-                places = []
-                chunks = []
-                size = 0
-            places.append((key, slice(start, start + chunk.numel())))
-            start += chunk.numel()
-            chunks.append(chunk)
-            size += chunk.numel()
-            end += chunk.numel()
-    if size:
-        sections.append((slice(end - size, end), places, chunks))
-    return sections

@@ -29,6 +29,7 @@ from lightning_gossip.exchange.asynchronous.agreement import Message
 from lightning_gossip.replica.snapshots.anchor import Anchor
 from lightning_gossip.replica.snapshots.chunks import HOST, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.segments import FlatValues
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.transport.gpu import selected
 from lightning_gossip.transport.header import Header
@@ -53,6 +54,7 @@ class CurrentParameters:
         anchor: see :mod:`~lightning_gossip.replica.snapshots.anchor`.
         stream: the CUDA stream on which the parameters change; None on the CPU.
         key: seeds a random codec.
+        flat_anchor: the anchor in ``layout``; None without one.
     """
 
     step: int
@@ -62,16 +64,17 @@ class CurrentParameters:
     anchor: Anchor
     stream: Any = None
     key: Key = ()
+    flat_anchor: FlatValues | None = None
 
     @property
     def device(self) -> torch.device:
         """Device of the parameters."""
         return HOST if self.stream is None else self.stream.device
 
-    def pack(self, buffer: FlatBuffer, values: Mapping[str, Tensor] | None = None) -> None:
+    def pack(self, buffer: FlatBuffer, values: Mapping[str, Tensor] | FlatValues | None = None) -> None:
         """Write the snapshot to ``buffer``; with ``values``, such as those after an outer step, in place of its own."""
         with encoding(self.key):
-            buffer.pack(values or self.tensors, self.anchor.flat)
+            buffer.pack(values or self.tensors, self.flat_anchor)
 
 
 @dataclass(frozen=True)

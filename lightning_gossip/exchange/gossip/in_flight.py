@@ -67,26 +67,36 @@ class InFlight:
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
     @torch.no_grad()
-    def mix(self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move) -> bool:
+    def mix(
+        self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move, absorb: mixing.Absorb | None
+    ) -> bool:
         """Mix ``received`` into the parameters. If a difference is not finite, mix nothing in and return False."""
-        if self.staged is not None:
-            summed = self.staged.differences(len(received))
-            if summed is not None:
-                places = [(name, slice(0, view.numel())) for name, view in summed.views.items()]
-                theta = [self.parameters[name] for name in summed.views]
-                with overlapped():
-                    move.subtract(places, theta, list(summed.views.values()), alpha=alpha)
-                return True  # the GPU has summed and checked
+        summed = None if self.staged is None else self.staged.differences(len(received))
+        if summed is not None:
+            self._subtract(summed, alpha, move, absorb)
+            return True  # the GPU has summed and checked
         for segment in self.layout.segments:
             is_encoded = segment.names[0] in self.layout.encoded
             if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):
                 return False  # a payload's scales tell that without decoding it
         with overlapped():  # what `move` has changed on the host must be there before it is read again
-            is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move)
+            is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move, absorb)
         if not is_mixed:
             with overlapped():
-                mixing.roll_back(self._chunks(received, scratch), alpha, move)
+                mixing.roll_back(self._chunks(received, scratch), alpha, move, absorb)
         return is_mixed
+
+    @overlapped()
+    def _subtract(self, summed: FlatBuffer, alpha: float, move: Move, absorb: mixing.Absorb | None) -> None:
+        """Subtract ``alpha`` times the differences that a GPU has summed, all at once."""
+        views = summed.views
+        places = [(name, slice(0, view.numel())) for name, view in views.items()]
+        theta = [self.parameters[name] for name in views]
+        move.subtract(places, theta, list(views.values()), alpha=alpha)
+        if absorb is not None:
+            for segment, differences in zip(self.layout.segments, summed.segments, strict=True):
+                for stretch in segment.stretches(differences.device):
+                    absorb(stretch, differences[stretch.where], -alpha)
 
     def _chunks(self, received: Sequence[Tensor], scratch: Scratch) -> Iterator[mixing.Chunk]:
         for segment in self.layout.segments:

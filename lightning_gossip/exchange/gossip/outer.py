@@ -3,48 +3,64 @@
 1. :meth:`OuterGossip.propose` makes the outer step a → y. The snapshot holds y in place of the weights θ(t).
 2. :meth:`OuterGossip.complete` moves the replica by y − θ(t), when the exchange is applied.
 3. :meth:`OuterGossip.absorbing` lets the global parameters and the momentum follow the mixing.
+
+The state lies flat in the layout of the snapshots, so only the parameters themselves are read and moved one by one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.exchange.outer_state import OuterState, for_saving
+from lightning_gossip.compression.codec import Codec
+from lightning_gossip.exchange.gossip.outer_state import FlatOuterState
+from lightning_gossip.exchange.outer_state import for_saving
 from lightning_gossip.replica.edits import Edits
-from lightning_gossip.replica.snapshots.chunks import (
-    HOST,
-    Chunks,
-    batches,
-    batches_by_dtype,
-    chunk_size,
-    copy_all,
-    empty_on,
-)
-from lightning_gossip.replica.snapshots.flat import FlatBuffer
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, borrowed, copy_all, empty_on, ranges
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.flat_state import FlatState, separate
 from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.replica.snapshots.segments import FlatValues
 from lightning_gossip.replica.trained import Trained
-from lightning_gossip.rules.moves import Move, Places
+from lightning_gossip.rules.mixing import Absorb
+from lightning_gossip.rules.moves import Move
 from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.stretches import Stretch
 
 
 @dataclass(frozen=True)
 class Proposal:
-    """An outer step that the replica has not made yet: it moves the parameters in ``moves`` by ``factor`` times these.
+    """An outer step that the replica has not made yet: it moves the parameters by ``factor`` times ``moves``.
 
-    With an ``outer_lr`` of 1, ``moves`` is the momentum itself.
+    Attributes:
+        layout: the layout of ``moves``.
+        moves: with an ``outer_lr`` of 1, the momentum itself.
+        factor: multiplies ``moves``.
+        others: the parameters that have no outer step. Their part of ``moves`` has no meaning.
     """
 
-    moves: Mapping[str, Tensor]
-    factor: float = 1.0
+    layout: FlatLayout
+    moves: FlatValues
+    factor: float
+    others: frozenset[str]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the arguments of an equal proposal, with copies in host memory."""
-        return {"moves": for_saving(self.moves), "factor": float(self.factor)}
+        """Return copies of the moves in host memory, 1-D and by name, and the factor."""
+        views = self.layout.by_name(self.moves)
+        moves = {name: view.view(-1) for name, view in views.items() if name not in self.others}
+        return {"moves": for_saving(separate(moves)), "factor": float(self.factor)}
+
+    @classmethod
+    def from_state_dict(cls, state: Mapping[str, Any], layout: FlatLayout) -> Proposal:
+        """Return the proposal of :meth:`state_dict`, for an exchange with this layout."""
+        moves = FlatState(layout.codec)
+        moves.add_copies({name: move.view(layout.shapes[name]) for name, move in state["moves"].items()})
+        others = frozenset(layout.shapes).difference(moves)
+        return cls(layout, moves.flat(layout), state.get("factor", 1.0), others)
 
 
 class OuterGossip:
@@ -54,60 +70,85 @@ class OuterGossip:
         step: outer step that is made in each round.
         trained: knows which parameters optimizers own. Others are mixed without an outer step.
         edits: knows which parameters the script has edited. They have no outer step in the next round.
+        codec: the codec of the snapshots.
 
     Attributes:
         state: global parameters and momentum.
     """
 
-    def __init__(self, step: OuterStep, trained: Trained, edits: Edits) -> None:
-        self.state = OuterState(step, widens=False)
+    def __init__(self, step: OuterStep, trained: Trained, edits: Edits, codec: Codec | None) -> None:
+        self.state = FlatOuterState(step, codec)
         self._trained = trained
         self._edits = edits
-        self._moves: dict[str, Tensor] = {}  # 1-D; none if the momentum tells them
+        self._moves = FlatValues({})  # empty if the momentum tells them
 
     @torch.no_grad()
-    @overlapped()
-    def propose(self, step: int, parameters: Mapping[str, Tensor]) -> Proposal:
+    def propose(self, step: int, parameters: Mapping[str, Tensor], layout: FlatLayout) -> Proposal:
         """Make the outer step of the run's ``step``, and leave its result in the global parameters."""
         outer = self.state.step.at(step)
         edited = self._edits.find(parameters)
         self._edits.names -= edited
         others = self._trained.without_optimizer(parameters) | edited
-        copy_all({name: self.state.global_parameters[name] for name in others}, parameters)
-        stepped = {name: p for name, p in parameters.items() if name not in others}
-        moves = {} if self.state.step.moves_by_momentum else self._room_for_moves(stepped)
-        starts, velocities = self.state.flat()
-        device = _device_of(stepped)
-        for batch in batches_by_dtype(stepped, chunk_size(device)):
-            with Chunks(device) as chunks:
+        proposal = self._step(outer, parameters, layout, frozenset(others))
+        with overlapped():
+            copy_all({name: self.state.global_parameters[name] for name in others}, parameters)
+        return proposal
+
+    @overlapped()
+    def _step(
+        self, outer: OuterStep, parameters: Mapping[str, Tensor], layout: FlatLayout, others: frozenset[str]
+    ) -> Proposal:
+        """Make the outer step of all parameters but the ``others``, whose state does not change."""
+        starts = self.state.global_parameters.flat(layout)
+        velocities = self.state.velocities.flat(layout) if self.state.velocities else None
+        moves = None if self.state.step.moves_by_momentum else self._room_for_moves(starts)
+        device = _device_of(parameters)
+        for stretch in layout.stretches(device):
+            stepped = stretch.without(others)
+            if not stepped.pieces:
+                continue
+            runs = stretch.runs(without=others)
+            with Chunks(device) as chunks, borrowed([stretch.numel], stretch.dtype, device) as room:
+                theta = chunks.gathered(parameters, stepped, room)
                 outer.propose(
-                    chunks.read_all(stepped, batch),
-                    chunks.changed_all(starts, batch),
-                    chunks.changed_all(velocities, batch) if velocities else [],
-                    chunks.changed_all(moves, batch, reads=False) if moves else None,
+                    [theta[run] for run in runs],
+                    _changed(chunks, starts, stretch, runs),
+                    [] if velocities is None else _changed(chunks, velocities, stretch, runs),
+                    None if moves is None else _changed(chunks, moves, stretch, runs, reads=False),
                 )
-        if moves:
-            return Proposal(moves)
-        return Proposal({name: velocities[name] for name in stepped}, outer.momentum)
+        if moves is not None:
+            return Proposal(layout, moves, 1.0, others)
+        return Proposal(layout, self.state.velocities.flat(layout), outer.momentum, others)
 
     @torch.no_grad()
     @overlapped()
     def complete(self, proposal: Proposal, parameters: Mapping[str, Tensor], move: Move) -> None:
         """Apply an outer step to the ``parameters`` for which it was proposed; called before they are mixed."""
         device = _device_of(parameters)
-        for batch in batches(proposal.moves, chunk_size(device)):
+        for stretch in proposal.layout.stretches(device):
+            stepped = stretch.without(proposal.others)
+            if not stepped.pieces:
+                continue
             with Chunks(device) as chunks:
-                theta = chunks.changed_all(parameters, batch)
-                move.add(batch, theta, chunks.read_all(proposal.moves, batch), proposal.factor)
+                theta = chunks.pieces(parameters, stepped, changed=True)
+                moves = chunks.read(proposal.moves.by_dtype[stretch.dtype], stretch.where)
+                move.add(stepped.batch, theta, stepped.views(moves), proposal.factor)
 
-    def absorbing(self, parameters: Mapping[str, Tensor], move: Move) -> Move:
-        """Return a move that mixes ``parameters`` as ``move`` does, and changes the outer state with them."""
-        replaced = self.state.new_among(parameters)  # since the snapshot
-        others = self._trained.without_optimizer(parameters)
-        starts, velocities = self.state.flat()
-        starts = {name: start for name, start in starts.items() if name not in replaced}
-        velocities = {name: v for name, v in velocities.items() if name in starts and name not in others}
-        return _Absorbing(move, [(starts, 1.0), (velocities, self.state.step.absorbed)])
+    def absorbing(self, parameters: Mapping[str, Tensor], layout: FlatLayout) -> Absorb:
+        """Return a function that changes the outer state with each chunk of a mixing of ``parameters``."""
+        state = self.state
+        replaced = frozenset(state.new_among(parameters))  # since the snapshot
+        without_momentum = replaced | self._trained.without_optimizer(parameters)
+        starts = state.global_parameters.flat(layout, ignored=replaced)
+        velocities = state.velocities.flat(layout, ignored=replaced) if state.velocities else None
+
+        def absorb(stretch: Stretch, change: Tensor, alpha: float) -> None:
+            _add(starts.at(stretch), change, alpha, stretch.runs(without=replaced))
+            if velocities is not None:
+                runs = stretch.runs(without=without_momentum)
+                _add(velocities.at(stretch), change, alpha * state.step.absorbed, runs)
+
+        return absorb
 
     @torch.no_grad()
     def reset_to(self, parameters: Mapping[str, Tensor], snapshot: FlatBuffer) -> None:
@@ -119,51 +160,44 @@ class OuterGossip:
 
     def reset(self) -> None:
         """Reset global parameters and momentum; the next step starts from the current parameters."""
-        self.state = OuterState(self.state.step, widens=False, home=self.state.home)
-        self._moves = {}
+        self.state.reset()
+        self._moves = FlatValues({})
 
     def keep_on(self, device: torch.device) -> None:
         """Keep the state in the memory of ``device`` from now on."""
         self.state.keep_on(device)
-        self._moves = {}
+        self._moves = FlatValues({})
 
-    def _room_for_moves(self, stepped: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        for name in stepped:
-            start = self.state.flat()[0][name]
-            room = self._moves.get(name)
+    def _room_for_moves(self, starts: FlatValues) -> FlatValues:
+        by_dtype = {}
+        for dtype, start in starts.by_dtype.items():
+            room = self._moves.by_dtype.get(dtype)
             if room is None or (room.shape, room.dtype) != (start.shape, start.dtype):
-                self._moves[name] = empty_on(start.device, start.shape, start.dtype)
-        return {name: self._moves[name] for name in stepped}
+                room = empty_on(start.device, start.shape, start.dtype)
+            by_dtype[dtype] = room
+        self._moves = FlatValues(by_dtype)
+        return self._moves
 
 
-@dataclass
-class _Absorbing(Move):
-    """Makes the move ``inner``, and adds a share of it to other tensors with the parameters' names."""
-
-    inner: Move
-    followers: Sequence[tuple[Mapping[str, Tensor], float]]
-
-    def add(self, batch: Places, chunks: Sequence[Tensor], moves: Sequence[Tensor], alpha: float = 1) -> None:
-        self.inner.add(batch, chunks, moves, alpha)
-        device = moves[0].device
-        for part in _in_chunks(batch, moves, chunk_size(device)):
-            for tensors, share in self.followers:
-                if own := [piece for piece in part if piece[0] in tensors]:
-                    with Chunks(device) as fetched:
-                        followers = fetched.changed_all(tensors, [(name, where) for name, where, _ in own])
-                        torch._foreach_add_(followers, [move for _, _, move in own], alpha=alpha * share)
+def _changed(
+    chunks: Chunks, values: FlatValues, stretch: Stretch, runs: Sequence[slice], reads: bool = True
+) -> list[Tensor]:
+    """Return ``runs`` of a stretch of flat values on the device of ``chunks``, which writes them back."""
+    fetch = chunks.changed if reads else chunks.overwritten
+    chunk = fetch(values.by_dtype[stretch.dtype], stretch.where)
+    return [chunk[run] for run in runs]
 
 
-def _in_chunks(batch: Places, moves: Sequence[Tensor], most: int) -> Iterator[list[tuple[str, slice, Tensor]]]:
-    """Yield up to ``most`` elements of the moves at a time, 1-D. A GPU passes all at once if it has summed them."""
-    starts = {name: where.start for name, where in batch}
-    flat = {name: move.flatten() for name, move in zip(starts, moves, strict=True)}
-    for part in batches(flat, most):
-        pieces = Chunks(moves[0].device).read_all(flat, part)
-        yield [
-            (name, slice(starts[name] + where.start, starts[name] + where.stop), piece)
-            for (name, where), piece in zip(part, pieces, strict=True)
-        ]
+def _add(state: Tensor, change: Tensor, alpha: float, runs: Sequence[slice]) -> None:
+    """Add ``alpha`` times ``change`` to ``state`` within ``runs``. A GPU mixes more at once than it should fetch."""
+    for where in ranges(change.numel(), change.device):
+        overlapping = [run for run in runs if run.start < where.stop and where.start < run.stop]
+        within = [slice(max(run.start - where.start, 0), run.stop - where.start) for run in overlapping]
+        if within:
+            with Chunks(change.device) as chunks:
+                chunk = chunks.changed(state, where)
+                its_change = change[where]
+                torch._foreach_add_([chunk[run] for run in within], [its_change[run] for run in within], alpha=alpha)
 
 
 def _device_of(parameters: Mapping[str, Tensor]) -> torch.device:

@@ -23,6 +23,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Collection, Mapping
+from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -32,7 +33,10 @@ from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import INT8, WireDtype, codec_for, name_of
-from lightning_gossip.replica.snapshots.chunks import HOST, copies_on, flattened
+from lightning_gossip.replica.snapshots.chunks import HOST, copies_on
+from lightning_gossip.replica.snapshots.flat import FlatLayout
+from lightning_gossip.replica.snapshots.flat_state import FlatState, separate
+from lightning_gossip.replica.snapshots.segments import FlatValues
 from lightning_gossip.replica.tensors import are_finite, digests
 
 log = logging.getLogger(__name__)
@@ -58,14 +62,10 @@ class Anchor:
         hashes = b"".join(value for _, value in sorted(digests(self.tensors).items()))
         return int.from_bytes(hashlib.blake2b(hashes, digest_size=7).digest(), "big")
 
-    @cached_property
-    def flat(self) -> dict[str, Tensor]:
-        """1-D views of the values."""
-        return flattened({name: value.contiguous() for name, value in self.tensors.items()})
-
     def on_host(self) -> dict[str, Tensor]:
         """Return the values in host memory. They never change, so those that are there need no copy."""
-        return {**self.tensors, **copies_on(HOST, {name: c for name, c in self.tensors.items() if not c.is_cpu})}
+        on_device = {name: c for name, c in self.tensors.items() if not c.is_cpu}
+        return separate(self.tensors) | copies_on(HOST, on_device)
 
 
 class CurrentAnchor:
@@ -78,8 +78,8 @@ class CurrentAnchor:
     def __init__(self, wire_dtype: WireDtype) -> None:
         self._codec = codec_for(wire_dtype)
         self.used = self._codec is not None and self._codec.needs_anchor
-        self.value = Anchor()
         self._home = HOST
+        self._set(FlatState(self._codec))
         self._name = name_of(wire_dtype)
         self._is_known = True  # False after a resume without an anchor: the replicas have no values in common
         self._rounds = 0  # since the anchor was renewed
@@ -89,12 +89,18 @@ class CurrentAnchor:
         """Codec of the next snapshot."""
         return self._codec if self._is_known else WITHOUT_ANCHOR
 
+    def flat(self, layout: FlatLayout) -> FlatValues | None:
+        """Return the anchor for a snapshot in ``layout``; None without an anchor."""
+        return self._state.flat(layout) if self._state else None
+
     def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Add new parameters of ``exchanged`` with their current values."""
+        """Add the parameters of ``exchanged`` that are new or have a new shape, with their current values."""
         if self.used and self._is_known:
-            new = {name: p for name, p in exchanged.items() if name not in self.value.tensors}
+            new = {name: p for name, p in exchanged.items() if self._shapes.get(name) != p.shape}
             if new:
-                self.value = Anchor({**self.value.tensors, **copies_on(self._home, new)})
+                state = copy(self._state)  # an exchange in flight keeps its anchor
+                state.add_copies(new)
+                self._set(state)
 
     def note_round(self, rank: int) -> None:
         """Count a round of this rank; rank 0 warns when the anchor is old."""
@@ -113,20 +119,22 @@ class CurrentAnchor:
             return
         new = {name: p for name, p in parameters.items() if name in exchanged}
         if are_finite(new.values()):
-            self.value = Anchor(copies_on(self._home, new))
+            self._set_to(new)
             self._is_known = True
             self._rounds = 0
 
     def reset(self) -> None:
         """Forget the anchor: the parameters are about to be replaced by the same values on all ranks."""
-        self.value = Anchor()
+        self._set_to({})
         self._is_known = True
         self._rounds = 0
 
     def keep_on(self, device: torch.device) -> None:
         """Keep the anchor in the memory of ``device`` from now on."""
         self._home = device
-        self.value = Anchor(copies_on(device, self.value.tensors))
+        state = copy(self._state)
+        state.keep_on(device)
+        self._set(state)
 
     def state_dict(self) -> dict[str, Tensor] | None:
         """Return the anchor's values in host memory; None without an anchor."""
@@ -143,4 +151,14 @@ class CurrentAnchor:
         if self.used:
             self._is_known = state is not None
             present = {name: c for name, c in (state or {}).items() if name in parameters}
-            self.value = Anchor({name: c.to(self._home, parameters[name].dtype) for name, c in present.items()})
+            self._set_to({name: c.to(parameters[name].dtype) for name, c in present.items()})
+
+    def _set_to(self, tensors: Mapping[str, Tensor]) -> None:
+        state = FlatState(self._codec, self._home)
+        state.add_copies(tensors)
+        self._set(state)
+
+    def _set(self, state: FlatState) -> None:
+        self._state = state
+        self._shapes = {name: c.shape for name, c in state.items()}
+        self.value = Anchor(state)

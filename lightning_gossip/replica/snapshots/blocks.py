@@ -6,9 +6,7 @@ Each tensor starts a new block, and its last block is padded with zeros. Tensors
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
-from itertools import compress
 from typing import override
 
 import torch
@@ -17,10 +15,11 @@ from torch import Tensor
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, borrowed, chunk_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.segments import AddPayload, Named, Scratch, Segment
+from lightning_gossip.replica.snapshots.segments import AddPayload, FlatValues, Named, Scratch, Segment
 from lightning_gossip.replica.snapshots.uploads import Uploads
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
+from lightning_gossip.rules.stretches import Piece, Stretch
 
 
 class EncodedSegment(Segment):
@@ -28,47 +27,55 @@ class EncodedSegment(Segment):
 
     def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
         super().__init__(dtype, codec, shapes, start)
-        self._chunks: dict[torch.device, list[_Chunk]] = {}
+        self._stretches: dict[torch.device, list[Stretch]] = {}
 
     @override
     def views(self, payload: Tensor) -> dict[str, Tensor]:
         return {}
 
     @override
-    def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
-        # the CPU encodes only if both are on the host
-        device = tensors[self.names[0]].device if payload.device == HOST else payload.device
-        for chunk, (values, scratch) in self._with_buffers(2, device):
-            sources = Chunks(device).read_all(tensors, chunk.batch)
-            if not anchor and sources[0].numel() == values.numel() and sources[0].dtype == values.dtype:
-                values = sources[0].view_as(values)  # the middle of a large tensor needs no copy
+    def stretches(self, device: torch.device) -> Sequence[Stretch]:
+        if device not in self._stretches:
+            self._stretches[device] = self._divide(self._frames_at_once(device) * self.codec.frame_size)
+        return self._stretches[device]
+
+    @override
+    def pack(self, values: Named | FlatValues, anchor: FlatValues | None, payload: Tensor, views: Named) -> None:
+        first = values.by_dtype[self.dtype] if isinstance(values, FlatValues) else values[self.names[0]]
+        device = first.device if payload.device == HOST else payload.device  # the CPU only if both are on the host
+        chunks = Chunks(device)
+        for stretch, (room, scratch) in self._with_buffers(2, device):
+            if isinstance(values, FlatValues):
+                chunk = _padded(chunks.read(values.by_dtype[self.dtype], stretch.where), stretch, room)
             else:
-                places = chunk.to_fill(values)
-                torch._foreach_copy_(places, sources)
-                if anchor:
-                    torch._foreach_sub_(places, Chunks(device).read_all(anchor, chunk.batch))
-            self._encode(values, payload, chunk.where, scratch)
+                chunk = chunks.gathered(values, stretch, room)
+            if anchor is not None:
+                base = chunks.read(anchor.by_dtype[self.dtype], stretch.where)
+                chunk = torch.sub(chunk, base, out=room.view(-1))
+                del base  # else the device would hold it beside the next one
+            self._encode(chunk.view_as(room), payload, self._bytes_of(stretch), scratch)
 
     @override
     def chunks(
         self, payload: Tensor, views: Named, device: torch.device, fills: bool
     ) -> Iterator[tuple[Batch, list[Tensor]]]:
         if fills:
-            for chunk, (values, scratch) in self._with_buffers(2, device):
-                yield chunk.batch, chunk.to_fill(values)
-                self._encode(values, payload, chunk.where, scratch)
+            for stretch, (values, scratch) in self._with_buffers(2, device):
+                _clear_gaps(values.view(-1), stretch)
+                yield stretch.batch, stretch.split(values)
+                self._encode(values, payload, self._bytes_of(stretch), scratch)
         else:
-            for chunk, (values,) in self._with_buffers(1, device):
-                self._decode(payload, chunk.where, values)
-                yield chunk.batch, chunk.views(values)
+            for stretch, (values,) in self._with_buffers(1, device):
+                self._decode(payload, self._bytes_of(stretch), values)
+                yield stretch.batch, stretch.split(values)
 
     @override
     def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
         def add(where: slice, total: Tensor, scratch: Tensor, payload: Tensor, weight: float) -> None:
             self.codec.add_to(total, Chunks(device).read(payload, where).view(len(total), -1), weight, scratch)
 
-        for chunk, (total, scratch) in self._with_buffers(2, device):
-            yield chunk.batch, chunk.views(total.zero_()), partial(add, chunk.where, total, scratch)
+        for stretch, (total, scratch) in self._with_buffers(2, device):
+            yield stretch.batch, stretch.split(total.zero_()), partial(add, self._bytes_of(stretch), total, scratch)
 
     @override
     def is_finite(self, payload: Tensor) -> bool:
@@ -85,12 +92,13 @@ class EncodedSegment(Segment):
             return values
 
         with Uploads(device) as uploads:
-            for chunk, (difference, mine, other) in self._with_buffers(3, device):
-                decoded(own[chunk.where], mine)
-                theirs = (decoded(payload[chunk.where], other) for payload in received)  # one at a time
+            for stretch, (difference, mine, other) in self._with_buffers(3, device):
+                where = self._bytes_of(stretch)
+                decoded(own[where], mine)
+                theirs = (decoded(payload[where], other) for payload in received)  # one at a time
                 with Chunks(device) as chunks:
-                    theta = chunks.changed_all(tensors, chunk.batch)
-                    yield mixing.Chunk(theta, chunk.batch, mine, theirs, difference, chunk.views, is_checked=True)
+                    theta = chunks.pieces(tensors, stretch, changed=True)
+                    yield mixing.Chunk(stretch, theta, mine, theirs, difference, is_checked=True)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
@@ -120,61 +128,50 @@ class EncodedSegment(Segment):
     def _frames_at_once(self, device: torch.device) -> int:
         return max(1, chunk_size(device) // self.codec.frame_size)
 
-    def _with_buffers(self, count: int, device: torch.device) -> Iterator[tuple[_Chunk, Sequence[Tensor]]]:
-        """Yield each chunk with ``count`` buffers for its values, which the next chunk reuses."""
-        if device not in self._chunks:
-            self._chunks[device] = self._divide(self._frames_at_once(device))
-        most = self._chunks[device][0].frames
-        with borrowed((count, most, self.codec.frame_size), wide(self.dtype), device) as stack:
+    def _bytes_of(self, stretch: Stretch) -> slice:
+        """Return the range of a stretch's frames in the payload."""
+        first = stretch.where.start // self.codec.frame_size
+        last = stretch.where.stop // self.codec.frame_size
+        return slice(first * self.codec.nbytes(), last * self.codec.nbytes())
+
+    def _with_buffers(self, count: int, device: torch.device) -> Iterator[tuple[Stretch, Sequence[Tensor]]]:
+        """Yield each stretch with ``count`` buffers for its frames, which the next stretch reuses."""
+        stretches = self.stretches(device)
+        frame_size = self.codec.frame_size
+        most = stretches[0].numel // frame_size
+        with borrowed((count, most, frame_size), wide(self.dtype), device) as stack:
             buffers = stack.unbind()
-            for chunk in self._chunks[device]:
-                yield chunk, buffers if chunk.frames == most else [values[: chunk.frames] for values in buffers]
+            for stretch in stretches:
+                frames = stretch.numel // frame_size
+                yield stretch, buffers if frames == most else [values[:frames] for values in buffers]
 
-    def _divide(self, at_once: int) -> list[_Chunk]:
-        """Divide the tensors into chunks of ``at_once`` frames."""
-        block = self.codec.block_size
-        nbytes = self.codec.nbytes()
-        frames = self.nbytes // nbytes
-        most = at_once * self.codec.frame_size
-        ends = [(first, min(first + at_once, frames)) for first in range(0, frames, at_once)]
-        chunks = [_Chunk(last - first, slice(first * nbytes, last * nbytes)) for first, last in ends]
-        position = 0  # among the values of all blocks
-        for name, size in zip(self.names, self.sizes, strict=True):
+    def _divide(self, most: int) -> list[Stretch]:
+        """Divide the values into stretches of ``most`` elements, a whole number of frames."""
+        starts = range(0, self.padded_numel, most)
+        pieces: list[list[Piece]] = [[] for _ in starts]
+        for (name, shape), position in zip(self.shapes.items(), self.offsets, strict=True):
             start = 0
-            while start < size:
+            while start < shape.numel():
                 number, offset = divmod(position + start, most)
-                stop = min(size, start + most - offset)
-                chunks[number].batch.append((name, slice(start, stop)))
-                chunks[number].lengths += stop - start, -(stop - start) % block
+                stop = min(shape.numel(), start + most - offset)
+                pieces[number].append(Piece(name, slice(start, stop), offset, shape))
                 start = stop
-            position += size + -size % block
-        chunks[-1].lengths[-1] += frames * self.codec.frame_size - position
-        return chunks
+        ranges = [slice(start, min(start + most, self.padded_numel)) for start in starts]
+        return [Stretch(self.dtype, where, its) for where, its in zip(ranges, pieces, strict=True)]
 
 
-@dataclass
-class _Chunk:
-    """Frames that are encoded together.
+def _padded(chunk: Tensor, stretch: Stretch, room: Tensor) -> Tensor:
+    """Return a chunk of flat values in the dtype of ``room``, with zeros as padding; in ``room`` if it needs a copy.
 
-    Attributes:
-        frames: number of frames.
-        where: their bytes in the payload.
-        batch: the name and the range of elements of each tensor in these frames.
-        lengths: number of values of each range and of the padding behind it, alternating.
+    The padding of a state follows the mixing, and a codec need not decode it as zeros.
     """
+    if chunk.dtype == room.dtype and not stretch.gaps:
+        return chunk
+    values = room.view(-1).copy_(chunk)
+    _clear_gaps(values, stretch)
+    return values
 
-    frames: int
-    where: slice
-    batch: list[tuple[str, slice]] = field(default_factory=list)
-    lengths: list[int] = field(default_factory=list)
 
-    def views(self, values: Tensor) -> list[Tensor]:
-        """Return a view of each tensor's range within the ``values`` of the frames."""
-        return list(values.view(-1).split_with_sizes(self.lengths)[::2])
-
-    def to_fill(self, values: Tensor) -> list[Tensor]:
-        """Return :meth:`views`, and set the padding to 0."""
-        places = values.view(-1).split_with_sizes(self.lengths)
-        for padding in compress(places[1::2], self.lengths[1::2]):
-            padding.zero_()
-        return list(places[::2])
+def _clear_gaps(values: Tensor, stretch: Stretch) -> None:
+    if stretch.gaps:
+        torch._foreach_zero_([values[gap] for gap in stretch.gaps])

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_device, to_host, write_back
+from lightning_gossip.rules.stretches import Stretch, batches
 from lightning_gossip.transport.gpu import selected
 
 Tensors = Mapping[Any, Tensor] | Sequence[Tensor]
@@ -57,43 +58,11 @@ def ranges(numel: int, device: torch.device) -> list[slice]:
     return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
-def batches(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
-    """Yield the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
-    batch = list[tuple[str, slice]]()
-    size = 0
-    for name, tensor in tensors.items():
-        numel = tensor.numel()
-        for start in range(0, numel, most):
-            stop = min(start + most, numel)
-            if size + stop - start > most:
-                yield batch
-                batch, size = [], 0
-            batch.append((name, slice(start, stop)))
-            size += stop - start
-    if batch:
-        yield batch
-
-
-def batches_by_dtype(tensors: Mapping[str, Tensor], most: int) -> Iterator[Batch]:
-    """Yield :func:`batches` that have one dtype each.
-
-    In torch 2.10, CUDA's ``_foreach_copy_`` writes mixed targets wrongly:
-    https://github.com/pytorch/pytorch/issues/173383
-    """
-    for alike in _by_dtype(tensors):
-        yield from batches(alike, most)
-
-
 def _by_dtype(tensors: Mapping[str, Tensor]) -> Iterable[dict[str, Tensor]]:
     groups: dict[torch.dtype, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
         groups.setdefault(tensor.dtype, {})[name] = tensor
     return groups.values()
-
-
-def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return 1-D views of contiguous tensors, to be kept: a view takes as long as an operation on a small tensor."""
-    return {name: tensor.view(-1) for name, tensor in tensors.items()}
 
 
 class Chunks:
@@ -143,6 +112,28 @@ class Chunks:
         self._writes.append(partial(write_back, chunks, copies))
         return list(copies)
 
+    def pieces(self, tensors: Mapping[str, Tensor], stretch: Stretch, changed: bool = False) -> list[Tensor]:
+        """As :meth:`read_all` or :meth:`changed_all`, with the shapes of a stretch, which need few views."""
+        whole = [tensors[name] for name in stretch.names]
+        if all(map(Tensor.is_contiguous, whole)) and self._are_there(whole):
+            return stretch.of(tensors)
+        fetch = self.changed_all if changed else self.read_all
+        return list(map(Tensor.view, fetch(tensors, stretch.batch), stretch.shapes, strict=True))
+
+    def gathered(self, tensors: Mapping[str, Tensor], stretch: Stretch, room: Tensor) -> Tensor:
+        """Return a stretch of ``tensors``, 1-D and with zeros in its gaps, which the caller does not change.
+
+        It has the dtype of ``room``, a contiguous tensor of at least that size, and lies there if it needs a copy.
+        """
+        pieces = self.pieces(tensors, stretch)
+        if pieces[0].numel() == stretch.numel and pieces[0].dtype == room.dtype:
+            return pieces[0].view(-1)  # most chunks of a large tensor
+        values = room.view(-1)[: stretch.numel]
+        if stretch.gaps:
+            values.zero_()
+        torch._foreach_copy_(stretch.views(values), pieces)
+        return values
+
     def _are_there(self, chunks: Sequence[Tensor]) -> bool:
         return set(map(attrgetter("device"), chunks)) <= {self.device}
 
@@ -164,7 +155,7 @@ class Chunks:
 def copy_all(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
     """Write to ``targets`` the sources with their names and shapes; between the host and a device, in chunks."""
     devices = {tensor.device for name, target in targets.items() for tensor in (target, sources[name])}
-    for alike in _by_dtype(targets):  # see `batches_by_dtype`
+    for alike in _by_dtype(targets):
         if len(devices) == 1:
             torch._foreach_copy_(list(alike.values()), [sources[name] for name in alike])
             continue

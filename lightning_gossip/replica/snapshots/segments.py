@@ -8,15 +8,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
 from typing import override
 
 import torch
 from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, batches, chunk_size, copy_all
+from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, chunk_size, copy_all, copy_one
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
+from lightning_gossip.rules.stretches import Stretch, batches, stretches, strided
 
 Named = Mapping[str, Tensor]
 
@@ -27,6 +30,21 @@ AddPayload = Callable[[Tensor, float], None]
 """Adds the current chunk of a payload, times a weight, to the totals of :meth:`Segment.totals`."""
 
 
+@dataclass(frozen=True)
+class FlatValues:
+    """Unrounded values of a layout's tensors, at the positions where its codec reads them.
+
+    Attributes:
+        by_dtype: for the dtype of each segment, a 1-D tensor with ``padded_numel`` elements.
+    """
+
+    by_dtype: Mapping[torch.dtype, Tensor]
+
+    def at(self, stretch: Stretch) -> Tensor:
+        """Return a view of a stretch, 1-D."""
+        return self.by_dtype[stretch.dtype][stretch.where]
+
+
 class Segment(ABC):
     """The position and the format of the tensors of one dtype in a flat buffer.
 
@@ -35,6 +53,10 @@ class Segment(ABC):
         codec: encodes them.
         shapes: shapes of the tensors by name, in the order of the buffer.
         start: offset in bytes.
+
+    Attributes:
+        offsets: the position of each tensor among the values that the codec reads.
+        padded_numel: the number of these values. Each tensor starts a block, and the last frame is complete.
     """
 
     def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
@@ -47,6 +69,9 @@ class Segment(ABC):
         self.numel = sum(self.sizes)
         self.nbytes = codec.payload_bytes(*self.sizes)
         self.payload_dtype = codec.view_dtype or torch.uint8
+        padded = [size + -size % codec.block_size for size in self.sizes]
+        *self.offsets, end = accumulate(padded, initial=0)
+        self.padded_numel = end + -end % codec.frame_size
 
     def stored_description(self) -> str:
         """Return the text whose hash identifies the layout in checkpoints. Any change to it breaks resuming."""
@@ -64,8 +89,12 @@ class Segment(ABC):
         """Return views of the tensors in ``payload`` by name; none if they must be decoded."""
 
     @abstractmethod
-    def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
-        """Encode ``tensors`` to ``payload``, which has these :meth:`views`. Plain segments ignore the ``anchor``."""
+    def stretches(self, device: torch.device) -> Sequence[Stretch]:
+        """Return the ranges of the values that ``device`` processes at a time."""
+
+    @abstractmethod
+    def pack(self, values: Named | FlatValues, anchor: FlatValues | None, payload: Tensor, views: Named) -> None:
+        """Encode ``values`` to ``payload``, which has these :meth:`views`. Plain segments ignore the ``anchor``."""
 
     @abstractmethod
     def chunks(
@@ -99,14 +128,32 @@ class Segment(ABC):
 class PlainSegment(Segment):
     """A segment of ordinary numbers, in the tensors' dtype or cast to a narrower one."""
 
+    def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
+        super().__init__(dtype, codec, shapes, start)
+        self._cuts: dict[tuple[int, frozenset[str]], list[Stretch]] = {}
+
+    def cut(self, most: int, uncut: frozenset[str] = frozenset()) -> Sequence[Stretch]:
+        """Return stretches of up to ``most`` elements, in which the tensors ``uncut`` stay whole."""
+        if (most, uncut) not in self._cuts:
+            like = self.views(torch.empty(self.numel, dtype=self.dtype, device="meta"))
+            self._cuts[most, uncut] = stretches(like, most, uncut)
+        return self._cuts[most, uncut]
+
+    @override
+    def stretches(self, device: torch.device) -> Sequence[Stretch]:
+        return self.cut(chunk_size(device))
+
     @override
     def views(self, payload: Tensor) -> dict[str, Tensor]:
         parts = zip(self.shapes.items(), payload.split(self.sizes), strict=True)
         return {name: part.view(shape) for (name, shape), part in parts}
 
     @override
-    def pack(self, tensors: Named, anchor: Named | None, payload: Tensor, views: Named) -> None:
-        copy_all(views, tensors)
+    def pack(self, values: Named | FlatValues, anchor: FlatValues | None, payload: Tensor, views: Named) -> None:
+        if isinstance(values, FlatValues):
+            copy_one(payload, values.by_dtype[self.dtype])
+        else:
+            copy_all(views, values)
 
     @override
     def chunks(
@@ -119,14 +166,11 @@ class PlainSegment(Segment):
     @override
     def totals(self, device: torch.device) -> Iterator[tuple[Batch, list[Tensor], AddPayload]]:
         def add(payload: Tensor, weight: float) -> None:
-            total.add_(Chunks(device).read(payload, elements).to(total.dtype) * weight)
+            total.add_(Chunks(device).read(payload, stretch.where).to(total.dtype) * weight)
 
-        elements = slice(0, 0)
-        for batch in batches(self.views(torch.empty(self.numel, device="meta")), chunk_size(device)):
-            sizes = [where.stop - where.start for _, where in batch]
-            elements = slice(elements.stop, elements.stop + sum(sizes))
-            total = torch.zeros(sum(sizes), dtype=wide(self.dtype), device=device)
-            yield batch, list(total.split(sizes)), add
+        for stretch in self.stretches(device):
+            total = torch.zeros(stretch.numel, dtype=wide(self.dtype), device=device)
+            yield stretch.batch, stretch.split(total), add
 
     @override
     def is_finite(self, payload: Tensor) -> bool:
@@ -136,8 +180,9 @@ class PlainSegment(Segment):
     def chunks_to_mix(
         self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
     ) -> Iterator[mixing.Chunk]:
-        targets = [tensors[name] for name in self.names]
-        return mixing.chunks_of(targets, own, received, scratch(self.dtype, targets[0].device), self.names)
+        room = scratch(self.dtype, tensors[self.names[0]].device)
+        cut = self.cut(room.numel(), uncut=strided(tensors))
+        return mixing.chunks_of(tensors, cut, own, received, room)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:

@@ -1,0 +1,172 @@
+"""Cuts many tensors into chunks of a bounded size, and maps a chunk to its place in one flat tensor."""
+
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import accumulate
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from lightning_gossip.rules.moves import Places
+
+
+def batches(tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = ()) -> Iterator[Places]:
+    """Yield the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once.
+
+    Small tensors stay together. Those named in ``uncut`` stay whole, so that their batch may be larger.
+    """
+    batch = list[tuple[Any, slice]]()
+    size = 0
+    for name, tensor in tensors.items():
+        numel = tensor.numel()
+        length = max(numel, 1) if name in uncut else most
+        for start in range(0, numel, length):
+            stop = min(start + length, numel)
+            if batch and size + stop - start > most:
+                yield batch
+                batch = []
+                size = 0
+            batch.append((name, slice(start, stop)))
+            size += stop - start
+    if batch:
+        yield batch
+
+
+class Piece(NamedTuple):
+    """The elements of one tensor within a :class:`Stretch`.
+
+    Attributes:
+        name: the name or index of the tensor.
+        elements: their range in the tensor, in row-major order.
+        offset: the position of the first one in the stretch.
+        whole: the shape of the tensor, of which the piece may be a part.
+    """
+
+    name: Any
+    elements: slice
+    offset: int
+    whole: torch.Size
+
+    @property
+    def numel(self) -> int:
+        """Number of elements."""
+        return int(self.elements.stop - self.elements.start)
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether other stretches hold a part of the tensor."""
+        return self.numel < self.whole.numel()
+
+
+@dataclass(frozen=True)
+class Stretch:
+    """A range of a flat tensor that holds many tensors of one dtype, perhaps with padding between them.
+
+    A layout keeps its stretches, so that a round does not work out the place of each tensor again.
+
+    Attributes:
+        dtype: dtype of the tensors.
+        where: the range in the flat tensor.
+        pieces: what it holds, in ascending order.
+    """
+
+    dtype: torch.dtype
+    where: slice
+    pieces: Sequence[Piece]
+
+    @property
+    def numel(self) -> int:
+        """Number of elements, with the padding."""
+        return int(self.where.stop - self.where.start)
+
+    @cached_property
+    def names(self) -> list[Any]:
+        """The names of the pieces' tensors."""
+        return [piece.name for piece in self.pieces]
+
+    @cached_property
+    def batch(self) -> Places:
+        """Where the pieces lie in their tensors."""
+        return [(piece.name, piece.elements) for piece in self.pieces]
+
+    @cached_property
+    def shapes(self) -> list[tuple[int, ...]]:
+        """The shapes of the pieces: 1-D for a part of a tensor."""
+        return [(piece.numel,) if piece.is_cut else tuple(piece.whole) for piece in self.pieces]
+
+    @cached_property
+    def gaps(self) -> list[slice]:
+        """The ranges of the stretch that belong to no piece."""
+        starts = [0, *(piece.offset + piece.numel for piece in self.pieces)]
+        stops = [*self._offsets, self.numel]
+        return [slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop]
+
+    def of(self, tensors: Mapping[Any, Tensor]) -> list[Tensor]:
+        """Return the pieces of ``tensors``, with :attr:`shapes`. A tensor that is cut must be contiguous."""
+        pieces = [tensors[name] for name in self.names]
+        for index in {0, len(pieces) - 1}:  # no other one can be cut
+            piece = self.pieces[index]
+            if piece.is_cut:
+                pieces[index] = pieces[index].view(-1)[piece.elements]
+        return pieces
+
+    def views(self, values: Tensor) -> list[Tensor]:
+        """Return views of the pieces, with :attr:`shapes`, in the contiguous ``values`` of this stretch."""
+        first = int(values.storage_offset())
+        offsets = [first + offset for offset in self._offsets]
+        return list(map(values.as_strided, self.shapes, self._strides, offsets, strict=True))
+
+    def split(self, values: Tensor) -> list[Tensor]:
+        """As :meth:`views`, but 1-D."""
+        flat = values.view(-1)
+        return [flat[piece.offset : piece.offset + piece.numel] for piece in self.pieces]
+
+    def without(self, names: Iterable[Any]) -> Stretch:
+        """Return the same range without the pieces of these tensors."""
+        left_out = frozenset(names)
+        if not left_out or left_out.isdisjoint(self.names):
+            return self
+        return replace(self, pieces=[piece for piece in self.pieces if piece.name not in left_out])
+
+    def runs(self, without: frozenset[Any]) -> list[slice]:
+        """Return the longest ranges of the stretch that hold nothing of these tensors."""
+        runs = []
+        start = 0
+        if without:
+            stops = [*self._offsets[1:], self.numel]
+            for piece, stop in zip(self.pieces, stops, strict=True):
+                if piece.name in without:
+                    runs.append(slice(start, piece.offset))
+                    start = stop
+        runs.append(slice(start, self.numel))
+        return [run for run in runs if run.start < run.stop]
+
+    @cached_property
+    def _offsets(self) -> list[int]:
+        return [piece.offset for piece in self.pieces]
+
+    @cached_property
+    def _strides(self) -> list[tuple[int, ...]]:
+        return [tuple(prod(shape[dim + 1 :]) for dim in range(len(shape))) for shape in self.shapes]
+
+
+def stretches(tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = ()) -> list[Stretch]:
+    """Return the :func:`batches` of tensors of one dtype, which follow each other without padding."""
+    found = []
+    start = 0
+    for batch in batches(tensors, most, uncut):
+        *offsets, numel = accumulate((elements.stop - elements.start for _, elements in batch), initial=0)
+        places = zip(batch, offsets, strict=True)
+        pieces = [Piece(name, elements, offset, tensors[name].shape) for (name, elements), offset in places]
+        dtype = tensors[pieces[0].name].dtype
+        found.append(Stretch(dtype, slice(start, start + numel), pieces))
+        start += numel
+    return found
+
+
+def strided(tensors: Mapping[Any, Tensor]) -> frozenset[Any]:
+    """Return the names of the tensors that are not contiguous, so that a part of them is no view."""
+    return frozenset(name for name, tensor in tensors.items() if not tensor.is_contiguous())
