@@ -1,9 +1,9 @@
 """Cuts many tensors into chunks of a bounded size, and maps a chunk to its place in one flat tensor."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from math import prod
 from typing import Any, NamedTuple
 
@@ -11,6 +11,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.rules.moves import Places
+
+_MANY = 32
+"""Number of pieces from which a call for each takes longer than another pass over a chunk."""
 
 
 def batches(tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = ()) -> Iterator[Places]:
@@ -82,6 +85,11 @@ class Stretch:
         """Number of elements, with the padding."""
         return int(self.where.stop - self.where.start)
 
+    @property
+    def has_many_pieces(self) -> bool:
+        """Whether it is faster to work on the whole stretch than on each piece, even if that takes a copy."""
+        return len(self.pieces) >= _MANY
+
     @cached_property
     def names(self) -> list[Any]:
         """The names of the pieces' tensors."""
@@ -121,15 +129,18 @@ class Stretch:
 
     def split(self, values: Tensor) -> list[Tensor]:
         """As :meth:`views`, but 1-D."""
-        flat = values.view(-1)
-        return [flat[piece.offset : piece.offset + piece.numel] for piece in self.pieces]
+        return list(values.view(-1).split_with_sizes(self._lengths)[1::2])
 
-    def without(self, names: Iterable[Any]) -> Stretch:
+    def clear_gaps(self, values: Tensor) -> None:
+        """Zero the :attr:`gaps` in the ``values`` of this stretch, 1-D."""
+        if self.gaps:
+            torch._foreach_zero_([values[gap] for gap in self.gaps])
+
+    def without(self, names: frozenset[Any]) -> Stretch:
         """Return the same range without the pieces of these tensors."""
-        left_out = frozenset(names)
-        if not left_out or left_out.isdisjoint(self.names):
+        if not names or names.isdisjoint(self.names):
             return self
-        return replace(self, pieces=[piece for piece in self.pieces if piece.name not in left_out])
+        return replace(self, pieces=[piece for piece in self.pieces if piece.name not in names])
 
     def runs(self, without: frozenset[Any]) -> list[slice]:
         """Return the longest ranges of the stretch that hold nothing of these tensors."""
@@ -147,6 +158,12 @@ class Stretch:
     @cached_property
     def _offsets(self) -> list[int]:
         return [piece.offset for piece in self.pieces]
+
+    @cached_property
+    def _lengths(self) -> list[int]:
+        """The lengths of the padding and of the pieces, alternating."""
+        bounds = [bound for piece in self.pieces for bound in (piece.offset, piece.offset + piece.numel)]
+        return [stop - start for start, stop in pairwise([0, *bounds, self.numel])]
 
     @cached_property
     def _strides(self) -> list[tuple[int, ...]]:

@@ -9,7 +9,7 @@ The state lies flat in the layout of the snapshots, so only the parameters thems
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -104,17 +104,16 @@ class OuterGossip:
         moves = None if self.state.step.moves_by_momentum else self._room_for_moves(starts)
         device = _device_of(parameters)
         for stretch in layout.stretches(device):
-            stepped = stretch.without(others)
-            if not stepped.pieces:
+            if not stretch.without(others).pieces:
                 continue
-            runs = stretch.runs(without=others)
+            whole = slice(0, stretch.numel)
             with Chunks(device) as chunks, borrowed([stretch.numel], stretch.dtype, device) as room:
-                theta = chunks.gathered(parameters, stepped, room)
+                theta, split = _stepped(chunks, parameters, stretch, others, room)
                 outer.propose(
-                    [theta[run] for run in runs],
-                    _changed(chunks, starts, stretch, runs),
-                    [] if velocities is None else _changed(chunks, velocities, stretch, runs),
-                    None if moves is None else _changed(chunks, moves, stretch, runs, reads=False),
+                    theta,
+                    split(chunks.changed(starts.at(stretch), whole)),
+                    [] if velocities is None else split(chunks.changed(velocities.at(stretch), whole)),
+                    None if moves is None else split(chunks.overwritten(moves.at(stretch), whole)),
                 )
         if moves is not None:
             return Proposal(layout, moves, 1.0, others)
@@ -179,13 +178,22 @@ class OuterGossip:
         return self._moves
 
 
-def _changed(
-    chunks: Chunks, values: FlatValues, stretch: Stretch, runs: Sequence[slice], reads: bool = True
-) -> list[Tensor]:
-    """Return ``runs`` of a stretch of flat values on the device of ``chunks``, which writes them back."""
-    fetch = chunks.changed if reads else chunks.overwritten
-    chunk = fetch(values.by_dtype[stretch.dtype], stretch.where)
-    return [chunk[run] for run in runs]
+def _stepped(
+    chunks: Chunks, parameters: Mapping[str, Tensor], stretch: Stretch, others: frozenset[str], room: Tensor
+) -> tuple[list[Tensor], Callable[[Tensor], list[Tensor]]]:
+    """Return the parameters of a stretch but the ``others``, and a function that splits flat values in the same way.
+
+    Many small parameters are gathered in ``room``. A few large ones are read where they are.
+    """
+    stepped = stretch.without(others)
+    if not stepped.has_many_pieces:
+        return chunks.pieces(parameters, stepped), stepped.views
+    runs = stretch.runs(without=others)
+
+    def split(values: Tensor) -> list[Tensor]:
+        return [values[run] for run in runs]
+
+    return split(chunks.gathered(parameters, stepped, room)), split
 
 
 def _add(state: Tensor, change: Tensor, alpha: float, runs: Sequence[slice]) -> None:

@@ -43,17 +43,28 @@ class EncodedSegment(Segment):
     def pack(self, values: Named | FlatValues, anchor: FlatValues | None, payload: Tensor, views: Named) -> None:
         first = values.by_dtype[self.dtype] if isinstance(values, FlatValues) else values[self.names[0]]
         device = first.device if payload.device == HOST else payload.device  # the CPU only if both are on the host
-        chunks = Chunks(device)
         for stretch, (room, scratch) in self._with_buffers(2, device):
-            if isinstance(values, FlatValues):
-                chunk = _padded(chunks.read(values.by_dtype[self.dtype], stretch.where), stretch, room)
-            else:
-                chunk = chunks.gathered(values, stretch, room)
-            if anchor is not None:
-                base = chunks.read(anchor.by_dtype[self.dtype], stretch.where)
-                chunk = torch.sub(chunk, base, out=room.view(-1))
-                del base  # else the device would hold it beside the next one
+            chunk = self._to_encode(values, anchor, stretch, room.view(-1))
             self._encode(chunk.view_as(room), payload, self._bytes_of(stretch), scratch)
+
+    def _to_encode(
+        self, values: Named | FlatValues, anchor: FlatValues | None, stretch: Stretch, room: Tensor
+    ) -> Tensor:
+        """Return a stretch of ``values`` minus ``anchor``, with zeros as padding; in ``room`` if it needs a copy."""
+        chunks = Chunks(room.device)
+        if isinstance(values, FlatValues):
+            chunk = chunks.read(values.by_dtype[self.dtype], stretch.where)
+        else:
+            chunk = chunks.gathered(values, stretch, room)
+        # the padding of an outer state follows the mixing, and a codec need not decode it as zeros
+        needs_clearing = isinstance(values, FlatValues) and bool(stretch.gaps)
+        if chunk.dtype != room.dtype or (needs_clearing and anchor is None):
+            chunk = room.copy_(chunk)
+        if anchor is not None:
+            chunk = torch.sub(chunk, chunks.read(anchor.by_dtype[self.dtype], stretch.where), out=room)
+        if needs_clearing:
+            stretch.clear_gaps(chunk)
+        return chunk
 
     @override
     def chunks(
@@ -61,7 +72,7 @@ class EncodedSegment(Segment):
     ) -> Iterator[tuple[Batch, list[Tensor]]]:
         if fills:
             for stretch, (values, scratch) in self._with_buffers(2, device):
-                _clear_gaps(values.view(-1), stretch)
+                stretch.clear_gaps(values.view(-1))
                 yield stretch.batch, stretch.split(values)
                 self._encode(values, payload, self._bytes_of(stretch), scratch)
         else:
@@ -158,20 +169,3 @@ class EncodedSegment(Segment):
                 start = stop
         ranges = [slice(start, min(start + most, self.padded_numel)) for start in starts]
         return [Stretch(self.dtype, where, its) for where, its in zip(ranges, pieces, strict=True)]
-
-
-def _padded(chunk: Tensor, stretch: Stretch, room: Tensor) -> Tensor:
-    """Return a chunk of flat values in the dtype of ``room``, with zeros as padding; in ``room`` if it needs a copy.
-
-    The padding of a state follows the mixing, and a codec need not decode it as zeros.
-    """
-    if chunk.dtype == room.dtype and not stretch.gaps:
-        return chunk
-    values = room.view(-1).copy_(chunk)
-    _clear_gaps(values, stretch)
-    return values
-
-
-def _clear_gaps(values: Tensor, stretch: Stretch) -> None:
-    if stretch.gaps:
-        torch._foreach_zero_([values[gap] for gap in stretch.gaps])

@@ -129,8 +129,10 @@ class Chunks:
         if pieces[0].numel() == stretch.numel and pieces[0].dtype == room.dtype:
             return pieces[0].view(-1)  # most chunks of a large tensor
         values = room.view(-1)[: stretch.numel]
-        if stretch.gaps:
+        if stretch.has_many_pieces and stretch.gaps:
             values.zero_()
+        else:
+            stretch.clear_gaps(values)
         torch._foreach_copy_(stretch.views(values), pieces)
         return values
 
