@@ -171,7 +171,12 @@ def roll_back(chunks: Iterable[Chunk], alpha: float, move: Move, absorb: Absorb 
 
 
 def chunks_of(
-    targets: Mapping[Any, Tensor], cut: Sequence[Stretch], own: Tensor, received: Sequence[Tensor], scratch: Tensor
+    targets: Mapping[Any, Tensor],
+    cut: Sequence[Stretch],
+    own: Tensor,
+    received: Sequence[Tensor],
+    scratch: Tensor,
+    read: Callable[[Tensor, slice], Tensor] = Tensor.__getitem__,
 ) -> Iterator[Chunk]:
     """Yield the chunks of parameters and of flat snapshots.
 
@@ -183,16 +188,16 @@ def chunks_of(
         cut: their stretches.
         own: this rank's snapshot, 1-D, in the wire dtype: the earlier values of the targets in one flat tensor.
         received: the partners' snapshots, with the shape and dtype of ``own``, in ascending rank. At least one.
-        scratch: a 1-D buffer with the dtype of the differences. Snapshots are copied to its device chunk by chunk.
+        scratch: a 1-D buffer with the dtype of the differences.
+        read: returns a range of a snapshot on the device of ``scratch``.
     """
-    device = scratch.device
     for stretch in reversed(cut):
         if stretch.numel <= scratch.numel():
             out = scratch[: stretch.numel]
         else:  # a tensor that cannot be cut
-            out = torch.empty(stretch.numel, dtype=torch.promote_types(stretch.dtype, own.dtype), device=device)
-        mine = own[stretch.where].to(device)
-        theirs = (snapshot[stretch.where].to(device) for snapshot in received)  # one at a time
+            out = scratch.new_empty(stretch.numel)
+        mine = read(own, stretch.where)
+        theirs = (read(snapshot, stretch.where) for snapshot in received)  # one at a time
         yield Chunk(stretch, stretch.of(targets), mine, theirs, out)
 
 

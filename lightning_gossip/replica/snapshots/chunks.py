@@ -88,6 +88,8 @@ class Chunks:
 
     def read(self, tensor: Tensor, where: slice) -> Tensor:
         """Return a chunk that the caller does not change."""
+        if tensor.device == self.device and tensor.stride() == (1,):
+            return tensor[where]
         return self.read_all([tensor], [(0, where)])[0]
 
     def changed(self, tensor: Tensor, where: slice) -> Tensor:

@@ -182,7 +182,7 @@ class PlainSegment(Segment):
     ) -> Iterator[mixing.Chunk]:
         room = scratch(self.dtype, tensors[self.names[0]].device)
         cut = self.cut(room.numel(), uncut=strided(tensors))
-        return mixing.chunks_of(tensors, cut, own, received, room)
+        return mixing.chunks_of(tensors, cut, own, received, room, Chunks(room.device).read)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
