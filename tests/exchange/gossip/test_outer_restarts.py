@@ -79,3 +79,26 @@ def test_a_joiner_starts_its_own_round_if_that_of_its_donor_is_in_flight():
         return joiner.train(4)
 
     assert run_ranks(1, body) == [3 + nesterov(2, velocity=2) + 2]
+
+
+@pytest.mark.parametrize("wire_dtype", [None, "int4"])
+@pytest.mark.parametrize("lr", [1, LR])
+@pytest.mark.parametrize("count", [4, 100], ids=["read in place", "gathered"])
+def test_parameters_without_an_outer_step_stay_between_those_that_have_one(count, lr, wire_dtype):
+    def body(rank):
+        parameters = {str(index): nn.Parameter(torch.zeros(3)) for index in range(count)}
+        stepped = list(parameters.values())[::3]
+        optimizer = torch.optim.SGD(stepped)
+        options = {"outer": OuterStep(lr, MOMENTUM), "optimizers": lambda: [optimizer], "wire_dtype": wire_dtype}
+        with closing(rank.exchange(Schedule(period=3), ElasticMixing(0.5), parameters, **options)) as exchange:
+            for _ in range(3):
+                exchange.begin_step()
+                for parameter in parameters.values():
+                    parameter.data.add_(1)
+                exchange.end_step()
+            velocities = exchange.state_dict()["outer"]["velocities"]
+        return [(p.tolist(), velocities[name].tolist()) for name, p in parameters.items()]
+
+    with_step = [lr * 2 * (1 + MOMENTUM) + 1] * 3, [2] * 3
+    without = [3] * 3, [0] * 3
+    assert run_ranks(2, body) == [[without if index % 3 else with_step for index in range(count)]] * 2
