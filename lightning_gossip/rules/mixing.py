@@ -192,10 +192,8 @@ def chunks_of(
         read: returns a range of a snapshot on the device of ``scratch``.
     """
     for stretch in reversed(cut):
-        if stretch.numel <= scratch.numel():
-            out = scratch[: stretch.numel]
-        else:  # a tensor that cannot be cut
-            out = scratch.new_empty(stretch.numel)
+        fits = stretch.numel <= scratch.numel()  # a tensor that is not contiguous stays whole
+        out = scratch[: stretch.numel] if fits else scratch.new_empty(stretch.numel)
         mine = read(own, stretch.where)
         theirs = (read(snapshot, stretch.where) for snapshot in received)  # one at a time
         yield Chunk(stretch, stretch.of(targets), mine, theirs, out)

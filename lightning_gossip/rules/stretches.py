@@ -80,7 +80,7 @@ class Stretch:
     where: slice
     pieces: Sequence[Piece]
 
-    @property
+    @cached_property
     def numel(self) -> int:
         """Number of elements, with the padding."""
         return int(self.where.stop - self.where.start)
@@ -115,10 +115,8 @@ class Stretch:
     def of(self, tensors: Mapping[Any, Tensor]) -> list[Tensor]:
         """Return the pieces of ``tensors``, with :attr:`shapes`. A tensor that is cut must be contiguous."""
         pieces = [tensors[name] for name in self.names]
-        for index in {0, len(pieces) - 1}:  # no other one can be cut
-            piece = self.pieces[index]
-            if piece.is_cut:
-                pieces[index] = pieces[index].view(-1)[piece.elements]
+        for index, elements in self._cut_pieces.items():
+            pieces[index] = pieces[index].view(-1)[elements]
         return pieces
 
     def views(self, values: Tensor) -> list[Tensor]:
@@ -154,6 +152,10 @@ class Stretch:
                     start = stop
         runs.append(slice(start, self.numel))
         return [run for run in runs if run.start < run.stop]
+
+    @cached_property
+    def _cut_pieces(self) -> dict[int, slice]:
+        return {index: piece.elements for index, piece in enumerate(self.pieces) if piece.is_cut}
 
     @cached_property
     def _offsets(self) -> list[int]:
