@@ -1,4 +1,4 @@
-"""A frozen base model is neither copied nor averaged, and is saved once. Values that differ between ranks are kept."""
+"""A frozen base model is neither copied nor averaged, and is saved once."""
 
 from __future__ import annotations
 
@@ -94,10 +94,9 @@ def test_equal_frozen_parameters_are_not_copied_and_are_saved_once(tmp_path: Pat
         saved = {key for key, value in replica["state_dict"].items() if value is not None}
         # The last worker to push may equal the server. The bias tells, because it is too small for a reference.
         is_consensus = torch.equal(replica["state_dict"]["layer.bias"], checkpoint["state_dict"]["layer.bias"])
-        assert saved - {"layer.weight"} == {"layer.bias", "key"}
+        assert saved - {"layer.weight"} == {"layer.bias"}
         assert "layer.weight" in saved or (name == "downpour" and is_consensus)
         assert list(replica["state_dict"]) == list(checkpoint["state_dict"])
-    assert not torch.equal(*(replica["state_dict"]["key"] for replica in replicas))
     assert all(value is not None for value in checkpoint["state_dict"].values())
 
 
@@ -117,24 +116,23 @@ def test_a_resume_restores_frozen_parameters(tmp_path: Path, evaluate: str, ema:
     for one, other in zip(unbroken, resumed, strict=True):
         for key, value in one["state"].items():
             assert torch.equal(other["state"][key], value), key
-    _, expected = load_files(tmp_path / "unbroken")
-    _, actual = load_files(tmp_path / "broken")
-    for one, other in zip(expected, actual, strict=True):  # including the values that differ between ranks
-        assert torch.equal(one["state_dict"]["key"], other["state_dict"]["key"])
+    expected, actual = (load_files(tmp_path / run)[0]["state_dict"] for run in ("unbroken", "broken"))
+    assert torch.equal(expected["key"], actual["key"])
 
 
-def test_parameters_that_differ_between_ranks_are_in_each_ranks_file(tmp_path: Path) -> None:
-    """This holds for frozen and trainable values."""
-
+def test_a_frozen_parameter_is_rank_zeros_unless_it_was_trained(tmp_path: Path) -> None:
     class Unlike(Adapted):
-        def on_train_epoch_start(self) -> None:
-            self.base.weight.data.fill_(float(self.global_rank))
+        def on_train_epoch_end(self) -> None:
+            self.layer.requires_grad_(False)
+            self.layer.weight.data.fill_(self.global_rank + 1)
+            self.base.weight.data.fill_(self.global_rank + 1)
 
     pl.seed_everything(5, verbose=False)
     checkpoint = ModelCheckpoint(dirpath=tmp_path, save_last=True)
     strategy = ElasticGossipStrategy(start_method="fork")
     fit(tmp_path, Unlike(), strategy, max_epochs=1, callbacks=[checkpoint], enable_checkpointing=True)
     consensus, replicas = load_files(tmp_path)
-    assert [replica["state_dict"]["base.weight"].unique().tolist() for replica in replicas] == [[0.0], [1.0]]
-    assert consensus["state_dict"]["base.weight"].unique().tolist() == [0.5]
-    assert replicas[0]["state_dict"]["base.bias"] is None
+    assert consensus["state_dict"]["layer.weight"].unique().tolist() == [1.5]
+    assert [replica["state_dict"]["layer.weight"].unique().tolist() for replica in replicas] == [[1.0], [2.0]]
+    assert consensus["state_dict"]["base.weight"].unique().tolist() == [1.0]
+    assert [replica["state_dict"]["base.weight"] for replica in replicas] == [None, None]

@@ -17,6 +17,7 @@ from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
+from lightning_gossip.replica.updates import unobserved
 from lightning_gossip.rules.outer import OuterStep
 
 DTYPES = torch.float32, torch.float64, torch.bfloat16, torch.float16
@@ -85,7 +86,7 @@ def rounds(replicas, start, m, count):
         everybody = torch.cat([round_.buffers.sent for round_, _, _ in posted])
         for round_, step, state in posted:
             step.on_received(1, step.received.copy_(everybody))
-            round_.apply(state.global_parameters)
+            round_.apply(state.global_parameters, unobserved)
     return [state.global_parameters["p"] for state in states]
 
 

@@ -51,8 +51,8 @@ class Sees(Linear):
     def on_train_epoch_end(self) -> None:
         self.recorder.seen["own"] = {name: value.clone() for name, value in self.state_dict().items()}
 
-    def on_train_epoch_start(self) -> None:
-        if (seen := self.recorder.seen).get("own"):  # a checkpoint was saved in between
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        if batch_idx == 0 and (seen := self.recorder.seen).get("own"):  # a checkpoint was saved in between
             seen["back"] = all(torch.equal(value, seen["own"][name]) for name, value in self.state_dict().items())
 
     def on_train_end(self) -> None:
