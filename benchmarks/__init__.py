@@ -5,8 +5,6 @@ from the examples, as in ``from common.models import …`` or ``from mnist impor
 ``settings`` and ``finetune`` are further commands of the suite in ``text``.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

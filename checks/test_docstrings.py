@@ -1,7 +1,5 @@
 """Documented arguments are those of the signatures: in docstrings, and in the tables of docs/reference.md."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

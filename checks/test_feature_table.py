@@ -1,7 +1,5 @@
 """Check the table in docs/differences.md: each row names its tests, and they exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

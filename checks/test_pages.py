@@ -1,7 +1,5 @@
 """The documentation: links resolve, numbers name a source, and messages exist in the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

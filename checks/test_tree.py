@@ -1,7 +1,5 @@
 """Rules for the source files that neither ruff nor import-linter can state."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

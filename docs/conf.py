@@ -4,8 +4,6 @@ The source folder is the whole repository, so that relative links between Markdo
 the repository. A broken link fails the build.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Render formulas as MathML with docutils, so that browsers show them without loading a script or font."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from docutils.nodes import SkipNode

@@ -12,8 +12,6 @@ The computed value is rounded like the number in the page. `make lint` fails if 
 number in a table has no such comment. A table of settings, which are not measured, has ``<!-- settings -->`` before it.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -6,8 +6,6 @@ Most are timelines: lanes with activities, and arrows for the data sent between 
 their text as text, and identical at every run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path

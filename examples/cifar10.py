@@ -12,8 +12,6 @@ With --reduction sum, Downpour's server sums the workers' updates, and the rate 
 With --width 8 --channels-last, it is small enough for a CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Any

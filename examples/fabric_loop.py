@@ -6,8 +6,6 @@ To resume, run it again with `--epochs 10 --resume`. The script prints the test 
 consensus model, and the consensus distance.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

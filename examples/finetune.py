@@ -12,8 +12,6 @@ At the end, the script prints the held-out loss before and after fine-tuning, in
 with warm-up and cosine decay, and --momentum is its beta1. --lr defaults to 4e-3 for LoRA, and to 2e-4 with --lora 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import warnings
 from typing import Any

@@ -13,8 +13,6 @@ The dataset is Tiny Shakespeare unless you pass --data-dir. Losses are in nats p
 warm-up and cosine decay, and --momentum is its beta1. With --outer-momentum 0.9, use 0.5 instead of 0.9.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import lightning.pytorch as pl

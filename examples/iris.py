@@ -7,8 +7,6 @@ The defaults are Nesterov momentum 0.99 and learning rate 0.01. With --reduction
 workers' updates, and the defaults are 0.9 and 0.03 divided by --n-push, chosen on the validation set.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -7,8 +7,6 @@ The defaults are Nesterov momentum 0.99 and learning rate 0.001. With --reductio
 workers' updates, and the defaults are plain SGD and 0.1 divided by --n-push, as in the DistBelief project.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

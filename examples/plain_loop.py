@@ -8,8 +8,6 @@ consensus model, and the consensus distance.
 On Windows, where torchrun fails, start each rank with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

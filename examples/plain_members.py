@@ -7,8 +7,6 @@ Kill any of the ranks: the others continue. Start it again with the same argumen
 the others.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -1,7 +1,5 @@
 """Checks of arguments. Every error message contains the argument's name, the given value and the allowed values."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 ``min_replicas`` rests on what Ray has built for torchft, and may change: replica groups, and the reset of its barrier.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The commands in the documentation have arguments that their programs accept."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import runpy

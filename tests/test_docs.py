@@ -1,7 +1,5 @@
 """The examples of the documentation run. `checks/test_pages.py` has the checks that run no code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator
@@ -88,7 +86,7 @@ def test_examples_run(page: str, as_process: AsProcess, monkeypatch: pytest.Monk
     names = names_of_the_pages() | {"__name__": page}
     for info, code in examples(page):
         assert info in ("", "no-run"), f"{page}: ```python {info}"
-        compiled = compile(code, str(ROOT / page), "exec", dont_inherit=True)  # without this file's `__future__`
+        compiled = compile(code, str(ROOT / page), "exec")
         if not info:
             exec(compiled, names)
 

@@ -1,7 +1,5 @@
 """The private names of Lightning and transformers that the package uses: a new release may change any of them."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Test the published wheel in an environment without the sources."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ Forked ranks train all weights of a small language model in a plain loop, and va
 not computed again.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """A causal language model of Hugging Face that learns the source code of Python's standard library."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ A row records the arguments that its result depends on, so a strategy is measure
 `gossip` is not simulated: between its default pairs, it computes the same as `elastic-gossip`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

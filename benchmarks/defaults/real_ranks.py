@@ -1,7 +1,5 @@
 """Two scripts of the manual on forked ranks, with nothing changed but the strategy and the optimizer's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The package's default arguments on four simulated ranks, with the tasks of :mod:`benchmarks.from_scratch`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -20,8 +20,6 @@ time, on a node that may have done other work; ``cpu_seconds`` is a worker's pro
 threads. ``--plot`` draws the existing curves without training.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The accuracy experiments: one network for each data set (Iris, MNIST and CIFAR-10)."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plots of test accuracy from the committed rows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

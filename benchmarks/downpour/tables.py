@@ -1,7 +1,5 @@
 """Text tables of the Downpour runs: means over seeds, compared with a single process."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

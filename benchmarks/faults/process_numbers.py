@@ -3,8 +3,6 @@
 Processes that share their numbers see each other end, which those of real nodes do not.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -14,8 +14,6 @@ which resumes from its last checkpoint. Each is compared with its own run withou
 ranks; for DDP torchrun does. Existing rows in ``results/faults_storm.csv`` are not measured again.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import os

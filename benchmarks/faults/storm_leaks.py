@@ -1,7 +1,5 @@
 """Resources of the benchmark's processes, measured once a minute to find leaks."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ That script starts this one. Under gossip it starts a process for each rank, and
 the processes are torchrun's workers, which resume from the last checkpoint together.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -1,7 +1,5 @@
 """Results of the fault benchmark `storm`: numbers, rows and a plot from the records of its ranks."""
 
-from __future__ import annotations
-
 import statistics
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ That script starts this one. Each rank is a replica group of its own, with a sto
 this script is the server through which the replica groups find each other.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -6,8 +6,6 @@ python -m benchmarks.from_scratch --data-dir DIR --results-dir logs/results
 python -m benchmarks.from_scratch --tasks gpt-small --case nodes=8,gain=5 --results-dir logs/results
 """
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import asdict, replace
 from functools import partial

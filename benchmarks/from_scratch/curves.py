@@ -1,7 +1,5 @@
 """What the curves of :mod:`.two_nodes` say. A curve is the rows of one run, each with its time and accuracy."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from itertools import pairwise

@@ -7,8 +7,6 @@ Two ranks learn a noisy parabola. It has no separate modes, whose collapse would
 result is the sliced Wasserstein distance between generated and real samples, so lower is better.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -4,8 +4,6 @@ python -m benchmarks.from_scratch.outer_momentum --data-dir DIR --results-dir lo
 python -m benchmarks.from_scratch.outer_momentum --table  # print the stored results
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace

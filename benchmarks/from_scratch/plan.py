@@ -1,7 +1,5 @@
 """The runs of the benchmark, in order of importance."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain, product

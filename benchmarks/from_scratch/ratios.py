@@ -1,7 +1,5 @@
 """Losses and speedups of the stored runs, each at its best learning rate."""
 
-from __future__ import annotations
-
 import math
 from statistics import fmean
 

@@ -6,8 +6,6 @@
 DDP's loss is that of the simulation with the same seed.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The table of the stored runs: each setting at its best learning rate, compared with DDP and with a single node."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import asdict, fields

@@ -1,7 +1,5 @@
 """The simulated runs of the benchmark: their settings, optimizers and batches."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

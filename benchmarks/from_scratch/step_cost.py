@@ -6,8 +6,6 @@
 All fits stay alive, and take turns in blocks of steps, so that they meet the same noise of the host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """The models of the benchmark, each with its data and the optimizer settings of a single node."""
 
-from __future__ import annotations
-
 import copy
 import sysconfig
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The learning rate is constant, and the first node keeps a moving average of its 
 noise of the last steps. Unlike a decay, it needs no length of the run, which would predetermine the result.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import os

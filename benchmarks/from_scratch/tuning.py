@@ -1,7 +1,5 @@
 """The search for each method's learning rate in :mod:`.two_nodes`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path

@@ -8,8 +8,6 @@ The runs of a seed take turns, so that they meet the same speed of the host. The
 command repeats its last seed. benchmarks/from_scratch/README.md has the method.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

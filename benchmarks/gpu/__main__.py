@@ -7,8 +7,6 @@
 Two ranks share the first GPU. Rows are printed, and appended to ``gpu_speed.csv`` in the results.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The file of the benchmark's rows, and the machine that they name."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

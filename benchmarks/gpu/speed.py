@@ -1,7 +1,5 @@
 """Cost of an exchange per step on the device, compared with no communication in alternating blocks."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -10,8 +10,6 @@ size, and distort its host's figure for training. The host's figure for a valida
 the device frees in it. Existing rows are not measured again.
 """
 
-from __future__ import annotations
-
 import ctypes
 from functools import partial
 from pathlib import Path

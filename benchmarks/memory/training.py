@@ -1,7 +1,5 @@
 """One ``fit`` of two ranks with AdamW, a validation and a checkpoint, and the peaks of its memory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

@@ -20,8 +20,6 @@ Rows go to ``results/network*.csv``. Existing rounds are not measured again, so 
 later.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """Run one rank of ``python -m benchmarks.network``, which starts this script in a network namespace."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

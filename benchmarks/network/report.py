@@ -1,7 +1,5 @@
 """Tables of the existing rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The compared schemes, by name."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The blocks, tasks and meters of the ranks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import replace

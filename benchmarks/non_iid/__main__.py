@@ -9,8 +9,6 @@ momentum of 0.5. "+recipe" has one of 0.8, with no momentum and twice the learni
 exchanges. The last step precedes an exchange, so replicas are not freshly averaged.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import product
 from pathlib import Path

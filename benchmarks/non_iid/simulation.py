@@ -1,7 +1,5 @@
 """The run of :mod:`.training` in one process."""
 
-from __future__ import annotations
-
 import torch
 from common.tensor_data import Labelled
 from torch import nn

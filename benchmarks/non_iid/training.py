@@ -1,7 +1,5 @@
 """One run on forked ranks, with the package's classes for custom loops or with torch's DDP."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta

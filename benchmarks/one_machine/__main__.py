@@ -7,8 +7,6 @@ Start-up lasts from the start of the script until all ranks are ready for their 
 set size (PSS) of all the script's processes after eight steps. Existing rows are not measured again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The measured script: ``training.py REPLICAS START_METHOD FILE``. Rank 0 writes its measurements to the file."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

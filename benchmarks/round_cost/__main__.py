@@ -8,8 +8,6 @@ the CPU time of all threads of a rank, minus that of the steps themselves, so it
 alternate in the same two processes. Only AlexNet trains: the other models just change their weights once a round.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

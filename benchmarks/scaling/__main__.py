@@ -13,8 +13,6 @@ Bytes are those of a node's network interface, including headers. All nodes shar
 seconds of a phase approach its seconds times the cores, the host was the limit.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

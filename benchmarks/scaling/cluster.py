@@ -3,8 +3,6 @@
 Forks share the memory of their imports, and one router process serves all links, so that 128 nodes fit on a small host.
 """
 
-from __future__ import annotations
-
 import ctypes
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """One node's `fit`, with its seconds and bytes in each phase. A step changes all weights, and then sleeps."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

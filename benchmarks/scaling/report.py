@@ -1,7 +1,5 @@
 """The tables and the plot of the scaling benchmark."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from pathlib import Path

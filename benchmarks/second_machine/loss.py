@@ -10,8 +10,6 @@ loss is interpolated. Its losses do not depend on the clock, so only the set-up 
 ``wire_dtype="auto"``. Pass ``--step 0.13`` for the "far" set-ups to compare with their stored rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from collections.abc import Sequence

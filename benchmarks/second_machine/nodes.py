@@ -1,7 +1,5 @@
 """A whole ``fit`` on nodes that are network namespaces, each with one rank, its own folder and a given step time."""
 
-from __future__ import annotations
-
 import logging
 import os
 import tempfile

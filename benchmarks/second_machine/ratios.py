@@ -1,7 +1,5 @@
 """The ratios to one node alone, from the rows of :mod:`.loss`."""
 
-from __future__ import annotations
-
 from statistics import fmean, median
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lightning's DDP with torch's communication hooks, the usual first choice for slow links."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, override

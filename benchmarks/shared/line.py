@@ -3,8 +3,6 @@
 It stands in for netem, which not every kernel has. It prints a line once it carries packets.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

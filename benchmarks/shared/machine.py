@@ -1,7 +1,5 @@
 """Description of the machine and the code that run a benchmark."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

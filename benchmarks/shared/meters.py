@@ -1,7 +1,5 @@
 """A process's peak memory, and the bytes that its network interfaces send, as Linux counts them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.shared.side_by_side import Meter, Values

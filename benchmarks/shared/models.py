@@ -1,7 +1,5 @@
 """The networks of the benchmarks, apart from those of the examples. Stored results depend on their exact layers."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

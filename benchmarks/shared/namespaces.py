@@ -11,8 +11,6 @@ namespace, so the host's network is not changed and no traffic leaves it. Removi
 They are removed however the run ends; if it was killed, the next run removes them when it starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

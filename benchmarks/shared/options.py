@@ -1,7 +1,5 @@
 """The command lines of the benchmarks: one parser, and types of lists."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec

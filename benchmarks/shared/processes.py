@@ -1,7 +1,5 @@
 """Run commands until they end, and end them if the benchmark ends first."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A TCP proxy that resets, forgets, delays and throttles connections, as routers and tunnels do."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Medians and quartiles, which summarize repeated measurements in all benchmarks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

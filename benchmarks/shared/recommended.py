@@ -1,7 +1,5 @@
 """The manual's recipes and their tuning steps (``docs/choose.md``), for all benchmarks that measure them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy

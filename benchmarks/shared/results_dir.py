@@ -1,7 +1,5 @@
 """``--results-dir``, which keeps a user's measurements apart from the committed ones."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

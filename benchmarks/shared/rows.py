@@ -3,8 +3,6 @@
 A line that begins with ``#`` is a comment on how the file was made, not a row.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import os

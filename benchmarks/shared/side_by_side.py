@@ -11,8 +11,6 @@ same round; one set-up that repeats the reference (A/A) shows the noise.
 `benchmarks.network`, which makes each rank its own node.
 """
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import gc

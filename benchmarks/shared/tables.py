@@ -1,7 +1,5 @@
 """Tables in Markdown, for files and READMEs, and for the terminal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median

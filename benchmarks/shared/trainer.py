@@ -1,7 +1,5 @@
 """The Trainer of all benchmarks."""
 
-from __future__ import annotations
-
 import logging
 import os
 import warnings

@@ -1,7 +1,5 @@
 """LightningModules and random batches for the speed benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ With stalls, one batch in ten is slow. With a straggler, all steps of rank 0 are
 start to the last rank's end of training. It is compared with the same round's epoch without slow steps or exchanges.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import product
 

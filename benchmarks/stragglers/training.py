@@ -1,7 +1,5 @@
 """One rank's epoch, with steps that sleep as if every rank had its own processor."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -9,8 +9,6 @@ A row is one run of ``examples/mnist.py`` or ``cifar10.py``, whose log begins wi
 of full width needs a GPU. With fewer GPUs than workers, the workers share them.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

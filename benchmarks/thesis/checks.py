@@ -1,7 +1,5 @@
 """Claims about the MNIST rows compared with the thesis, fixed before the runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

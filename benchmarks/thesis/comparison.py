@@ -1,7 +1,5 @@
 """A user's runs beside the committed ones, as a table and a plot."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

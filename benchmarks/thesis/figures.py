@@ -1,7 +1,5 @@
 """The thesis' MNIST figures, with its panels, rows and axis ranges. The legends name the rows that have not run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ Rows with fewer epochs than the thesis' are plotted as far as they go: the begin
 its length.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Progress and remaining time of a list of runs, read from the line that an example prints after each epoch."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

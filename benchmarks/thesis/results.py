@@ -4,8 +4,6 @@
 row. Id, seed and epochs identify a row. Files are replaced atomically, so a killed run leaves the old or the new file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -6,8 +6,6 @@ gossip at probability 1/32 and α = 0.5, ``EG-4-0.031-0.25`` at α = 0.25, ``GS-
 ``OM-4-tau8d3`` is ours too: elastic gossip with the momentum in the exchange, as the manual recommends it.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Markdown table of an experiment's rows and the published ones."""
 
-from __future__ import annotations
-
 import math
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """The command line shared by all examples: options, their checks, and the selected strategy."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from datetime import timedelta

@@ -4,8 +4,6 @@ All are pure functions of (seed, epoch, rank, world size), so a resumed run has 
 The exception is ``"load-balancing"``: there a worker requests the next batch of the epoch whenever it needs one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any

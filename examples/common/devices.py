@@ -1,7 +1,5 @@
 """The choice between the GPUs and the CPU, shared by all examples."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Warnings for flags that the selected strategy ignores."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -4,8 +4,6 @@ Two layouts are supported: torchvision's own files, and image folders ``train/<c
 torchvision is imported only for its own files, Pillow only for image folders.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A byte-level GPT: pre-norm, fused attention, tied weights (Radford et al. 2019, "Language Models are …", §2.3)."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Parts of the networks on raw pixels (uint8), the ResNet, and augmentation of complete batches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

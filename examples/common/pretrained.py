@@ -1,7 +1,5 @@
 """Causal language models of ``transformers`` as LightningModules, with adapters of ``peft`` or all weights trained."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

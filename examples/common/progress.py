@@ -1,7 +1,5 @@
 """What the examples show while they train. Rank 0 shows its own metrics, so no rank waits for another."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any, override
 

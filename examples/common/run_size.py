@@ -1,7 +1,5 @@
 """Defaults for the number of nodes, the number of devices and the batch size that fit where a script runs."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Complete datasets as tensors in memory; batches are cut by indexing, without worker processes or collating."""
 
-from __future__ import annotations
-
 import argparse
 from abc import abstractmethod
 from collections.abc import Iterator

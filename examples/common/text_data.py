@@ -1,7 +1,5 @@
 """Text as bytes in one memory-mapped file, cut into windows; each worker reads the windows of its shard."""
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import hashlib

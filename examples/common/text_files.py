@@ -1,7 +1,5 @@
 """The documents in a user's file or folder: plain text, and records in JSON Lines, JSON or CSV."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Text as tokens of a pretrained model, in windows for training and held-out ones."""
 
-from __future__ import annotations
-
 import argparse
 import random
 from functools import partial

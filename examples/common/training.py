@@ -1,7 +1,5 @@
 """Fit, test and report: the common part of all examples."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -41,8 +41,6 @@ a checkpoint is saved             all ranks wait for each other; the claimed bat
 ================================  =====================================================================================
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Iterable

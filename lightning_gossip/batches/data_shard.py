@@ -4,8 +4,6 @@ Every rank goes through the same samples in the same order, in turns. Of the sam
 several if it accumulates more batches than others. No sample is sent to another rank.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

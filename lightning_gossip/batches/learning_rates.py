@@ -5,8 +5,6 @@ advance, so each rank averages its learning rates over windows of steps. The fir
 average to the run's store, and the others compare theirs with it. A helper thread sends the requests, so no step waits.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """Batch sampler for load balancing, which replaces the batch sampler of a DataLoader."""
 
-from __future__ import annotations
-
 import copy
 import random
 import zlib

@@ -1,7 +1,5 @@
 """The object from which a DataLoader takes the indices of its batches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils.data import DataLoader

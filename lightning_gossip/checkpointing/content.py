@@ -1,7 +1,5 @@
 """A record of what a checkpoint contains, by which loading notices that a script has changed the file since."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any

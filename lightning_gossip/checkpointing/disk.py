@@ -1,7 +1,5 @@
 """The files of replica sets on one node: their names, and how they are written, read and removed."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import glob

@@ -8,8 +8,6 @@ The prefix ``last-`` marks one that a script may get when it asks for its last c
 prefix (:meth:`EmergencyCheckpoints.save`), and the reader compares it with the regular checkpoint (:mod:`.last`).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -9,8 +9,6 @@
 A front end knows the names of its files, and how to read their steps.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ A run keeps the id of its first start through all resumes, and counts them. Step
 same directory, or the part of this run that a resume from an earlier checkpoint has abandoned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

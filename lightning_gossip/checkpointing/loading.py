@@ -1,7 +1,5 @@
 """Loads a checkpoint on all ranks: each reads what its own disk has, and gets the rest from the others."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """The states of a process's random number generators, in a form that loads without running code."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 Tensors are first compared by a sample of their values. Only those whose samples are equal are read whole.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@ The replica files of another run are removed only if their checkpoint was on thi
 gone from there. If it was on a node that has been lost, they may be all that is left of that run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

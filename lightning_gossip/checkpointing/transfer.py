@@ -1,7 +1,5 @@
 """Transfer of parts of a checkpoint to the ranks whose disks lack them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

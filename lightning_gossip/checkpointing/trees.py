@@ -1,7 +1,5 @@
 """Tensors in nested dicts, lists and tuples, by the keys that lead to them."""
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Writes a checkpoint and its replica files on all ranks together, and removes earlier ones."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Mapping

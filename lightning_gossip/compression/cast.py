@@ -1,7 +1,5 @@
 """Casting to a narrower floating-point dtype, such as ``wire_dtype="bfloat16"``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import override
 

@@ -1,7 +1,5 @@
 """The interface of all codecs, and the check of a user-defined one."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from abc import ABC, abstractmethod

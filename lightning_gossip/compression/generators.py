@@ -4,8 +4,6 @@ An exchange names the payload with :func:`encoding`. The chunks of a payload are
 thread, so their count is their position.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ and is decoded as ``symbol · scale``. With 4 bits, byte j of a block holds symb
 its high half.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, override
 

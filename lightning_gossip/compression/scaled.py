@@ -4,8 +4,6 @@ Its size is a multiple of 64 bytes, so every frame starts on a cache line. A blo
 non-finite scale.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from typing import override
 

@@ -4,8 +4,6 @@
 higher level sends fewer bits. Ranks agree on a codec by exchanging these numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -15,8 +15,6 @@ byte j of plane p is bit p of symbol 256 k + j of the frame.
 Groups of values from m different rows of a matrix would be faster to compare, but trained worse.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import override
 

@@ -3,8 +3,6 @@
 Reading it costs a training thread no request.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

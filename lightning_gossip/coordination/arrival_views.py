@@ -11,8 +11,6 @@ A counter for each kind of entry tells a rank its position:
   has such a position once it has read of all failures.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import cache

@@ -11,8 +11,6 @@ read, and no rank has to decide for the others.
   member after the longest such log. A rank that reads of a loss while it waits therefore appends again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Sequence

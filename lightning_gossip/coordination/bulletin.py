@@ -4,8 +4,6 @@ The writer neither waits nor knows its readers. It overwrites its oldest keys, s
 may come with a small value, which is not written again while it stays the same.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

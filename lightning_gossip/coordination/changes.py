@@ -1,7 +1,5 @@
 """The ranks of a run, and the entries that record a lost or joined rank (``strategy.changes``)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 LOST = "lost"

@@ -4,8 +4,6 @@ gloo gathers and reduces in a ring, with a round trip for each rank, and the sou
 copies. Large groups use its all-to-all instead, which sends to all ranks at once.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

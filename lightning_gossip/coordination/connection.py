@@ -7,8 +7,6 @@ this package checks whether it has found one. Nothing here imports Lightning.
 No call blocks in the store: if a wait there times out, torch logs a warning each time.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

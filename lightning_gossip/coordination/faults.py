@@ -1,7 +1,5 @@
 """What an exception says about its cause: this node's hardware, a signal, a lost connection, or the training script."""
 
-from __future__ import annotations
-
 import errno
 import re
 import signal

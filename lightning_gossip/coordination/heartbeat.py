@@ -1,7 +1,5 @@
 """Signs of life: a counter in the run's store for each rank, which others watch (:class:`~.barrier.Heartbeats`)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The latest values that ranks have logged. The helper thread passes them on, so no step waits for another rank."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

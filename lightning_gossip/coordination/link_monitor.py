@@ -16,8 +16,6 @@ store also tells all ranks that some long transfer is making progress. A transfe
 payload or as many. Short transfers do not count, or ranks that keep exchanging would hide one that hangs.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import secrets

@@ -1,7 +1,5 @@
 """The helper thread through which a rank reads the run's store while it trains, and removes keys from it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Ranks write the step of each round to one key, without waiting for the store. A 
 with an earlier one, so a rank that waits long for a round writes its step again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from torch.distributed import Store

@@ -1,7 +1,5 @@
 """Whether the process of another rank has ended: on this host by its number, and on another one by its lifeline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from torch.distributed import Store

@@ -5,8 +5,6 @@ with the square of the number of ranks, and all of it leaves the node of the sto
 extra round trip to let one rank read for all, and polls less often.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from lightning_gossip.coordination.stop import POLL

@@ -4,8 +4,6 @@ The waiting rank increments a counter in the store. Stalled ranks read that coun
 value. Ranks that train make no requests.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

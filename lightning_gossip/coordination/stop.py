@@ -1,7 +1,5 @@
 """The stop message: why a run ends early, and which exception this raises."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

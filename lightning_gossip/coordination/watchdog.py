@@ -10,8 +10,6 @@ that does not finish its kernels, which may be NCCL's. They get twice the time, 
 fails first.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

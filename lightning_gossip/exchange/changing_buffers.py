@@ -1,7 +1,5 @@
 """Finds the buffers that training changes on any rank. They are one set, which follows rank 0 as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

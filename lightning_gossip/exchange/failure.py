@@ -1,7 +1,5 @@
 """Why a rank stops early, what it tells the other ranks, and whether its replica can still be trusted."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Callable, Iterator

@@ -12,8 +12,6 @@ latest post after an exchange, unless that is older than its own epoch or the la
 alone that equals rank 0's after as many steps, so that a schedule which every rank computes is not set back.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping

@@ -17,8 +17,6 @@ are repaired even with ``nonfinite="error"``: an fp16 overflow ruins BatchNorm's
 skips the step, and DDP survives that because it broadcasts buffers.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext

@@ -8,8 +8,6 @@ The update U is never accumulated, because that would touch every weight in ever
   starts again with U = 0.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 It takes the memory of two copies of the exchanged parameters, or one without momentum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ That state is gossip's outer state and anchor, the origins of ``orthogonalize``,
 with it in both places, so they give the same bits. From the host, it crosses the bus in each round while the GPU idles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

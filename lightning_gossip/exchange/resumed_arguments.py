@@ -1,7 +1,5 @@
 """A resumed run uses its script's arguments, and says once how they differ from those of its checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

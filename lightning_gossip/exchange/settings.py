@@ -1,7 +1,5 @@
 """Checks that all ranks have the same strategy arguments and model, at the start and when one rejoins."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ the ranks gather anyway. They contain numbers and hashes, and no text of the use
 is loaded, and no sampler is iterated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

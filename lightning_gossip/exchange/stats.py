@@ -1,7 +1,5 @@
 """Statistics of exchanges, the distance between partners, and the error for replicas that are not finite."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -12,8 +12,6 @@ To change what is stored after a release, raise :data:`FORMAT`, and add a step f
 Tests: ``tests/formats/``, ``tests/compatibility/``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

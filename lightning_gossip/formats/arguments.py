@@ -3,8 +3,6 @@
 Such a list has every argument with the default of its time, so it continues its run as it began.
 """
 
-from __future__ import annotations
-
 from argparse import SUPPRESS
 from collections.abc import Mapping
 from inspect import Parameter

@@ -1,7 +1,5 @@
 """This package's entry in the checkpoints and replica files of earlier releases, and their files for Hugging Face."""
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path

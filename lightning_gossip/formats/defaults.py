@@ -1,7 +1,5 @@
 """The arguments with which a checkpoint of 0.11 or earlier was probably written. It does not record them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

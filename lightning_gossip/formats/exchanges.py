@@ -1,7 +1,5 @@
 """The state of a rank's exchange, as ``Run.state_dict`` of earlier releases returned it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

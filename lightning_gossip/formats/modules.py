@@ -4,8 +4,6 @@
 pickle without private classes, and this list grows only if a class moves that an earlier release has pickled.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from importlib import import_module

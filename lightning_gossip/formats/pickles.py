@@ -4,8 +4,6 @@ Today's pickle names the class by its public name, and has no other object of th
 Up to 0.11, it had all attributes: up to 0.2 the settings were among them, and later in a scheme and in options.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Mapping
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The values that earlier releases have logged."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

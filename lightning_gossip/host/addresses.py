@@ -4,8 +4,6 @@ Connections are neither encrypted nor authenticated, so whoever reaches a port c
 public addresses are refused, unless :data:`ALLOW_PUBLIC` is set.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """A context manager that sets attributes temporarily."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@ children, although they may still be loading data or saving, and no longer kills
 next process, but only once the first one has ended completely.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A rank's side of ``lightning-gossip run``: it listens at its node's address, and tells its launcher."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -8,8 +8,6 @@ The interpreter would wait for a non-daemon thread without limit. Therefore runn
 the interpreter's exit, and get a few seconds for it.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import threading

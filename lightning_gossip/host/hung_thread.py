@@ -1,7 +1,5 @@
 """Inspect a thread that hangs, raise an exception in it, or end its process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Changes to a module that a process may never import, and must not import early."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection
 from importlib.abc import MetaPathFinder

@@ -1,7 +1,5 @@
 """Start of Python processes with this process's ``sys.path``, without which they may not find the same modules."""
 
-from __future__ import annotations
-
 import os
 import site
 import sys

@@ -1,7 +1,5 @@
 """TCP keepalive, which closes the connections to a node that has vanished without closing them."""
 
-from __future__ import annotations
-
 import math
 import socket
 

@@ -4,8 +4,6 @@ A process has ended if its connection has closed, and its node then refuses a ne
 router may close a connection, and a firewall may refuse one. Nothing is sent, so a brief outage closes none.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The limit on open files. Its usual soft value of 1,024 is too low for the connections of a hundred ranks."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A fork copies only the calling thread. GNU OpenMP does not notice that: at its f
 forever for the other threads of its parent. So does a request to end these threads.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

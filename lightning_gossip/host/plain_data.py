@@ -5,8 +5,6 @@ types that the script allows with ``torch.serialization.add_safe_globals``. This
 NumPy's arrays and numbers, which scripts often share at the start.
 """
 
-from __future__ import annotations
-
 import datetime
 import io
 import pathlib

@@ -1,7 +1,5 @@
 """The short form of a record of nested values, which is as long as the number of tensors among them."""
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator

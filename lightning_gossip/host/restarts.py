@@ -1,7 +1,5 @@
 """When a launcher restarts the process of a failed rank."""
 
-from __future__ import annotations
-
 _FIRST_DELAY, _LONGEST_DELAY = 0.5, 60.0  # seconds
 _MOST_DOUBLINGS = 16  # a float would overflow after a thousand restarts
 

@@ -1,7 +1,5 @@
 """How long launchers wait for a rank that saves an emergency checkpoint, and how they recognize one."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

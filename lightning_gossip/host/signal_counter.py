@@ -1,7 +1,5 @@
 """Shows signals to other threads, while the main thread is in native code and cannot run their handlers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

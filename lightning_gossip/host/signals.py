@@ -1,7 +1,5 @@
 """The signals that stop a rank, and those that arrive while it saves its last checkpoint."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

@@ -1,7 +1,5 @@
 """Finds and shuts down sockets that torch has opened. Nothing else ends a request that waits on one of them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Container, Iterator
 from contextlib import suppress

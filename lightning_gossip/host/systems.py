@@ -1,7 +1,5 @@
 """What differs between Linux, macOS and Windows. Other code asks here, and tests imitate a system by the two flags."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

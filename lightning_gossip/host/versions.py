@@ -4,8 +4,6 @@ Two releases of Lightning steal credentials when they are imported; with them, t
 untested versions, also newer ones, only cause a warning.
 """
 
-from __future__ import annotations
-
 import warnings
 from importlib.metadata import PackageNotFoundError, version
 

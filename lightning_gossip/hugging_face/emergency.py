@@ -3,8 +3,6 @@
 It is a folder with the files of ``checkpoint-N``, under a name that ``save_total_limit`` does not rotate away.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -3,8 +3,6 @@
 :mod:`~lightning_gossip.batches.data_shard` says which samples a rank gets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Ranks with equal batch sizes take whole batches from a queue (:mod:`.load_balanc
 the samples of each step (:mod:`.batch_sizes`). The ranks compare their sizes, and so choose, before each epoch.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

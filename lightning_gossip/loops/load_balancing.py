@@ -3,8 +3,6 @@
 The batches are those of DDP, and their numbers come from a queue (:mod:`~lightning_gossip.batches.batch_queue`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """LocalSGD and DiLoCo in a custom training loop, without Lightning: :class:`LocalSGD` and :class:`DiLoCo`."""
 
-from __future__ import annotations
-
 from typing import Unpack
 
 import torch

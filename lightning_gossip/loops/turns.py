@@ -1,7 +1,5 @@
 """What :mod:`.load_balancing` and :mod:`.batch_sizes` share: a rank's turn in an epoch of a custom training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Which ranks exchange with each other, if several train one replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The argument ``replica_size``, and the ranks that it puts into one replica."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

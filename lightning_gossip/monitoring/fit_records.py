@@ -15,8 +15,6 @@ records to drop exactly those values (:mod:`lightning_gossip.tools.logged_steps`
     (:mod:`lightning_gossip.trainer.held_model`). It is empty for a model that another strategy has trained.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any

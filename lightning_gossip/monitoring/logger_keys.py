@@ -6,8 +6,6 @@ constructed in the same line of the script, or else with the same arguments. The
 they may contain a time stamp. The *key* of a logger consists of hashes of its line and its arguments.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 import zlib

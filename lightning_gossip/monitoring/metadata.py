@@ -1,7 +1,5 @@
 """The ``metadata.json`` of a run: its strategy, seed, hosts and library versions."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """The part of a logger that decides where it writes: in the folder of the corresponding logger of rank 0."""
 
-from __future__ import annotations
-
 import os
 import warnings
 import weakref

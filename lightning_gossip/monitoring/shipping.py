@@ -6,8 +6,6 @@ the batches from the slots into event files. If rank 0 is slow or has failed, th
 rank, and the queues drop their oldest scalars.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

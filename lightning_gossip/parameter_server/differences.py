@@ -6,8 +6,6 @@ decodes. So the rounding error is part of the next difference. The reference of 
 a quantization block can span two of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 

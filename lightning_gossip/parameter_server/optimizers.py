@@ -4,8 +4,6 @@ A shard boundary can lie within a tensor, so only optimizers that treat each ele
 path is only looked up in the list below and never imported.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

@@ -44,8 +44,6 @@ after a push                          that push. The next process of its rank pu
 ====================================  =================================================================================
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A worker's connection to one shard. With ``min_replicas``, it replaces a link that breaks while the shard lives."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Frozen tensors that a joining process has loaded by itself, so that its donor need not send them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """The momentum with which optimizers update each parameter."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

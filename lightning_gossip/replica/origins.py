@@ -4,8 +4,6 @@ If they are in host memory and the weights on a GPU, the copies are pinned and l
 fetches a stretch of them, changes it and writes it back, so the host neither waits nor computes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any

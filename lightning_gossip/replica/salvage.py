@@ -1,7 +1,5 @@
 """What the failure path hands to the writer of an emergency checkpoint."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -6,8 +6,6 @@ rank's shards. The consensus distance and the division into fragments cover the 
 sharded, such as buffers, are those of the replica's first rank in the consensus model.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext

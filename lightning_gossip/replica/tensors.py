@@ -1,7 +1,5 @@
 """Functions for tensors of any kind: contents, writability in place, and whether a mean exists."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Places in memory are read at each call, because ``.data = …`` and cuDNN's ``flatten_parameters`` may change them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Selection of parameters: those to exchange, and those that no optimizer owns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

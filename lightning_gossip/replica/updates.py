@@ -1,7 +1,5 @@
 """How a run learns of changes of its parameters: by a hook of all optimizers, and by the context of each move."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext

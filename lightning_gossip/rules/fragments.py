@@ -1,7 +1,5 @@
 """Parts of a model that are exchanged at different times (Douillard et al. 2025, arXiv:2501.18512, §3.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import prod
 

@@ -1,7 +1,5 @@
 """The graph of one gossip round: its representation as an array, and the mixing weights that are stable on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ A rule gets the choices of all ranks, and returns the transfers of one rank and 
     θ_i(t+1) = θ_i(t) + u_i(t) − Σ_{k ∈ receive_from} w_k (s_i − s_k)
 """
 
-from __future__ import annotations
-
 import cmath
 import math
 from abc import ABC, abstractmethod

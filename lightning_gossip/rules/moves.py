@@ -1,7 +1,5 @@
 """In-place changes of chunks of the parameters, which ``orthogonalize`` can follow without a pass of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

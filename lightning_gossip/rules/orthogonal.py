@@ -14,8 +14,6 @@ The Newton-Schulz iteration is that of ``torch.optim.Muon``. IsoLoCo (arXiv:2607
 update instead. Applied by each replica, the rule needs neither a global mean nor equal rounding on all nodes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import pairwise, product

@@ -23,8 +23,6 @@ The first changes of random weights are soon out of date, and the momentum would
 All functions work element by element, so a caller may pass tensors of any shape and split them in any way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -11,8 +11,6 @@ It also does so when a worker fails, and a run starts and resumes that way. A wo
 code says nothing, so it counts as slow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 

@@ -5,8 +5,6 @@ draw each other, as under ``matching``, therefore send requests to each other. I
 the rank tries a neighbour under the same schedule that it has not tried in this round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

@@ -19,8 +19,6 @@ all. A replica keeps the residual in its weights, for later rounds (error feedba
 A *code* is a level of :mod:`~lightning_gossip.compression.select`: the group size of the signs, or 0 for 4 bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ Every rank computes the choices of all ranks from the same numbers. Ranks theref
 and a resumed run continues the schedule.
 """
 
-from __future__ import annotations
-
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What makes ``**options`` in a strategy's constructor behave like arguments that are spelled out."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """Elastic gossip (Pramod 2018, "Elastic Gossip: Distributing Neural Network Training…", arXiv:1812.02407)."""
 
-from __future__ import annotations
-
 from typing import Unpack
 
 import torch

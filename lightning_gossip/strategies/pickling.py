@@ -1,7 +1,5 @@
 """A strategy is pickled and copied as its arguments and plain state, from which its constructor builds the rest."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace

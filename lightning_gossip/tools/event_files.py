@@ -1,7 +1,5 @@
 """Reader for TensorBoard event files. A run becomes one table per rank, and a curve per tag with its spread."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ A script may log at any step, as with ``self.log("step", epoch)``. Only the tags
 that Lightning adds, are known to count updates. Wall times relate the other tags to these.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Common colours of all plots, and settings for matplotlib. This module does not import matplotlib."""
 
-from __future__ import annotations
-
 from typing import Any
 
 # Okabe and Ito's palette for colour-blind readers, without its yellow, which is too pale for a line

@@ -3,8 +3,6 @@
 A barrier of the run comes first, which waits for slow ranks and detects dead ones. Small values travel with it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Assignment of a node's ranks to its devices, which several ranks may share (``replicas_per_node``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -17,8 +17,6 @@ a started process unpickles our launcher              the distribution of the pr
 This module does not import Lightning; :mod:`~lightning_gossip.trainer.internals.names` does, according to the choice.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec

@@ -3,8 +3,6 @@
 The note belongs to the module, because a script may evaluate it with another Trainer.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 from weakref import WeakKeyDictionary
 

@@ -1,7 +1,5 @@
 """Reductions of single numbers, such as logged ones, which need no collective of torch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

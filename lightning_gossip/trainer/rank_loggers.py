@@ -1,7 +1,5 @@
 """Tells the loggers that write on every rank what only their Trainer knows: its other ranks, and how a fit starts."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from torch.distributed import Store

@@ -8,8 +8,6 @@ are therefore registered immediately, and else when its strategies are imported.
 if the strategy's name contains ``ddp``.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import partial

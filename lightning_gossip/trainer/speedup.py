@@ -5,8 +5,6 @@ Early in the run, the first rank warns if a slow rank holds up the others, or if
 A node's own speed is its samples over the time in its steps, without the time for exchanges.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

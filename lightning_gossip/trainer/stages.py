@@ -17,8 +17,6 @@ an optimizer step                 :func:`.internals.hooks.run_steps_between`
 ================================  ======================================================
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """What ranks compare at the start of a ``fit`` (:mod:`lightning_gossip.exchange.startup_checks`)."""
 
-from __future__ import annotations
-
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler
 

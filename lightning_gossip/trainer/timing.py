@@ -1,7 +1,5 @@
 """How a ``fit`` reports where its time goes. :mod:`.speedup` implements it for the runs that are measured."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Host memory that its owner lends to others while it is idle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from weakref import ref
 

@@ -3,8 +3,6 @@
 The offering rank never waits. It keeps a link to each other process, whose thread answers requests for the last values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ gloo waits in its store for the addresses of the other members. If it blocked th
 process could not share one: no link could publish its own address meanwhile, and a circle of ranks would wait for ever.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

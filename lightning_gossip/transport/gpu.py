@@ -3,8 +3,6 @@
 Every device but the CPU is treated as ``torch.cuda`` describes it, through ``torch.get_device_module``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress

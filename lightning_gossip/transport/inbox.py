@@ -5,8 +5,6 @@ all-reduce opens a link to every rank, so these requests would add up to ten rou
 appended to the peer's inbox, which needs no answer, and one request fetches the messages for all links.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """The links of one rank to its partners in synchronous gossip, LocalSGD and DiLoCo."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Pinned host memory of an exact size, which a GPU copies in the background. torch's takes a power of two."""
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

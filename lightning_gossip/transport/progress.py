@@ -1,7 +1,5 @@
 """How much of a transfer has arrived. gloo does not tell, but it writes straight into the receiver's buffer."""
 
-from __future__ import annotations
-
 import numpy as np
 from torch import Tensor
 

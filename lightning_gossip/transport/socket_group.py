@@ -6,8 +6,6 @@ aborts the process. So a rank could not end before the timeout, nor outlive its 
 Payloads are received in the order in which they were sent. Bytes move only while the link's thread sends or waits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import selectors

@@ -1,7 +1,5 @@
 """On-demand batches without Lightning: which batches each rank claims, at any speeds."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The GPU benchmark: its rehearsal on the CPU, and its message without a GPU."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

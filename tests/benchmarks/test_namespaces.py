@@ -1,7 +1,5 @@
 """benchmarks/shared/namespaces.py: links have the given rate, and every kind of ending cleans up."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

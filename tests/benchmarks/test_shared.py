@@ -1,7 +1,5 @@
 """benchmarks/shared: stored result rows, options with lists, and monitoring of rank processes."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Trainings with all replicas in one process have the rounds of real ones."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

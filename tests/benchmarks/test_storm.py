@@ -1,7 +1,5 @@
 """The fault benchmark `storm`: its schedule of faults, and its results compared with values computed by hand."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """benchmarks/thesis: row ids, result files checked claims, figures, and a short run on generated data."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Saves to a folder that behaves as Mountpoint for S3 documents it: no rename, and no write after `fsync`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A rank continues the random numbers of its GPU, whichever GPU it has after a resume."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

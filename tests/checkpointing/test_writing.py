@@ -1,7 +1,5 @@
 """Rare cases of the files of a save: chains of equal tensors, foreign paths, and checkpoints that are folders."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The examples accept the command lines of their documentation, and train."""
 
-from __future__ import annotations
-
 import json
 import os
 from argparse import ArgumentParser

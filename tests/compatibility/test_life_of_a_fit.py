@@ -6,8 +6,6 @@ Ranks are forks of the test process. The strategy starts them (`fit`), or they a
 # a Trainer gets its attributes at run time
 # mypy: disable-error-code="attr-defined, union-attr"
 
-from __future__ import annotations
-
 import copy
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Runs that earlier releases stored: the current code reads and resumes them, and writes the same entries."""
 
-from __future__ import annotations
-
 import io
 import json
 import multiprocessing

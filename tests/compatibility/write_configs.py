@@ -4,8 +4,6 @@
 checkpoint of the first epoch, and the final model. Put the package that is to write them first on ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

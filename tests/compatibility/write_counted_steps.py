@@ -6,8 +6,6 @@ Up to 83a04ab such a program got its batches on demand; now every rank takes eve
 ``PYTHONPATH``, and ``tests`` after it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

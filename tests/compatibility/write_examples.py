@@ -21,8 +21,6 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 ``0.4.0``, ``0.5.0``, ``0.6.0`` and ``0.11.0`` are also the formats of fc192f1, d54d805, a7c8162 and b0994f0f.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

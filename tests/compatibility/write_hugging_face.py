@@ -7,8 +7,6 @@ them first on ``PYTHONPATH``, and ``tests`` after it.
 ``hugging_face_dfcd5c7.zip`` is a training of :func:`gpt2`. Its ``end.pt`` depends on the processor: do not compare it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -3,8 +3,6 @@
 Put the package that is to write it first on ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import sys

@@ -5,8 +5,6 @@ the final replicas. Outside ``ROUNDED``, no number is ever rounded, as in ``writ
 to write them first on ``PYTHONPATH``, and ``tests`` after it.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

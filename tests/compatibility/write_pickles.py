@@ -4,8 +4,6 @@
 Put the package that is to write them first on ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

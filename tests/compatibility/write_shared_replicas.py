@@ -4,8 +4,6 @@
 checkpoint and the final replicas. Put the package that is to write them first on ``PYTHONPATH``, then ``tests``.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Several attempts of one run share a store that outlives them: their keys stay separate, also on several nodes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A rank that is lost and rejoins before others notice is a new process: no rank mistakes it for the old one."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

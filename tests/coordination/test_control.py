@@ -1,7 +1,5 @@
 """The coordinator on its own: barriers, stops and their reasons; every wait ends."""
 
-from __future__ import annotations
-
 import threading
 import time
 from datetime import timedelta

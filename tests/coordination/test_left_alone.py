@@ -1,7 +1,5 @@
 """A process that joins while all other ranks finish or are killed does not wait for them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """What `ss -ltn` shows during a run: loopback on one node, one interface on several, and no public address."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from functools import partial

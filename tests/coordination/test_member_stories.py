@@ -1,7 +1,5 @@
 """The protocol for lost, returning and joining ranks, as the stories of ``members.txt``."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

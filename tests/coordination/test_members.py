@@ -1,7 +1,5 @@
 """The list of members without threads or a store, then its log under every order of the ranks' actions."""
 
-from __future__ import annotations
-
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor

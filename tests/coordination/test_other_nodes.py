@@ -1,7 +1,5 @@
 """Ranks on nodes with their own process numbers, started as SLURM does: dead processes, strangers, addresses."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

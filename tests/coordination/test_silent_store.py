@@ -1,7 +1,5 @@
 """A store that is cut off or stopped: no rank waits for it longer than its timeout, and the store ends too."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

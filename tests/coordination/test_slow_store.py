@@ -1,7 +1,5 @@
 """No thread holds a lock during a request to the run's store: on a slow link, it would block other threads."""
 
-from __future__ import annotations
-
 import threading
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The store runs in its own process, does not import Lightning, and exits after the last client disconnects."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

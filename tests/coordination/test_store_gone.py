@@ -1,7 +1,5 @@
 """The run's store is killed at any point: each rank ends soon, with an error that names the reason."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

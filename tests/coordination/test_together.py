@@ -1,7 +1,5 @@
 """Collectives with retry among members: a broken collective is repeated, an error that all members raise is not."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The recipes for schedulers, as far as they can be checked without one."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 from helpers.doc_pages import ROOT

@@ -1,7 +1,5 @@
 """The examples and the README's program take the GPUs if there are enough, and else the CPU."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The examples' command line, networks, augmentation and reports."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

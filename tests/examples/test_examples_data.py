@@ -1,7 +1,5 @@
 """Data of the examples: each worker's samples, and finding, decoding and batching image data."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import re

@@ -1,7 +1,5 @@
 """The fine-tuning example trains a pretrained model, and plain transformers and peft load the result."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

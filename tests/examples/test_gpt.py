@@ -1,7 +1,5 @@
 """The byte-level GPT: its network, its text, and runs from the command line."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The example loops without a Trainer: each one learns, and resumes from its checkpoint."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

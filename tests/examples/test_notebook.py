@@ -1,7 +1,5 @@
 """The example notebook and the README's first lines run in a Jupyter kernel on a workstation."""
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """Jobs on a real SLURM, whose nodes are namespaces. `slurm_cluster.sh build/slurm unpack` downloads it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

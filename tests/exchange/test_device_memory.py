@@ -1,7 +1,5 @@
 """What fits on a device alone fits as a replica; the host's memory is as predicted, and is checked at the start."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

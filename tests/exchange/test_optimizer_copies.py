@@ -1,7 +1,5 @@
 """Optimizers with their own version of the parameters train like those without, or end the run with an error."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Check the memory of an outer step, in copies of the exchanged parameters."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -3,8 +3,6 @@
 They are compared with the replays of the outer steps, in which they get one of their own.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A slow link is not a lost rank: a payload may take longer than the timeout for a silent rank."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

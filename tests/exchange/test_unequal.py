@@ -1,7 +1,5 @@
 """Ranks with unequal numbers of steps: peers skip finished ranks, and step counters are equal again afterwards."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Small trainings with validations and checkpoints, for `on_device`."""
 
-from __future__ import annotations
-
 import os
 import traceback
 

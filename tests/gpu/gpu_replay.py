@@ -1,7 +1,5 @@
 """Small trainings on a device, and a replay: all replicas in one process, with the papers' rules in ten lines."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext

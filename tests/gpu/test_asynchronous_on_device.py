@@ -1,7 +1,5 @@
 """Asynchronous gossip on a device has no race, and its replicas equal the replay of their records."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Whatever works over gloo works on GPUs with no argument, and gossip over NCCL does not hang."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

@@ -5,8 +5,6 @@ code that reads the parameters' memory without waiting would send the old values
 memory that is already free: code that uses this memory for received data on another stream would find it overwritten.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from typing import Any

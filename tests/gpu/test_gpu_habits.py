@@ -1,7 +1,5 @@
 """What is usual on a GPU: a gradient scaler, a host that runs ahead, and a default device."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

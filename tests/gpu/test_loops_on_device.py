@@ -1,7 +1,5 @@
 """A custom loop decides itself when it loads, and on which devices its layers are."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

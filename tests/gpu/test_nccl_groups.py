@@ -1,7 +1,5 @@
 """Groups with NCCL get the GPU of their rank, and connect only when they are used."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from types import SimpleNamespace

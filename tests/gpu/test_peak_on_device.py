@@ -1,7 +1,5 @@
 """Peak memory on the device with chunks of the real size, beyond that of a rank that trains alone."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from helpers.forked_fit import Recorder, fit

@@ -1,7 +1,5 @@
 """Pinned memory follows the trained parameters, and is as the estimate says."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -1,7 +1,5 @@
 """The tests on the mock GPU find errors with streams: each is planted in a copy of the project."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

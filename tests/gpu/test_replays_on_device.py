@@ -1,7 +1,5 @@
 """Trainings on the device equal a replay in one process, also in mixed precision and compiled, and resume exactly."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Four ranks share one GPU with `replicas_per_node`. The mock GPU fails a test in which they race."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """The state of a round lives on a GPU that has room, and on the host otherwise; the results are the same."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 

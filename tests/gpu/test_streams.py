@@ -1,7 +1,5 @@
 """Trainings whose copies run beside the steps have no race, and the results of the CPU."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from gpu_fits import states, train

@@ -1,7 +1,5 @@
 """How often rounds and validations make the host wait for the device, for a model with the tensors of SmolLM2."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """An independent numpy replay of asynchronous gossip, based on the recorded exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np

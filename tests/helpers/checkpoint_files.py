@@ -1,7 +1,5 @@
 """Read the files of a checkpoint as a user's program could, without the package's code for loading."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Count the bytes that a rank gives to torch's collectives. Rounds and gossip use links, so they do not count."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 

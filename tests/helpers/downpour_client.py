@@ -1,7 +1,5 @@
 """Downpour's exchange without a module and a membership: on a coordinator, with the parameters that a call names."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from types import SimpleNamespace
 

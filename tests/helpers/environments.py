@@ -1,7 +1,5 @@
 """Environment variables for the processes that tests start."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

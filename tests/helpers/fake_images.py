@@ -1,7 +1,5 @@
 """Small data sets on disk: MNIST's IDX files, and folders of images."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

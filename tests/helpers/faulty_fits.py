@@ -1,7 +1,5 @@
 """Fits that lose ranks: faults at a point of the training, and what the other ranks record."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

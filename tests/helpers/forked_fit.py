@@ -1,7 +1,5 @@
 """Run `Trainer.fit` on ranks forked from the test process, where Lightning is already imported: this starts quickly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

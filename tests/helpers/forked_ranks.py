@@ -1,7 +1,5 @@
 """Run ranks as forks of the test process, with torch's default group between them or with a program of this package."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

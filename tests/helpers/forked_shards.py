@@ -5,8 +5,6 @@ fork server instead, which has one thread. The new process takes over the rank's
 directory and standard error. Like a real shard, it does not see what a test has patched.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import logging

@@ -1,7 +1,5 @@
 """Ranks as threads, some of which stop and leave behind exactly what a killed process leaves behind."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

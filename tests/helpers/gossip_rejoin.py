@@ -3,8 +3,6 @@
 A replay checks the surviving and rejoined ranks against the mixing rule, starting at the donor's snapshot.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The plugin of `make test-gpu`: prints the results as a table that can be pasted into an issue."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Tiny trainings with Hugging Face's Trainer. Importing this skips a test module if transformers is missing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

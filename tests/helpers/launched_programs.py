@@ -4,8 +4,6 @@ Most tests of launched programs check how the programs end, so they start them c
 at half the cost (`environments.py`), and the launching process is forked from one that has already imported it.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

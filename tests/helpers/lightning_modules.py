@@ -1,7 +1,5 @@
 """LightningModules that several test files train."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Training runs that request load balancing: a numbered dataset, and callbacks that record each rank's batches."""
 
-from __future__ import annotations
-
 import time
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read logged curves back from event files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A substitute for torch's `HashStore`, which its builds for Windows lack; `conftest.py` installs it there."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A model, a logger and a callback that record a run's logged values and its ranks' state, for tests of monitoring."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict
 from typing import Any

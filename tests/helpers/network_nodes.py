@@ -1,7 +1,5 @@
 """Nodes as network namespaces, with processes that are forks of the test process; and a training for them."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import multiprocessing

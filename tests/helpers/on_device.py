@@ -6,8 +6,6 @@ The device is the mock GPU (`benchmarks/shared/mock_gpu`), on which a race or a 
 `make test-gpu` it is the node's GPUs, which the ranks take in turn.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

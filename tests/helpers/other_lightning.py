@@ -3,8 +3,6 @@
 The package's classes use it, and imports of `lightning.pytorch` and `lightning.fabric` in tests return its modules.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

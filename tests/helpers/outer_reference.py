@@ -7,8 +7,6 @@ DiLoCo's outer optimizer is torch's own; elastic gossip uses only numpy. Both ar
     rounds.end(t, theta)     # θ(t+1), in place
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
 

@@ -1,7 +1,5 @@
 """Replay outer steps (``tests/helpers/outer_reference.py``) with numpy optimizers and any gradient function."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

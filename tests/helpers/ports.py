@@ -1,7 +1,5 @@
 """Choose ports that no other process on the node is likely to use."""
 
-from __future__ import annotations
-
 import random
 import socket
 

@@ -1,7 +1,5 @@
 """List running processes, while others start and end."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

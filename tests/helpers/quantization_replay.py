@@ -1,7 +1,5 @@
 """An independent numpy version of `replica/snapshots/blocks.py`, for replays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

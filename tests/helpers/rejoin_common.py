@@ -1,7 +1,5 @@
 """What threads that are killed and rejoin do under gossip (gossip_rejoin.py) and in rounds (rounds_rejoin.py) alike."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A request to the store counts if it has an answer. One that a rank repeats while
 What happens inside torch counts as much as it takes between two ranks; gloo's rings take more steps among more ranks.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import wraps
 

@@ -1,7 +1,5 @@
 """Ranks as threads that train in rounds. Some of them are killed at any point of an all-reduce."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -3,8 +3,6 @@
 A replay checks all ranks that reach the end, including rejoined ones, against the outer step's rule.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass

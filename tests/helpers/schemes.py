@@ -1,7 +1,5 @@
 """The one table of schemes. A test names those that it needs, and adds the arguments on which its numbers depend."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import lightning_gossip

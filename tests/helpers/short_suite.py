@@ -1,7 +1,5 @@
 """The cases of `make test`: the cheap ones, and those in `KINDS`."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -4,8 +4,6 @@ Every case is standard, long or soak. Without an option, pytest runs the standar
 `make test` is a selection of them.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -5,8 +5,6 @@ Every rank trains a vector by SGD with momentum on its own noisy quadratic, and 
 after every :data:`EVERY` steps. The length of a run depends on the events in it, not on time.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Sequence

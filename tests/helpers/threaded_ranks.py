@@ -1,7 +1,5 @@
 """Start many ranks as threads of one process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Start parameter-server shards inside the test process."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial

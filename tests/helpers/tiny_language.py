@@ -1,7 +1,5 @@
 """A language model and texts that need no download."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

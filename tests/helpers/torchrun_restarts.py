@@ -1,7 +1,5 @@
 """Run programs on two ranks of torchrun, which restarts both when one fails, and check that no process remains."""
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The time limits of all tests, and waiting for a condition that depends on other threads or processes."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

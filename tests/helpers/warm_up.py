@@ -1,7 +1,5 @@
 """Fills the interpreter's caches once, so that forked ranks inherit them."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 import warnings

@@ -4,8 +4,6 @@ Lightning divides the cores among the ranks. Use two or four ranks: with three t
 crash. The real number of cores does not matter.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The interpreter exits quickly and with its own exit code while threads of this package are in torch's native code."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """Versions other than the tested ones cause a warning; a release of Lightning with malicious code is refused."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

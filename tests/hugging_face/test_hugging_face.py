@@ -1,7 +1,5 @@
 """Replicas in Hugging Face's Trainer."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -3,8 +3,6 @@
 Ray asks cloud metadata addresses even with its statistics off. Start it only in a namespace that has no route out.
 """
 
-from __future__ import annotations
-
 import secrets
 
 STARTED = "runtime started"

@@ -1,7 +1,5 @@
 """Helpers for the programs in this folder: the strategy, and a record that each rank writes for the test."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

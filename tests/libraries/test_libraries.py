@@ -3,8 +3,6 @@
 They need `pip install -e '.[dev,libraries]'`. Programs whose library is missing are skipped.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Ray Train on three nodes. Ray asks cloud metadata addresses, so it runs only in namespaces without a route out."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

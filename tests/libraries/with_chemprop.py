@@ -1,7 +1,5 @@
 """Learn the number of atoms of alkanes and alcohols with chemprop; the strategy is an argument of the Trainer."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from chemprop import nn

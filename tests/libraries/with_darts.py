@@ -1,7 +1,5 @@
 """Forecast a wave with darts; the strategy is in `pl_trainer_kwargs`."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from darts import TimeSeries

@@ -1,7 +1,5 @@
 """Learn features with BYOL, built from lightly's modules; the strategy is an argument of the Trainer."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Forecast waves with neuralforecast; the strategy is a keyword argument of the model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 from neuralforecast import NeuralForecast

@@ -1,7 +1,5 @@
 """Forecast waves with pytorch-forecasting's TemporalFusionTransformer; the strategy is an argument of the Trainer."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import torch

@@ -1,7 +1,5 @@
 """Learn gene counts with scvi-tools; `model.train` gets the strategy by a name that contains `ddp`."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from anndata import AnnData

@@ -1,7 +1,5 @@
 """Fine-tune a GPT-2 of transformers, whose output layer shares its weights with the embedding, in a LightningModule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A plain training loop that makes the steps of a `Trainer.fit` of `forked.Linear`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import lightning.pytorch as pl

@@ -1,7 +1,5 @@
 """`save` and `load` of plain loops, on one disk and on a disk for each rank."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -2,8 +2,6 @@
 group of torch.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from pathlib import Path

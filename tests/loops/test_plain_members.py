@@ -1,7 +1,5 @@
 """Fault tolerance in a plain loop: ranks of `Gossip` are killed at every point, and rejoin (membership/members.py)."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

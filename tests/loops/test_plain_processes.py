@@ -3,8 +3,6 @@
 These tests cover torch's default group, SIGKILL and an example, which threads cannot.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

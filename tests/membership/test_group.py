@@ -1,7 +1,5 @@
 """torch's default group with fault tolerance: no rank waits for a lost member, even if its process is still running."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """State transfer to a joining rank: it leaves no threads or keys, and corrupt data ends the link."""
 
-from __future__ import annotations
-
 import threading
 import tracemalloc
 from contextlib import closing

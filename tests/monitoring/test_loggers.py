@@ -1,7 +1,5 @@
 """RankTensorBoardLogger: one version folder for all ranks, with any launcher."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

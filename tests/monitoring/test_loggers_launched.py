@@ -1,7 +1,5 @@
 """RankTensorBoardLogger in real processes: with Lightning's launchers, and read by TensorBoard's server."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Files that RankTensorBoardLogger writes: each rank's own values, and the run's metadata."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import re

@@ -1,7 +1,5 @@
 """The version folder of a run: choosing it, sharing its name with other ranks, and writing its metadata."""
 
-from __future__ import annotations
-
 import os
 from datetime import timedelta
 from pathlib import Path

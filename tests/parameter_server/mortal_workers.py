@@ -1,7 +1,5 @@
 """Downpour's workers as threads that can be killed at any point."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

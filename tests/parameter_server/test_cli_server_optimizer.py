@@ -1,7 +1,5 @@
 """Downpour's `server_optimizer` in a LightningCLI: from YAML, the command line and the saved configuration."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Downpour SGD in real `Trainer.fit` runs with real shards: no update is lost or applied twice, no process remains."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from contextlib import closing, nullcontext

@@ -1,7 +1,5 @@
 """Changes that count as a worker's update, and `adopt_rank_zero()`."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from pathlib import Path

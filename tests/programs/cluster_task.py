@@ -1,7 +1,5 @@
 """A task of a scheduler: it trains until the file "enough" exists, and notes the time of each step in its folder."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """Fabric loop that loses a rank: `fabric_members.py FOLDER RANK` trains on three ranks, and RANK kills itself."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Import Lightning with the garbage collector off, which is faster. Import this module first."""
 
-from __future__ import annotations
-
 import gc
 
 gc.disable()

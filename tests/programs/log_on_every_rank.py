@@ -1,7 +1,5 @@
 """Train on two ranks that log; each writes its values and its log folder to a JSON file."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

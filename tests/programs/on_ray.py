@@ -1,7 +1,5 @@
 """Train on three workers of a running Ray; each notes its steps in the folder. Arguments: the folder and a case."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A training without ``num_nodes``, until the file "enough" exists: FOLDER STRATEGY [EPOCHS of 4 batches a rank]."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

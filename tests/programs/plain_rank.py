@@ -1,7 +1,5 @@
 """A rank without torch for ``lightning-gossip run``: it echoes at a port of the run until a file tells it to end."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Typical training for `torchrun --max-restarts`: it resumes from its last checkpoint, if there is one."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Loop without a Trainer for `torchrun --max-restarts`: it resumes from the last saved consensus model."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

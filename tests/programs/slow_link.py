@@ -1,7 +1,5 @@
 """Exchange 12 MB twice between two processes; print the remaining members and the time of each exchange."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

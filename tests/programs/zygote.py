@@ -6,8 +6,6 @@ its output file; it sends the process number, then the exit code. It ends when t
 If a program starts its script again for further ranks, as Lightning does, these are forks of this process too.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Snapshots of 4 bits, measured from values that all replicas have in common."""
 
-from __future__ import annotations
-
 import copy
 import io
 from typing import Any

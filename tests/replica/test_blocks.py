@@ -1,7 +1,5 @@
 """Snapshots in blocks of 128 numbers with a common scale."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

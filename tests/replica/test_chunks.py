@@ -1,7 +1,5 @@
 """Exchanges whose state is on the host and whose arithmetic is on another device, chunk by chunk."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from helpers.on_device import LIKE_THE_CPU, device, on_device, take_peak

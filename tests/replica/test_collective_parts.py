@@ -1,7 +1,5 @@
 """Optimizers and layers that need all ranks: each error names the reason and a remedy that helps."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """Parameters that lie in the same memory are exchanged once, like one that two layers share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

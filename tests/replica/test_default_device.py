@@ -1,7 +1,5 @@
 """The package's own tensors do not follow `torch.set_default_device`."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

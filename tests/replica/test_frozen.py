@@ -1,7 +1,5 @@
 """A frozen base model is neither copied nor averaged, and is saved once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

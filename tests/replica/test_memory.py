@@ -1,7 +1,5 @@
 """Which tensors have memory in common."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

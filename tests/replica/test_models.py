@@ -1,7 +1,5 @@
 """Check that all ranks start from rank 0's values, for every memory layout of the tensors."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The check for a module that undoes exchanges costs little, also if a parameter is never moved."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Copies in the background of training, on the CPU, whose streams do nothing. For CUDA: `tests/gpu`."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """State that a module computes from its first batch is rank 0's on all ranks; so are codebooks with moving averages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

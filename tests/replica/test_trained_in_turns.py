@@ -1,7 +1,5 @@
 """Parameters that are frozen for a time, as in GANs or alternating training, are still exchanged."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

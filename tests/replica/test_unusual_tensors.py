@@ -1,7 +1,5 @@
 """Unusual kinds of tensors in a model, and which objects a replica file may load."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

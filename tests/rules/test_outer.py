@@ -1,7 +1,5 @@
 """The outer step alone: equal to torch's SGD with Nesterov momentum, bit for bit; and the values that it rejects."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -5,8 +5,6 @@ with the rule: mixing the momentum like the parameters, at twice the bytes (the 
 mixing's movement to the momentum instead of a part (which must not be done).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import product

@@ -1,7 +1,5 @@
 """Which peer a rank sends a request to in its own rounds, and in which rounds."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Which ranks exchange with each other: frequencies, agreement between ranks, and the stability limit."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

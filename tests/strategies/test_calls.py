@@ -1,7 +1,5 @@
 """A limit on the number of this package's functions that one training step calls, to keep the code easy to follow."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

@@ -4,8 +4,6 @@ The gradients do not depend on the weights. So the final model is the same, howe
 exchange.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from datetime import timedelta

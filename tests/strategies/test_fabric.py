@@ -1,7 +1,5 @@
 """Ranks launched by Fabric, each with its own replica; one of them is killed."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

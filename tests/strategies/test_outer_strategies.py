@@ -1,7 +1,5 @@
 """LocalSGD, DiLoCo and elastic gossip with an outer step under Lightning: real fits of forked ranks, and arguments."""
 
-from __future__ import annotations
-
 import warnings
 from datetime import timedelta
 from pathlib import Path

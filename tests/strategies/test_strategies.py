@@ -3,8 +3,6 @@
 # a Trainer gets its attributes at run time, and what is an attribute of a module torch declares Tensor | Module
 # mypy: disable-error-code="attr-defined, union-attr, operator"
 
-from __future__ import annotations
-
 import multiprocessing
 from datetime import timedelta
 from pathlib import Path

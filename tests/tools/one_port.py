@@ -1,7 +1,5 @@
 """Launchers of ``lightning-gossip run`` as forks of the test process; their ranks are new processes."""
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """`lightning-gossip check` finds faults that were set up on purpose, on every node."""
 
-from __future__ import annotations
-
 import re
 import time
 from functools import partial

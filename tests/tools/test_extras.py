@@ -1,7 +1,5 @@
 """Missing packages of the extra `report`: outputs that need them are skipped and named, all others are written."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

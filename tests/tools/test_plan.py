@@ -1,7 +1,5 @@
 """`lightning-gossip plan`: reads a workload, and writes a table, a plot and a recommendation."""
 
-from __future__ import annotations
-
 import csv
 import math
 from pathlib import Path

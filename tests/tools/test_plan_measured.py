@@ -4,8 +4,6 @@ The workload of a row is taken from the row without communication of the same ro
 ranks, except where no rank waits for a slow one: there a block of steps ends for all ranks at the same time.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from functools import cache

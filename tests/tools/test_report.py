@@ -1,7 +1,5 @@
 """`lightning-gossip report`: reads event files, and writes plots and a table."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`report.html`: every plot has all runs, which can be selected; checked in the file and in a browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """``lightning-gossip run`` on loopback. Ranks of one host reach each other directly, so the test plays a member too."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

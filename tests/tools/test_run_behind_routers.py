@@ -1,7 +1,5 @@
 """``lightning-gossip run`` on nodes with the same private address, behind routers that pass only their TCP."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Compare the simulation of many replicas and their step counters with results worked out by hand."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

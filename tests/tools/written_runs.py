@@ -1,7 +1,5 @@
 """Run folders with known curves, for the report to read."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Callbacks and optimizers that also swap weights around a validation: swaps are undone in reverse order."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

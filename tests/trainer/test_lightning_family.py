@@ -1,7 +1,5 @@
 """The `lightning` and `pytorch_lightning` distributions: which one is used, errors when mixed, and equal training."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

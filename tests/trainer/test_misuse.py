@@ -1,7 +1,5 @@
 """Messages for usage errors and for options without effect: each one names what to do."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

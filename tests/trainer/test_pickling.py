@@ -1,7 +1,5 @@
 """User objects can be pickled and copied during training, and the result does not refer to this package."""
 
-from __future__ import annotations
-
 import copy
 import io
 import os

@@ -1,7 +1,5 @@
 """The strategies' names in Lightning's registry, whether Lightning or this package is imported first."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A script that calls the Trainer many times, or trains many epochs, holds no more resources than after a few."""
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -1,7 +1,5 @@
 """`replicas_per_node` starts that many ranks on whatever devices the Trainer has."""
 
-from __future__ import annotations
-
 import ast
 import logging
 import os

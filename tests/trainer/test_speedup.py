@@ -1,7 +1,5 @@
 """What a run on several nodes says about its gain over the fastest one alone."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """torchrun over WireGuard: one reachable node, and two behind routers."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A node's link is down for 30 seconds in the middle of an exchange, and returns with another rate."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Links: their use of the run's store, how they are closed, and malformed headers."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

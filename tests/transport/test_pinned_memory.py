@@ -1,7 +1,5 @@
 """Calls of the CUDA runtime, against a model of it: errors and the selected GPU belong to a thread."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterator

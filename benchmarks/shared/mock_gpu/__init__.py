@@ -8,8 +8,6 @@ It cannot show speed, the driver's limits, or whether NCCL connects. It has no c
 It needs a C++ compiler. A process cannot unload it, so :func:`run` loads it in a fork.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import hashlib

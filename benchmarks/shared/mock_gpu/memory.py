@@ -8,8 +8,6 @@ The target of a ``non_blocking`` copy to pinned memory begins with nonsense unti
 that torch does not see, such as NumPy or another process, get wrong values.
 """
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from dataclasses import dataclass, field

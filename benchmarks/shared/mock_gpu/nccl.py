@@ -10,8 +10,6 @@
 A wait of more than :data:`WATCHDOG` seconds is reported as a hang. Collectives block the host, which NCCL's do not.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from types import SimpleNamespace

@@ -4,8 +4,6 @@ Operations run at once. A stream has a vector clock, which tells what it has wai
 All threads of a process count as one host: after any of them has waited for a stream, all may use its results.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

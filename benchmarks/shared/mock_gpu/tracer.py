@@ -1,7 +1,5 @@
 """Follows torch's operations in all threads: kernels, copies across the bus, and waits of the host."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext

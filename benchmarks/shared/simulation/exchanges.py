@@ -1,7 +1,5 @@
 """The exchanges between simulated nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """What a simulated node does by itself: optimizer steps and orthogonalization."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

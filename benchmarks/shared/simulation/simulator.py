@@ -1,7 +1,5 @@
 """The training loop of simulated nodes."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

@@ -103,8 +103,6 @@ If a link breaks between two ranks that are alive, both skip each other. If one 
 the other had not, only the first one mixes: the mean of the replicas then changes by that amount, once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from lightning_gossip.coordination.changes import JOINED, JOINING, Change, FixedMembers

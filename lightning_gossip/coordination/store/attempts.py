@@ -9,8 +9,6 @@ node that restarts because another one failed does not increase it. There the ra
 ``lightning-gossip run`` has a new store for each attempt, so its ranks need no agreement.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Requests about the keys of many ranks, in few round trips and few bytes."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Iterable, Sequence

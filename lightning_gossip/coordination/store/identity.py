@@ -1,7 +1,5 @@
 """The name of a run, by which its store refuses the processes of other runs. It prevents mistakes, not attacks."""
 
-from __future__ import annotations
-
 import os
 
 from torch.distributed import Store

@@ -5,8 +5,6 @@ package must allow that: lists ignore a repeated entry, and a counter may skip a
 no reader may wait for the key of the next number. ``tests/coordination/test_repeated_requests.py`` checks this.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import socket

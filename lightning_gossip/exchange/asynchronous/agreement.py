@@ -74,8 +74,6 @@ snapshot is sent. Under pull it is the other rank's, whose parameters do not cha
 which the other rank mixes in at the end of its step.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum
 from typing import NamedTuple

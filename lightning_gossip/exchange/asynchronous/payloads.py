@@ -1,7 +1,5 @@
 """Transfer of payloads between two peers, with acknowledgement; :mod:`.agreement` defines the messages."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

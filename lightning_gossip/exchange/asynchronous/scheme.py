@@ -1,7 +1,5 @@
 """The scheme of gossip with ``asynchronous=True``."""
 
-from __future__ import annotations
-
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.exchange.gossip.scheme import PairwiseGossip
 from lightning_gossip.exchange.interface import Replica

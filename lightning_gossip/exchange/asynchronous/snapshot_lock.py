@@ -12,8 +12,6 @@ away         at a barrier                                gets False, and does no
 ===========  ==========================================  ==============================================================
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

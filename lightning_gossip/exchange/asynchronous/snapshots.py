@@ -13,8 +13,6 @@ be several at a time         until the copy is complete
 ===========================  ==========================================================================================
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress

@@ -8,8 +8,6 @@ would wait for a busy rank, and for a dead one until ``lost_after``. So it is re
 the step of the failure. Until then, the two ends skip each other.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial

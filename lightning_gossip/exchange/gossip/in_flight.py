@@ -1,7 +1,5 @@
 """An exchange in flight: its snapshots, and the parameters into which they are mixed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 

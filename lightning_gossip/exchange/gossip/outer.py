@@ -7,8 +7,6 @@
 The state lies flat in the layout of the snapshots, so only the parameters themselves are read and moved one by one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The arguments of elastic gossip and gossiping SGD, and the exchange that they create on each rank."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from functools import partial

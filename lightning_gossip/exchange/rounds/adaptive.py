@@ -21,8 +21,6 @@ the replicas, so there is no blocking sync: the consensus model travels in the s
 replicas with their residuals, so it takes the most precise code that the run has time for.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -4,8 +4,6 @@
 :class:`GatheredSum` serves codecs that drop most of an update, whose mean cannot be encoded a second time.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import override

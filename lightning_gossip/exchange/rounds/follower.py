@@ -5,8 +5,6 @@ learning rate of 0: its first round carries its remaining progress, and later on
 out instead would make its global parameters and momentum differ from those of the others.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

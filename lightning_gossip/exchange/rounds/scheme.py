@@ -1,7 +1,5 @@
 """The arguments of LocalSGD and DiLoCo, and the rounds that they create on each rank."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """When the next adaptive round is due, and what it carries, from the times that all replicas have reported."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

@@ -1,7 +1,5 @@
 """Server of one shard: it accepts links from workers, serves each in its own thread, and ends after the last worker."""
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

@@ -1,7 +1,5 @@
 """The shard's side of one link: receive a request, check it and answer it, until the worker disconnects."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from dataclasses import asdict, dataclass, field

@@ -3,8 +3,6 @@
 Dean et al., "Large Scale Distributed Deep Networks" (2012), §4.1.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Registry of a shard's workers: which are known, which are connected, and whether the shard can end."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

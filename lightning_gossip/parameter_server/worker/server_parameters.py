@@ -1,7 +1,5 @@
 """Selection of the parameters that the server holds, and the errors for parameters that it lacks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Numbers of the workers for the shards, derived from the log of members (see :mod:`..protocol`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from lightning_gossip.coordination.changes import JOINING

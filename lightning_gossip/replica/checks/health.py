@@ -3,8 +3,6 @@
 ``Tensor.isfinite`` allocates more than the size of its input, which may fail right after an out-of-memory error.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping

@@ -6,8 +6,6 @@ that is no proof yet: the gradients of this rank's own data may have moved them 
 the following update, once its gradient is computed. An optimizer that adds its update keeps the offset.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

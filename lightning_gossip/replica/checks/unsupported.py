@@ -1,7 +1,5 @@
 """Raises errors for layers, optimizers and distributed parameters that need all ranks to train one model."""
 
-from __future__ import annotations
-
 import gc
 import warnings
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ its own updates, which needs no communication and works for every algorithm and 
 around each exchange, and evaluates them in batches, so that frequent exchanges rarely synchronize with the device.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping

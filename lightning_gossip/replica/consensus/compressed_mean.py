@@ -5,8 +5,6 @@ the bytes of a rank do not grow with their number; signs go from each to all. Al
 same bytes, in the same order and without fused operations. So it is equal bit for bit, also on different devices.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -11,8 +11,6 @@ as their own moving averages. Those are averaged before the batches, and before 
     the replica returns, except for the tensors that no longer have the consensus model's values
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Weights are read and replaced while such layers are in training mode, so that they compute it again afterwards.
 """
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator

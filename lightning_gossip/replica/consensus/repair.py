@@ -5,8 +5,6 @@ Parameters and running statistics become the mean of the healthy replicas, so th
 Other buffers are copied from the first healthy rank.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import torch

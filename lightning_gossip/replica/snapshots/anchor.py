@@ -18,8 +18,6 @@ same anchor. Headers contain its fingerprint, because replicas that started from
 each other.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Collection, Mapping

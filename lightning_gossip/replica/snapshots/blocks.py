@@ -3,8 +3,6 @@
 Each tensor starts a new block, and its last block is padded with zeros. Tensors and payloads may be in host memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import override

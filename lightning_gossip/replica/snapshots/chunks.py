@@ -12,8 +12,6 @@ Tensors that are on the device already take the same path, and their chunks are 
 to stay in its cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial

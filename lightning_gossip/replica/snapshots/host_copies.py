@@ -7,8 +7,6 @@ with the other, and waits only when it changes them. Memory that is pinned itsel
 Copies run on the current stream. On one of their own, they would keep a buffer's worth of chunks on the device.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

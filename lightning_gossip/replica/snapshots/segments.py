@@ -4,8 +4,6 @@ There are two kinds. The payload of a :class:`PlainSegment` is an array of numbe
 it. That of an :class:`~.blocks.EncodedSegment` is decoded in chunks. A *payload* is a segment's part of a buffer, 1-D.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ Received payloads stay on the host. The sum needs no more memory than the snapsh
 it, the training thread brings the payloads to the GPU in chunks while it mixes.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chunks of a received snapshot on their way to a device, each copied while the one before it is mixed."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import cache
 from typing import Any

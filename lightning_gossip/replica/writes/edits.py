@@ -8,8 +8,6 @@ takes back a part of each step, and without that part the momentum would drive t
 does a change that follows every step, such as noise or the update of a teacher, from its third time on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

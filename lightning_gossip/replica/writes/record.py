@@ -13,8 +13,6 @@ An outer step, a server and ``orthogonalize`` each ask through their own :class:
 nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A few elements of each parameter, read with one kernel. They stay on the device, so that nothing waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import compress
 

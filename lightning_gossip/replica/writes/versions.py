@@ -3,8 +3,6 @@
 Like autograd, this misses in-place writes through ``.data``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import attrgetter
 

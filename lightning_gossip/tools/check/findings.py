@@ -1,7 +1,5 @@
 """The results of ``lightning-gossip check`` as plain data, the problems that follow from them, and their text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

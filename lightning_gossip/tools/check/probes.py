@@ -1,7 +1,5 @@
 """Measurements between two nodes for ``lightning-gossip check``: TCP to a port that the system chooses, as links."""
 
-from __future__ import annotations
-
 import secrets
 import select
 import socket

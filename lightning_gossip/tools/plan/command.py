@@ -1,7 +1,5 @@
 """``lightning-gossip plan``: from the options to one of its two answers."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Inputs of a plan: the size of a model, and the time of its training step on this host."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

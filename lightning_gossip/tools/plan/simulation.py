@@ -5,8 +5,6 @@ Nothing is trained or sent: replicas are short random vectors, and times are com
 ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ validation, with the checkpoint and the end that follow it, waits for the last b
 and each validation also wait for round trips.
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import textwrap

@@ -4,8 +4,6 @@ pandas and tbparse read the runs. matplotlib draws the figures, and plotly the p
 the other output is still written.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

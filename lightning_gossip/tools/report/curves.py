@@ -1,7 +1,5 @@
 """Data for the plots of a report: for each quantity one curve per run, and from these one per group."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

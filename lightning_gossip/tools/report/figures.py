@@ -1,7 +1,5 @@
 """The plots of a report as PNG, PDF and SVG files, as wide as a paper's column. matplotlib draws them."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Sequence

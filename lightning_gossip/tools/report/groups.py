@@ -1,7 +1,5 @@
 """Groups of runs that differ only in their seed, named by the settings in which the groups differ."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Data for the tables of a report: the last values of each run, and their mean and spread in each group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

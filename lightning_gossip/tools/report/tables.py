@@ -1,7 +1,5 @@
 """The tables of a report as text, and as CSV, Markdown and LaTeX. Names and tags stay text in each of these."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

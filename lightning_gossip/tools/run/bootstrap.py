@@ -1,7 +1,5 @@
 """The entry point of a rank. It does not import torch, because a script may set environment variables first."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

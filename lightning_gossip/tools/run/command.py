@@ -1,7 +1,5 @@
 """The arguments of ``lightning-gossip run``, and its exit status."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

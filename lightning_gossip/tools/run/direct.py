@@ -9,8 +9,6 @@ answers, it keeps a spare connection to it. A direct connection carries these me
 * the port that the rank wants, and the opening of its session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import secrets

@@ -1,7 +1,5 @@
 """TLS 1.3 in which both ends prove that they know the secret of the run."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 import tempfile

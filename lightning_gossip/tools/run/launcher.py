@@ -1,7 +1,5 @@
 """The launcher process of a node: it joins the relay, runs its ranks, and passes messages and signals on to them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

@@ -1,7 +1,5 @@
 """What the relay and the launchers report to each other, and to the user."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import suppress

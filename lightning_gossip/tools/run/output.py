@@ -1,7 +1,5 @@
 """Standard streams that outlive their reader, so that a closed terminal or pipe does not interrupt a checkpoint."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -13,8 +13,6 @@ is outside training              it runs to its end, as under torchrun, because 
 ===============================  ======================================================================================
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -14,8 +14,6 @@ A launcher begins each connection with one of these messages:
   node to ``dial`` a new connection, which begins with the ticket of that request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

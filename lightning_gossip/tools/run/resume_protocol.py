@@ -14,8 +14,6 @@ At most a window of data is unacknowledged. So a receiver can always read on, ev
 silent connection is a broken one.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 

@@ -5,8 +5,6 @@ opened the session dials each line, and names the session first. The other end f
 last frame never leaves an end waiting that cannot dial.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """The relay's barrier at start-up, which lets ranks wait for a slow node before any of their own timeouts begins."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from lightning_gossip.host.forwarding import Stage

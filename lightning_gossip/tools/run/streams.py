@@ -1,7 +1,5 @@
 """Connections of launchers: lines of JSON at first, and then the bytes of two ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Port forwarding: carries the connections between this node's ranks and those of other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

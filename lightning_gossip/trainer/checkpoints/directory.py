@@ -1,7 +1,5 @@
 """This node's checkpoint directory. Lightning gives every rank the absolute path of rank 0's."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

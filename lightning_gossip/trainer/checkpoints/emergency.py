@@ -1,7 +1,5 @@
 """The checkpoints of an interrupted ``fit``: a regular one after a signal, and each node's emergency checkpoint."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Mapping

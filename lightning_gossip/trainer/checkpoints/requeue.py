@@ -1,7 +1,5 @@
 """SLURM's signal before a job ends: all ranks save a checkpoint after the same step, and rank 0 requeues the job."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from lightning_gossip.membership.fixed import Membership

@@ -1,7 +1,5 @@
 """Split of a checkpoint that Lightning and its hooks created into this replica's and the consensus model's."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ Lightning's or the script's own. Other loaders stay as they are. Checkpoints rec
 resumed epoch continues with any batch sizes and any number of ranks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

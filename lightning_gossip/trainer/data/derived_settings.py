@@ -1,7 +1,5 @@
 """Comparison of the Trainer's settings that a script may derive from a rank's own batch size."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

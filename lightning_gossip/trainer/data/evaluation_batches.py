@@ -5,8 +5,6 @@ All ranks evaluate with the smallest batch size, so they take the same steps, an
 steps. An evaluation therefore covers the samples that DDP's would.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

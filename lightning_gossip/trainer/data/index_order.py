@@ -1,7 +1,5 @@
 """Samplers around those of a training loader, which record one pass over them and let a resumed epoch continue it."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Moves each training loader of a resumed epoch past its trained batches, by index where it has a sampler."""
 
-from __future__ import annotations
-
 import copy
 from contextlib import ExitStack
 from functools import partial

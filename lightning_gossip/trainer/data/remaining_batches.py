@@ -5,8 +5,6 @@ other ranks have already agreed. The joining rank therefore uses the data shard 
 batches of it as its donor has left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, override

@@ -4,8 +4,6 @@ A sampler may draw its order from any random number generator, when its iterator
 checkpoint within an epoch has the random states of both moments, and the resumed epoch draws the same order again.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from itertools import filterfalse

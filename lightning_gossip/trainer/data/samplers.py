@@ -1,7 +1,5 @@
 """Samplers that divide the order of a ``DistributedSampler`` by batch size, or continue it after a checkpoint."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager

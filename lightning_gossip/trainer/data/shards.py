@@ -1,7 +1,5 @@
 """The data of a ``fit`` in the simple case: every rank trains the data shard that Lightning gives it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps signals to a rank's process group from its DataLoader workers, whose batches it needs until the common step."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """The state that lasts for a whole ``fit``, and the epoch mode for ranks with equal numbers of batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import astuple

@@ -4,8 +4,6 @@ At a logging step, each rank leaves its own values in the store. It later reduce
 and gives them to its loggers under the step's number.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Mapping

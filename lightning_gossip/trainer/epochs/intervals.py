@@ -7,8 +7,6 @@ If ranks take the same steps without waiting for each other, ``trainer.should_st
 it in the same batch, all stop there as under DDP. If only one does, all stop after the batch of the furthest rank.
 """
 
-from __future__ import annotations
-
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.internals import counters as counts
 from lightning_gossip.trainer.internals.counters import VALIDATION

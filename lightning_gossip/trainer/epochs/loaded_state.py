@@ -3,8 +3,6 @@
 That state has the hook's changes already, such as a lower learning rate or a layer that was reset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy

@@ -10,8 +10,6 @@ An epoch's values are reduced by all ranks. Before that, the ranks *align* them:
 in which some value was logged, gets an empty entry for it.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ validations, checkpoints and the epoch's end, and their schedulers follow the pr
 :mod:`..load_balancing.mode` also makes Lightning's counters follow the global step.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

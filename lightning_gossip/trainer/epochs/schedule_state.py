@@ -3,8 +3,6 @@
 With equal steps, Lightning steps the schedulers, and this is only a record. Otherwise :mod:`.lr_schedules` advances it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -6,8 +6,6 @@
 checkpoint contains, such as a temperature or the number of accumulated batches.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext

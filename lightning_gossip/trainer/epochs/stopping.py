@@ -5,8 +5,6 @@ window, and its validation is complete. If it ends an epoch, so are the hooks at
 repeats none of them. :mod:`..launch.blocked_ranks` enforces the deadline, after which each node saves alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import nullcontext

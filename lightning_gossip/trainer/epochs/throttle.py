@@ -5,8 +5,6 @@ and its data would outweigh the others'. So a rank that is faster and ahead paus
 than two of the slow rank's batches, and depends on no answer: ranks cannot wait for each other here.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import threading

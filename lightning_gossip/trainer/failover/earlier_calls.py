@@ -5,8 +5,6 @@
 Neither can any call with ``replica_size``, where the setup needs the other ranks of the replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

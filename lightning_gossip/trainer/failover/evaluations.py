@@ -5,8 +5,6 @@ A validation in ``fit`` is repeated: scripts expect many validations, and reset 
 resets, and a second pass would count samples twice.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack

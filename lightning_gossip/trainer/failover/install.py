@@ -1,7 +1,5 @@
 """Connects fault tolerance (``min_replicas``) to one call of the Trainer."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

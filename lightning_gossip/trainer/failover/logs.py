@@ -5,8 +5,6 @@ barrier, which may be an epoch after the loss. So the other ranks keep what they
 run's store how far it has written, and the successor writes the rest.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A process that joins a running ``fit``: its donor offers a checkpoint, from which Lightning resumes there."""
 
-from __future__ import annotations
-
 import pickle
 from functools import partial
 from typing import Any

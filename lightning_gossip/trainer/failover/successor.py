@@ -4,8 +4,6 @@ An exception usually ends only its rank. But if a script prepares something unde
 every successor fails in turn, until no rank is left.
 """
 
-from __future__ import annotations
-
 import traceback
 from functools import partial
 

@@ -4,8 +4,6 @@ Lightning finalizes the loggers and tears the Trainer down inside its ``except``
 exception that the training script receives, and the last one in the traceback.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack

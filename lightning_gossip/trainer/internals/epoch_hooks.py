@@ -1,7 +1,5 @@
 """Access to Lightning's internals for the hooks that start an epoch. Written for, and tested with, lightning 2.6.6."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

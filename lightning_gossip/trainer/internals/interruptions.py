@@ -3,8 +3,6 @@
 Written for, and tested with, lightning 2.6.6.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

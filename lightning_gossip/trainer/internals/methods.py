@@ -4,8 +4,6 @@ A wrapper receives the method, followed by its arguments. To add a stage to a me
 wrapping it again. Written for, and tested with, lightning 2.6.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -5,8 +5,6 @@ batches are left, that validation stays skipped: its hooks may need what trainin
 counted it already. Written for, and tested with, lightning 2.6.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from copy import deepcopy

@@ -4,8 +4,6 @@
 underscore are private in Lightning.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from lightning_gossip.host.versions import warn_of_untested

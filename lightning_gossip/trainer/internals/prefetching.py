@@ -4,8 +4,6 @@ It does so if they have no length, to know which batch is the last. Their state 
 Written for, and tested with, lightning 2.6.6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy

@@ -4,8 +4,6 @@ Written for, and tested with, lightning 2.6.6. At the end of an epoch, Lightning
 in their order, with collectives for each. A rank that lacks an entry would not take part in those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from math import inf

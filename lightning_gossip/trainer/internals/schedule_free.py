@@ -3,8 +3,6 @@
 Both compute with the state of one replica, so they must not run while the module holds the consensus model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ If an exception interrupts the validation, Lightning skips the hooks that would 
 would log and act on partial results.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 from typing import Any

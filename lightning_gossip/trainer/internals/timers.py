@@ -4,8 +4,6 @@
 ranks. Here each rank reads its own clock, and all act together once one has found something :meth:`Timers.due`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection

@@ -5,8 +5,6 @@ is unknown before the last batch. Lightning's loops use an equal shard for displ
 batch for decisions.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable

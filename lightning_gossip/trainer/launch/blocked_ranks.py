@@ -1,7 +1,5 @@
 """Limits the time that a rank takes to stop after a signal, so that it saves instead of being killed."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

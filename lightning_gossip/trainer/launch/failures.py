@@ -1,7 +1,5 @@
 """Calls of the Trainer in a rank's process: what happens between an exception and ``Strategy.on_exception``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

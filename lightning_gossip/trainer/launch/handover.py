@@ -4,8 +4,6 @@ With spawn and fork, each call has its own processes. Lightning returns only the
 to the launching process, from which the next ranks start.
 """
 
-from __future__ import annotations
-
 from typing import Any, override
 from weakref import WeakKeyDictionary
 

@@ -4,8 +4,6 @@ With popen, every rank runs the whole script, and keeps its process group until 
 new ranks for each call of the Trainer.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

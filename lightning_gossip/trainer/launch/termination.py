@@ -4,8 +4,6 @@ It creates a file, and each rank then raises SIGTERM in its own process. Sending
 Windows, miss one that is being started, and run a script's handler twice if the whole process group has received it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -3,8 +3,6 @@
 :mod:`~lightning_gossip.batches.batch_queue` contains the protocol.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

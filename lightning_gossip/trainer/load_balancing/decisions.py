@@ -4,8 +4,6 @@ Ranks are *in step* if they come to the same batches by themselves, though none 
 requests, by its clock or by ``trainer.should_stop``, then falls on the same batch of all (:mod:`..epochs.intervals`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

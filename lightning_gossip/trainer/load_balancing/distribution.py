@@ -1,7 +1,5 @@
 """The data of a ``fit`` on heterogeneous nodes: load balancing, or fixed data shards with per-rank batch sizes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Checks whether a DataLoader can be load-balanced, and why not. All ranks decide alike whenever data is loaded."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

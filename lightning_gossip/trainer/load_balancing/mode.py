@@ -1,7 +1,5 @@
 """The epoch mode while batches are load-balanced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

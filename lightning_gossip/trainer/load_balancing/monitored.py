@@ -1,7 +1,5 @@
 """Finds the logged values that a script reads after each step, so that ranks wait for each other only for those."""
 
-from __future__ import annotations
-
 import site
 import sys
 import sysconfig

@@ -9,8 +9,6 @@ the others follow after their step, and all continue from there. The last positi
 acted on only when all ranks have trained their batches up to it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 Hooks see a checkpoint with ``DTensor`` objects. No file contains one, so that all load without a process group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The process groups of a replica, and modules that call ``fully_shard``: their start, and what does not work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial

@@ -7,8 +7,6 @@ which gives equal shards after ``seed_everything``. Here one whole layer at a ti
 that is not touched, and thus not occupied, except for a mark that loading overwrites.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ NCCL has no headers, and does not notice that a partner has left or ended: the t
 cancel it alone. So partners first meet over a link, and only those that have begun the step start a transfer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import replace

@@ -20,8 +20,6 @@ call is always the writer's: a reader that called first would not have found the
 no process waits for another.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import logging

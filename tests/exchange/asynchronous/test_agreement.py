@@ -1,7 +1,5 @@
 """Check every order of requests between two and three ranks: both peers apply an exchange or neither, no deadlock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Compare asynchronous gossip with a replay of the recorded exchanges, and check the invariants of the mean."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

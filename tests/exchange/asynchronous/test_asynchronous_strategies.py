@@ -3,8 +3,6 @@
 # a Trainer gets its attributes at run time, and torch declares a module's attributes as Tensor | Module
 # mypy: disable-error-code="attr-defined, union-attr, operator"
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

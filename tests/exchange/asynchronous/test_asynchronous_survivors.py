@@ -1,7 +1,5 @@
 """Asynchronous gossip on threads that loses ranks at random: the remaining ranks continue."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass, field, replace

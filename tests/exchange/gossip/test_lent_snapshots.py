@@ -1,7 +1,5 @@
 """Gossip lends the memory of its last snapshot to a consensus model, and never uses it while the loan lasts."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 

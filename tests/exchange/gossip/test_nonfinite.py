@@ -1,7 +1,5 @@
 """NaN in one replica never spreads to another. The replica recovers or the run ends, depending on the setting."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from helpers import threaded_ranks

@@ -1,7 +1,5 @@
 """Compare elastic gossip with an outer step with its replay, and check the invariants of the mean."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Compare the update rules with an independent numpy replay, and check the invariants of the mean."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """When adaptive rounds are due, and the rendezvous at which they begin; time is passed in."""
 
-from __future__ import annotations
-
 import math
 import threading
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`period="auto"`: a training at unequal speeds equals a replay of its record that does not use the package."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

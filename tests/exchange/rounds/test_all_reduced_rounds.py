@@ -1,7 +1,5 @@
 """Compare LocalSGD and DiLoCo with a replay whose outer optimizer is torch's own."""
 
-from __future__ import annotations
-
 import copy
 import io
 import threading

@@ -1,7 +1,5 @@
 """Rounds of parameters in bfloat16, whose changes in a round are smaller than the distance of two such numbers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -3,8 +3,6 @@
 A reset replica starts again from the global parameters.
 """
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A rank fails at each possible point of an all-reduce: the remaining ranks all apply the round, or all discard it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

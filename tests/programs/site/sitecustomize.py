@@ -7,8 +7,6 @@ torchmetrics imports torchvision, SciPy, matplotlib and transformers if they are
 `WITHOUT_LINUX=1` makes the package take its ways for macOS. That is done here, so that it also holds in shards.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Buffers of the consensus model: some are averaged, some are taken from rank 0, some stay with each rank."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

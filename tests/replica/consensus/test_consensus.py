@@ -1,7 +1,5 @@
 """Compare the squared distances that make up the consensus distance with numpy."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np

@@ -3,8 +3,6 @@
 The gradients do not depend on the weights, so without an outer step the mean of the replicas is the model of DDP.
 """
 
-from __future__ import annotations
-
 import lightning.pytorch as pl
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """What crosses the link for a consensus model, with ranks as threads: nothing, rounded differences, or the tensors."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np

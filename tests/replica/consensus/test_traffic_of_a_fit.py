@@ -1,7 +1,5 @@
 """A `fit` with the Trainer's defaults sends one consensus model for each epoch, and saves what it has validated."""
 
-from __future__ import annotations
-
 import os
 import signal
 

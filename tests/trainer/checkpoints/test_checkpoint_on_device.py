@@ -1,7 +1,5 @@
 """A checkpoint copies nothing on the parameters' device."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit

@@ -1,7 +1,5 @@
 """Failed saves, and processes killed during a save: existing checkpoints stay intact."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

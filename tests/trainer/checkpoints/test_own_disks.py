@@ -1,7 +1,5 @@
 """Checkpoints on nodes that share no disk, and checkpoints that are moved, copied or written late."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Hooks during a save: which state they see, and how they may change the checkpoint."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """SLURM's signal before a job ends: all ranks stop after the same step, save there, and requeue the job once."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Callbacks that save at a step that only some ranks reach: all ranks take part in the save."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ranks with unequal numbers of batches (one may have none) decide together when to validate, save and stop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Learning-rate schedules follow the progress of the training, as under DDP, if ranks make unequal numbers of steps."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Collectives in the user's `training_step` and callbacks, where ranks may have unequal numbers of batches."""
 
-from __future__ import annotations
-
 import multiprocessing
 from datetime import timedelta
 from itertools import chain, repeat

@@ -1,7 +1,5 @@
 """Fits with a parameter server that lose workers, and checks of what the server holds afterwards."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Data of ranks that rejoin in the middle of an epoch, where the user's own sampler splits the data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

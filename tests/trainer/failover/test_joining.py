@@ -1,7 +1,5 @@
 """Ranks that rejoin real `Trainer.fit` runs."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

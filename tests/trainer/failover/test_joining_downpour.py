@@ -1,7 +1,5 @@
 """Workers that rejoin real `Trainer.fit` runs with a parameter server."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing
 from functools import partial

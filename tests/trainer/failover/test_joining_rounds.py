@@ -1,7 +1,5 @@
 """Ranks that rejoin real `Trainer.fit` runs under DiLoCo: the global parameters never differ between ranks."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

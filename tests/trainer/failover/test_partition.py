@@ -1,7 +1,5 @@
 """A rank that is disconnected from all others for longer than `lost_after`, and then rejoins."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """A script with several Trainers, where a later one loses a rank: the remaining ranks detect it immediately."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

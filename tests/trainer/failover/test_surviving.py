@@ -1,7 +1,5 @@
 """Real `Trainer.fit` runs that lose ranks and continue."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Real `Trainer.fit` runs with a parameter server: they continue without lost workers, but end if a shard is lost."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

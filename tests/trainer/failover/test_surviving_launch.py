@@ -1,7 +1,5 @@
 """Programs that continue after some of their processes are killed, including the launching process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Runs that continue without a lost replica of several ranks (`replica_size` with `min_replicas`)."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Real `Trainer.fit` runs under LocalSGD and DiLoCo that continue after a rank is lost or a replica becomes NaN."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Nodes with different numbers of ranks train together, and ranks with different settings say what differs."""
 
-from __future__ import annotations
-
 import os
 import signal
 

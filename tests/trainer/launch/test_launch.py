@@ -4,8 +4,6 @@ These tests cover what happens between processes: launchers, signals, exit codes
 tests run ranks as threads (threaded_ranks.py) or as forks (forked_fit.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Scripts with `replicas_per_node`, under each way to start their ranks."""
 
-from __future__ import annotations
-
 import pytest
 from helpers.launched_programs import Program
 from helpers.waiting import LIMIT

@@ -1,7 +1,5 @@
 """Each rank has its own parameters and buffers, even if the module was in shared memory before the start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """torchrun's `--max-restarts`: one rank fails, all restart, resume from the last checkpoint and finish training."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a started rank has from the process that launches it, for each start method, and when it is started again."""
 
-from __future__ import annotations
-
 import os
 import sys
 from multiprocessing import forkserver

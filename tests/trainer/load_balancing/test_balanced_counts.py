@@ -1,7 +1,5 @@
 """Validation, checkpoints and limits with ranks of unequal speed, and epochs that end with the first finished rank."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Epochs with load balancing that are resumed in the middle, or that lose ranks."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

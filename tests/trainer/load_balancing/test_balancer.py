@@ -1,7 +1,5 @@
 """Dynamic load balancing under Lightning: each sample is used once per epoch, and all ranks end the epoch together."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import Counter

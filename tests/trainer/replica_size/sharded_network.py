@@ -1,7 +1,5 @@
 """A small network that FSDP2 shards, and a record of its steps."""
 
-from __future__ import annotations
-
 import torch
 from helpers.forked_fit import Linear, Recorder
 from torch import nn

@@ -1,7 +1,5 @@
 """Replicas that several ranks train together (`replica_size`), compared with replicas of one rank."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path
