@@ -30,8 +30,11 @@ def in_threads_of(kind, body):
         return list(pool.map(lambda rank: body(rank, partial(kind, rank=rank, **options)), range(2), timeout=LIMIT))
 
 
-def train(scheme, between, lr, steps=48, **options):
-    """Train two layers on two ranks with different data; return each rank's first weight after each step."""
+def train(scheme, between, lr, steps=48, toggles=False, **options):
+    """Train two layers on two ranks with different data; return each rank's first weight after each step.
+
+    With ``toggles``, that weight requires a gradient only until the backward pass ends, as in StyleGAN2.
+    """
     kind, arguments = OUTER[scheme]
 
     def body(rank, create):
@@ -46,7 +49,11 @@ def train(scheme, between, lr, steps=48, **options):
                 with replicas.step():
                     optimizer.zero_grad()
                     x = torch.randn(8, 64, dtype=torch.float64, generator=generator)
+                    if toggles:
+                        module[0].requires_grad_(True)
                     (module(x) - rank).square().mean().backward()
+                    if toggles:
+                        module[0].requires_grad_(False)
                     optimizer.step()
                 between(module[0].weight, rank, step)
                 seen[step] = module[0].weight.detach().clone()
@@ -94,6 +101,12 @@ def test_a_layer_that_one_rank_freezes_keeps_its_outer_step(scheme):
 
 
 @pytest.mark.parametrize("scheme", OUTER)
+def test_a_layer_that_is_frozen_only_between_its_backward_pass_and_the_next_keeps_its_outer_step(scheme):
+    frozen = train(scheme, lambda *_: None, lr=0.01, toggles=True)
+    torch.testing.assert_close(frozen, train(scheme, lambda *_: None, lr=0.01), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("scheme", OUTER)
 def test_a_row_that_the_sample_misses_is_set_once(scheme):
     def set_row(weight, rank, step):
         if step == 5:
@@ -119,6 +132,17 @@ def test_writes_that_change_nothing_or_recur_leave_the_outer_step_alone(scheme):
     untouched = train(scheme, lambda *_: None, lr=0.01)
     for between in (swap, clamp) if "fragments" not in scheme else (swap,):
         torch.testing.assert_close(train(scheme, between, lr=0.01), untouched, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_only_the_first_of_rare_writes_that_no_sample_shows_costs_an_outer_step(scheme):
+    @torch.no_grad()
+    def clamp(steps, weight, rank, step):
+        if step in steps:
+            weight.clamp_(-9, 9)
+
+    once, often = (train(scheme, partial(clamp, steps), lr=0.01) for steps in ([9], range(9, 48, 9)))
+    torch.testing.assert_close(often, once, rtol=0, atol=0)
 
 
 @pytest.mark.forks

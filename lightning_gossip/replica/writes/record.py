@@ -52,12 +52,13 @@ class Edits:
     def find_for_round(self, names: Collection[str]) -> set[str]:
         """Do what :meth:`find` does in each round, and add the edits of a few elements, which the sample misses.
 
-        Those are single writes in two rounds: swapping weights in and out takes two, and a clamp recurs.
+        A version counter does not tell whether a write has changed a value. So only a parameter's first write counts,
+        and only if it is the round's only one: swapping weights in and out takes two, and a clamp recurs.
         """
         self.find(names)
         written = self.writes.keys() & names
         single = {name for name in written - self._were_written if self.writes[name] == 1}
-        self._were_written = self._were_written.difference(names) | written
+        self._were_written |= written
         for name in written:
             del self.writes[name]
         self.names |= self._record.beyond_sample(single)
@@ -137,12 +138,12 @@ class Writes:
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Note an update by an optimizer, which may be that of another replica in this process."""
-        if not self.has_updated:
-            own = {id(p) for group in optimizer.param_groups for p in group["params"]}
-            self.has_updated = any(id(whole(p)) in own for p in self._samples.parameters.values())
-        if self._untrained:
-            parameters = self._versions.parameters
-            self._untrained = {n for n in self._untrained if n in parameters and not parameters[n].requires_grad}
+        if self.has_updated and not self._untrained:
+            return
+        own = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        self.has_updated |= any(id(whole(p)) in own for p in self._samples.parameters.values())
+        parameters = self._versions.parameters
+        self._untrained = {n for n in self._untrained if n in parameters and _is_frozen(whole(parameters[n]), own)}
 
     def end_step(self) -> None:
         """Note the weights that the optimizer and the exchange have left."""
@@ -201,7 +202,8 @@ class Writes:
         return self._finder.pending()
 
     def beyond_sample(self, names: set[str]) -> set[str]:
-        """Return those of these written parameters in whose samples no write of the script has ever shown."""
+        """Return those of these written parameters whose samples are partial, and have never shown a write."""
+        names = {name for name in names if not self._samples.covers(name)}
         return names - self._finder.ever_changed() if names else names
 
     def changed_now(self) -> set[str]:
@@ -276,6 +278,11 @@ class Writes:
         self._samples = Samples(parameters)
         self._finder = EditFinder(self._samples)
         self._trained = None
+
+
+def _is_frozen(parameter: Tensor, updated: Collection[int]) -> bool:
+    """An optimizer also updates a parameter that was frozen after its backward pass."""
+    return not parameter.requires_grad and (parameter.grad is None or id(parameter) not in updated)
 
 
 def _hashes(parameters: Mapping[str, Tensor]) -> dict[str, str]:

@@ -39,6 +39,10 @@ class Samples:
         values = torch.cat(self._views)
         return values.to(wide(values.dtype)).view(-1, _ELEMENTS)
 
+    def covers(self, name: str) -> bool:
+        """Whether the sample has all elements of this parameter."""
+        return name in self.parameters and self.parameters[name].numel() <= _ELEMENTS
+
     def names_of(self, flags: Tensor) -> set[str]:
         """Return the names of the parameters whose flag is set; one wait for a device."""
         names: set[str] = set()
