@@ -110,8 +110,10 @@ def test_a_checkpoint_has_the_mean_of_the_healthy_replicas(tmp_path, scheme, fau
     one, other = (state for rank, state in enumerate(run(body, scheme, period=8)) if rank != faulty)
     saved = torch.load(tmp_path / "checkpoint.pt")
     assert is_finite(saved)
+    # parameters that were never trained are rank 0's, and healing has given it their mean
+    untrained = {name for name, p in Student().named_parameters() if not p.requires_grad and faulty != 0}
     for name, value in saved["module"].items():
-        is_averaged = value.is_floating_point() and name != "center"
+        is_averaged = value.is_floating_point() and name not in {"center", *untrained}
         torch.testing.assert_close(value, (one[name] + other[name]) / 2 if is_averaged else one[name])
 
 
