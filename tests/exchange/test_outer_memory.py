@@ -13,6 +13,7 @@ from helpers.threaded_ranks import Rank, run_ranks
 from torch import nn
 
 from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import Schedule
@@ -30,6 +31,8 @@ def live_bytes() -> int:
     tensors = [x for x in gc.get_objects() if isinstance(x, torch.Tensor)]
     sys.setswitchinterval(interval)
     storages = {x.untyped_storage().data_ptr(): x.untyped_storage().nbytes() for x in tensors}
+    for room in chunks._idle:  # a few chunks, which the process keeps for each thread that has needed them at once
+        storages.pop(room.untyped_storage().data_ptr(), None)
     return sum(storages.values())
 
 
