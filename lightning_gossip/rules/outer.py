@@ -67,6 +67,11 @@ class OuterStep:
         return self.lr == 1 and self.momentum == 0
 
     @property
+    def amplification(self) -> float:
+        """How many times a steady change of the replicas is amplified, η / (1 − γ)."""
+        return self.lr / (1 - self.momentum)
+
+    @property
     def moves_by_momentum(self) -> bool:
         """Whether gossip's step moves a replica by γ v, so that the move needs no memory of its own."""
         return self.lr == 1 and self.momentum > 0

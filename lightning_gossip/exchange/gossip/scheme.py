@@ -117,6 +117,10 @@ class PairwiseGossip(Scheme):
         """Return the period of the exchanges, from which ``orthogonalize`` derives its own steps."""
         return {"period": self.schedule.period}
 
+    def amplification(self, step: int) -> float:
+        """Return that of the outer step."""
+        return 1.0 if self.outer is None else self.outer.at(step).amplification
+
     def as_json(self) -> dict[str, Any]:
         """Return the arguments by name."""
         return self._arguments | {"overlap": self.overlap}
