@@ -25,6 +25,7 @@ from benchmarks.shared.rows import Row, append_missing, find, read
 from benchmarks.shared.tables import show, spread
 from benchmarks.shared.trainer import quieten
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
+from lightning_gossip.rules.adaptive_lr import default_scale
 
 STRATEGIES = {
     "ddp": DDPStrategy,
@@ -34,7 +35,7 @@ STRATEGIES = {
     "diloco": DiLoCoStrategy,
     "downpour": DownpourStrategy,
 }
-TASKS = (*real_ranks.SCRIPTS, *simulated.DDP_LR)
+TASKS = (*real_ranks.SCRIPTS, *simulated.PROBLEMS)
 SEEDS = [3, 4, 5]
 """Other seeds than those with which DDP's learning rates were chosen."""
 
@@ -43,7 +44,7 @@ SETTINGS = (
     *("outer_lr", "outer_momentum", "outer_warmup"),
     *("n_push", "n_pull", "reduction"),
 )
-HEAD = ("task", "strategy", "seeds", "loss", "over DDP's", "accuracy (%)")
+HEAD = ("task", "ranks", "strategy", "seeds", "loss", "over DDP's", "accuracy (%)")
 
 
 def settings_of(strategy: str) -> dict[str, Any]:
@@ -52,47 +53,74 @@ def settings_of(strategy: str) -> dict[str, Any]:
     return {name: defaults[name] for name in SETTINGS if name in defaults}
 
 
+def scale_of(strategy: str, ranks: int) -> float:
+    """Return the factor that ``adaptive_lr_scale="auto"`` means with a strategy's defaults."""
+    return default_scale(ranks, STRATEGIES[strategy]().scheme.amplification(10**6))
+
+
 @dataclass(frozen=True)
 class Run:
     """A strategy with its default arguments on a task."""
 
     task: str
+    ranks: int
     strategy: str
     seed: int
 
+    def settings(self) -> dict[str, Any]:
+        """Return the arguments on which its result depends."""
+        settings = settings_of(self.strategy)
+        problem = simulated.PROBLEMS.get(self.task)
+        if settings and problem is not None and problem.is_adaptive:
+            settings["adaptive_lr_scale"] = scale_of(self.strategy, self.ranks)
+        return settings
+
     def key(self) -> dict[str, Any]:
         """Return the columns that identify its row."""
-        settings = " ".join(f"{name}={value}" for name, value in settings_of(self.strategy).items())
-        return {"task": self.task, "strategy": self.strategy, "settings": settings, "seed": self.seed}
+        texts = {name: f"{value:.3}" if isinstance(value, float) else value for name, value in self.settings().items()}
+        settings = " ".join(f"{name}={text}" for name, text in texts.items())
+        return {
+            "task": self.task,
+            "ranks": self.ranks,
+            "strategy": self.strategy,
+            "settings": settings,
+            "seed": self.seed,
+        }
 
     def measure(self, data_dir: Path | None) -> dict[str, float | None]:
         """Train, and return the other columns."""
         if self.task in real_ranks.SCRIPTS:
             strategy = STRATEGIES[self.strategy](start_method="fork")
             return real_ranks.measure(real_ranks.SCRIPTS[self.task], strategy, self.seed)
-        method = simulated.method_of(self.strategy, settings_of(self.strategy), self.seed)
-        return {"loss": simulated.final_loss(self.task, method, self.seed, data_dir), "accuracy": None}
+        method = simulated.method_of(self.strategy, self.settings(), self.seed, self.ranks)
+        loss = simulated.final_loss(simulated.PROBLEMS[self.task], method, self.seed, data_dir)
+        return {"loss": loss, "accuracy": None}
 
 
 def planned(tasks: list[str], seeds: list[int]) -> Iterator[Run]:
     """Yield all runs of the first seed, then those of the second, and so on."""
-    for seed, task, strategy in product(seeds, tasks, STRATEGIES):
-        if task in real_ranks.SCRIPTS or strategy != "gossip":
-            yield Run(task, strategy, seed)
+    for seed, task in product(seeds, tasks):
+        is_real = task in real_ranks.SCRIPTS
+        counts = (real_ranks.RANKS,) if is_real else simulated.PROBLEMS[task].ranks
+        for ranks, strategy in product(counts, STRATEGIES):
+            if is_real or strategy != "gossip":
+                yield Run(task, ranks, strategy, seed)
 
 
 def lines(rows: list[Row], tasks: list[str], seeds: list[int]) -> Iterator[tuple[str, ...]]:
     """Yield the mean and the range of each strategy's results with its current defaults."""
     current = [row for run in planned(tasks, seeds) for row in find(rows, run.key())]
-    for task, strategy in product(tasks, STRATEGIES):
-        if runs := find(current, {"task": task, "strategy": strategy}):
-            of_ddp = {row["seed"]: float(row["loss"]) for row in find(current, {"task": task, "strategy": "ddp"})}
+    for cell in planned(tasks, seeds[:1]):
+        of_task = find(current, {"task": cell.task, "ranks": cell.ranks})
+        if runs := find(of_task, {"strategy": cell.strategy}):
+            of_ddp = {row["seed"]: float(row["loss"]) for row in find(of_task, {"strategy": "ddp"})}
             losses = [float(run["loss"]) for run in runs]
-            ratios = [float(run["loss"]) / of_ddp[run["seed"]] for run in runs if task in simulated.DDP_LR]
+            ratios = [float(run["loss"]) / of_ddp[run["seed"]] for run in runs if cell.task in simulated.PROBLEMS]
             accuracies = [float(run["accuracy"]) for run in runs if run["accuracy"]]
             yield (
-                task,
-                strategy,
+                cell.task,
+                str(cell.ranks),
+                cell.strategy,
                 str(len(runs)),
                 spread(losses, ".4g"),
                 spread(ratios, ".3f"),

@@ -7,7 +7,7 @@ from lightning_gossip.formats.defaults import arguments_of
 
 _RECORDED = (
     *("strategy", "overlap", "period", "delay", "fragments"),
-    *("outer_lr", "outer_momentum", "outer_warmup", "reduction", "load_balancing"),
+    *("outer_lr", "outer_momentum", "outer_warmup", "reduction", "load_balancing", "adaptive_lr_scale"),
 )
 _ADVICE = "The checkpoint was written with other arguments. To continue as before, pass `{}`."
 

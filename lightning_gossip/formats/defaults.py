@@ -1,4 +1,4 @@
-"""The arguments with which a checkpoint of 0.11 or earlier was probably written. It does not record them."""
+"""The arguments with which a checkpoint was probably written, where it does not record them."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,7 +8,7 @@ Defaults = dict[str, tuple[Any, Any]]
 
 _GOSSIP: Defaults = {"overlap": (False, True)}
 _LOCAL_SGD = _GOSSIP | {"period": (8, 32)}
-_DILOCO = _GOSSIP | {"outer_momentum": (0.5, 0.9)}
+_DILOCO = _GOSSIP | {"outer_lr": (0.5, 0.7), "outer_momentum": (0.5, 0.9)}
 _DOWNPOUR: Defaults = {"reduction": ("mean", "sum")}
 _DILOCO_UP_TO_0_3: Defaults = {"period": (15, 100), "wire_dtype": ("int4", None), "outer_warmup": (300, 0)}
 
@@ -34,6 +34,11 @@ def arguments_of(stored: Mapping[str, Any], present: Mapping[str, Any], advice: 
     defaults = _changed_defaults(state, present)
     assumed = {name: earlier for name, (today, earlier) in defaults.items() if present.get(name) == today}
     return assumed | ({"load_balancing": True} if stored.get("dealing") else {}), _ADVICE
+
+
+def predates_lr_scale(stored: Mapping[str, Any]) -> bool:
+    """Whether ``stored`` is of 0.12 or earlier, which did not scale the steps of adaptive optimizers."""
+    return "adaptive_lr_scale" not in stored.get("state", stored).get("arguments", {})
 
 
 def _changed_defaults(state: Mapping[str, Any], present: Mapping[str, Any]) -> Defaults:

@@ -23,7 +23,7 @@ class LocalSGD(Replicas):
         period, delay, fragments, wire_dtype, overlap: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
         options: same as in :class:`~lightning_gossip.Gossip`: ``timeout``, ``nonfinite``, ``on_heal``,
             ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size``,
-            ``replica_size``, ``orthogonalize`` and ``progress_timeout``.
+            ``replica_size``, ``orthogonalize``, ``adaptive_lr_scale`` and ``progress_timeout``.
 
     Raises:
         ValueError, RuntimeError, RunStopped, SystemExit: as :class:`~lightning_gossip.Gossip`.
@@ -74,7 +74,7 @@ class DiLoCo(Replicas):
         module: nn.Module,
         period: Period = 15,
         *,
-        outer_lr: float = 0.7,
+        outer_lr: float = 0.5,
         outer_momentum: float = 0.5,
         delay: int = 0,
         fragments: int = 1,

@@ -14,20 +14,26 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from lightning_gossip.rules.moves import Move
 
 Method = Callable[[Optimizer], None]
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+"""Those of an optimizer's ``step``, as its pre-hooks get and return them. The first is the optimizer."""
 
 _lock = threading.Lock()
 _called: tuple[UpdateHook, ...] | None = None  # None until the hook is registered in torch
 
 
 class UpdateHook:
-    """Calls a bound method before each update by any optimizer of this process, while it is on and the object exists.
+    """Calls bound methods in each step of any optimizer of this process, while it is on and their object exists.
 
-    Lightning runs the forward and backward pass as the optimizer's closure. The method is called after the closure,
-    immediately before the update. Each run has one such hook.
+    Lightning runs the forward and backward pass as the optimizer's closure. Each run has one such hook.
+
+    Args:
+        method: is called after the closure, immediately before the update.
+        at_start: is called before the closure, and before the optimizer's own hooks.
     """
 
-    def __init__(self, method: Method) -> None:
+    def __init__(self, method: Method, at_start: Method | None = None) -> None:
         self.method = WeakMethod(method)
+        self.at_start = None if at_start is None else WeakMethod(at_start)
 
     def switch(self, on: bool) -> None:
         """Switch the calls on or off."""
@@ -50,17 +56,30 @@ def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Cal
     return closing
 
 
-def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any] | None:
+def closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any] | None:
+    """Return the closure among the arguments of an optimizer's ``step``, if it has one."""
+    closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+    return closure if callable(closure) else None
+
+
+def with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[[], Any]) -> Arguments:
+    """Return the arguments of an optimizer's ``step``, with their closure replaced."""
+    if "closure" in kwargs:
+        return args, {**kwargs, "closure": closure}
+    return (args[0], closure, *args[2:]), kwargs
+
+
+def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
     if not _called:
         return None
-    closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-    if not callable(closure):
+    for hook in _called:
+        if hook.at_start is not None and (at_start := hook.at_start()) is not None:
+            at_start(optimizer)
+    closure = closure_of(args, kwargs)
+    if closure is None:
         _call_hooks(optimizer)
         return None
-    closing = partial(_call_hooks, optimizer, closure)
-    if "closure" in kwargs:
-        return args, {**kwargs, "closure": closing}
-    return (args[0], closing, *args[2:]), kwargs
+    return with_closure(args, kwargs, partial(_call_hooks, optimizer, closure))
 
 
 def _call_hooks(optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:

@@ -1,5 +1,6 @@
 """The benchmark of the defaults simulates what real ranks compute with default arguments, and resumes."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -12,7 +13,7 @@ from benchmarks.defaults import __main__ as benchmark
 from benchmarks.defaults import simulated
 from benchmarks.from_scratch.simulation import Case, Simulation
 from benchmarks.from_scratch.tasks import TASKS, Task
-from benchmarks.shared.rows import read
+from benchmarks.shared.rows import find, read
 from lightning_gossip import DiLoCo, Gossip, LocalSGD
 
 TINY = Task(
@@ -34,10 +35,11 @@ TINY = Task(
         pytest.param(DiLoCo, "diloco", id="diloco"),
     ],
 )
-def test_the_simulation_equals_real_ranks_with_default_arguments(loop, strategy):
-    method = simulated.method_of(strategy, benchmark.settings_of(strategy), seed=0)
-    simulation = Simulation(TINY, Case(task="tiny"), method=method)
-    assert_equals_real_ranks(simulation, TINY, loop, partial(torch.optim.SGD, lr=TINY.lr))
+@pytest.mark.parametrize("task", [TINY, replace(TINY, optimizer=torch.optim.AdamW, lr=0.01)], ids=["SGD", "AdamW"])
+def test_the_simulation_equals_real_ranks_with_default_arguments(loop, strategy, task):
+    settings = benchmark.settings_of(strategy) | {"adaptive_lr_scale": benchmark.scale_of(strategy, 4)}
+    simulation = Simulation(task, Case(task="tiny"), method=simulated.method_of(strategy, settings, seed=0))
+    assert_equals_real_ranks(simulation, task, loop, partial(task.optimizer, lr=task.lr))
 
 
 def test_only_a_strategy_with_a_changed_default_is_measured_again(tmp_path, monkeypatch):
@@ -52,5 +54,7 @@ def test_only_a_strategy_with_a_changed_default_is_measured_again(tmp_path, monk
 
 def test_the_stored_rows_have_the_current_defaults():
     """The manual's table would be out of date. Delete the rows of the strategy, and run the benchmark again."""
-    stored = {(row["strategy"], row["settings"]) for row in read(RESULTS / "defaults.csv")}
-    assert stored == {(name, benchmark.Run("digits", name, 0).key()["settings"]) for name in benchmark.STRATEGIES}
+    stored = read(RESULTS / "defaults.csv")
+    current = [run.key() for run in benchmark.planned(list(benchmark.TASKS), benchmark.SEEDS)]
+    assert [key for key in current if len(find(stored, key)) != 1] == []
+    assert {row["settings"] for row in stored} == {key["settings"] for key in current}

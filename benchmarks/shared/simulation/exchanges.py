@@ -34,6 +34,7 @@ class Method:
         peers: the topology of gossip.
         seed: the seed of the topology.
         orthogonalization: the settings of that rule, or None to train without it.
+        adaptive_lr_scale: the factor on the learning rate of adaptive optimizers.
     """
 
     exchange: str
@@ -47,6 +48,7 @@ class Method:
     peers: str = "matching"
     seed: int = 0
     orthogonalization: Orthogonalization | None = None
+    adaptive_lr_scale: float = 1.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "overlap", check_overlap(self.overlap, in_background=self.delay > 0))

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from lightning_gossip.rules import orthogonal
+from lightning_gossip.rules import adaptive_lr, orthogonal
 
 Batch = tuple[Tensor, Tensor]
 
@@ -29,17 +30,26 @@ class Replica:
     schedulers: list[LRScheduler]
     clip: float | None = None
 
-    def step(self, batch: Batch) -> float:
+    def step(self, batch: Batch, adaptive_lr_scale: float = 1.0) -> float:
         """Train on a batch, and return its loss."""
         loss = self.loss(batch)
         loss.backward()
         if self.clip is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.clip, foreach=True)
         for scheduler in self.schedulers:
-            scheduler.optimizer.step()
+            _scaled_step(scheduler.optimizer, adaptive_lr_scale)
             scheduler.step()
         self.model.zero_grad()
         return loss.item()
+
+
+def _scaled_step(optimizer: Optimizer, scale: float) -> None:
+    groups = optimizer.param_groups
+    if scale != 1 and adaptive_lr.is_adaptive(optimizer):
+        decouples = adaptive_lr.always_decouples(optimizer)
+        optimizer.param_groups = [group | adaptive_lr.scaled_settings(group, scale, decouples) for group in groups]
+    optimizer.step()
+    optimizer.param_groups = groups
 
 
 @dataclass(frozen=True)

@@ -64,7 +64,8 @@ class Simulator:
             batches = [(torch.cat(inputs), torch.cat(labels))]
         if self.method.overlap:
             self._post(step)
-        loss = sum(replica.step(batch) for replica, batch in zip(self.replicas, batches, strict=True))
+        scale = self.method.adaptive_lr_scale
+        loss = sum(replica.step(batch, scale) for replica, batch in zip(self.replicas, batches, strict=True))
         if not self.method.overlap:
             self._post(step)
         self._apply(step)

@@ -1,0 +1,354 @@
+"""`adaptive_lr_scale` in custom loops: whose steps it scales, by how much, and what the script sees."""
+
+import copy
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import torch
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from torch import nn, optim
+from torch.distributed import HashStore
+
+from lightning_gossip import DiLoCo, ElasticGossipStrategy, Gossip, LocalSGD
+from lightning_gossip.rules import adaptive_lr
+
+LR = 0.01
+
+
+def in_threads(body, ranks=4, kind=Gossip, **options):
+    options = {"world_size": ranks, "store": HashStore(), "timeout": TIMEOUT, "lost_after": LOST_AFTER} | options
+    create = partial(kind, **{"min_replicas": ranks} | options)
+    with ThreadPoolExecutor(ranks) as pool:
+        return list(pool.map(lambda rank: body(rank, partial(create, rank=rank)), range(ranks), timeout=LIMIT))
+
+
+def network():
+    module = nn.Linear(4, 3)
+    generator = torch.Generator().manual_seed(0)
+    for parameter in module.parameters():
+        nn.init.normal_(parameter, generator=generator)
+    return module
+
+
+@torch.enable_grad()
+def backward(module, rank, step):
+    """Each rank has its own targets."""
+    module.zero_grad()
+    x = torch.randn(8, 4, generator=torch.Generator().manual_seed(1000 * rank + step))
+    loss = (module(x) - rank).square().mean()
+    loss.backward()
+    return loss
+
+
+def trained(make_optimizer, steps=6, uses_closure=False, **options):
+    """Return the weights of all ranks."""
+
+    def body(rank, create):
+        module = network()
+        optimizer = make_optimizer(module.parameters())
+        with create(module) as replicas:
+            for step in range(steps):
+                with replicas.step():
+                    if uses_closure:
+                        optimizer.step(partial(backward, module, rank, step))
+                    else:
+                        backward(module, rank, step)
+                        optimizer.step()
+        return nn.utils.parameters_to_vector(module.parameters()).detach()
+
+    return torch.stack(in_threads(body, **options))
+
+
+def first_step(replicas, module, optimizer):
+    """Return the length of a step of Adam, whose gradient is 1 throughout, in units of the script's learning rate."""
+    with replicas.step():
+        before = module.bias.detach().clone()
+        module.bias.grad = torch.ones(3)
+        optimizer.step()
+        return float((before - module.bias.detach()).mean()) / LR
+
+
+class Clipped(optim.AdamW):
+    def step(self, closure=None):
+        loss = closure and closure()
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 0.5)
+        super().step()
+        return loss
+
+
+def of_library(library, name):
+    return lambda *args, **kwargs: getattr(pytest.importorskip(library), name)(*args, **kwargs)
+
+
+COUPLED = {
+    **{name: getattr(optim, name) for name in ("Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad")},
+    "fused Adam": partial(optim.Adam, fused=True),
+}
+DECOUPLED = {
+    "AdamW": optim.AdamW,
+    "fused AdamW": partial(optim.AdamW, fused=True),
+    "foreach AdamW": partial(optim.AdamW, foreach=True),
+    "decoupled NAdam": partial(optim.NAdam, decoupled_weight_decay=True),
+    "Adafactor": optim.Adafactor,
+    "a subclass": Clipped,
+    "transformers": partial(of_library("transformers.optimization", "Adafactor"), relative_step=False),
+    "bitsandbytes": of_library("bitsandbytes.optim", "Adam8bit"),
+    "bitsandbytes' AdamW": of_library("bitsandbytes.optim", "AdamW32bit"),
+}
+
+
+@pytest.mark.parametrize("uses_closure", [False, True])
+@pytest.mark.parametrize("name", COUPLED | DECOUPLED)
+def test_four_replicas_double_the_step_and_keep_the_weight_decay(name, uses_closure):
+    kind = (COUPLED | DECOUPLED)[name]
+    kind([torch.zeros(1)], lr=LR)  # skips in this thread
+    train = partial(trained, uses_closure=uses_closure)
+    by_hand = train(partial(kind, lr=2 * LR, weight_decay=0.5 if name in DECOUPLED else 1.0), adaptive_lr_scale=1)
+    assert torch.equal(train(partial(kind, lr=LR, weight_decay=1.0)), by_hand)
+    assert not torch.equal(train(partial(kind, lr=LR, weight_decay=1.0), adaptive_lr_scale=1), by_hand)
+
+
+def test_decoupled_weight_decay_keeps_its_strength():
+    def body(rank, create):
+        module = network()
+        optimizer = optim.AdamW(module.parameters(), LR, weight_decay=10)
+        with create(module) as replicas, replicas.step():
+            module.bias.grad = torch.zeros(3)
+            optimizer.step()
+        return module.bias.detach()
+
+    torch.testing.assert_close(in_threads(body)[0], 0.9 * network().bias.detach())
+
+
+def test_sparse_adam_is_adaptive_and_an_optimizer_without_a_rate_is_not():
+    assert adaptive_lr.is_adaptive(optim.SparseAdam([torch.zeros(1)]))
+    assert not adaptive_lr.is_adaptive(of_library("transformers.optimization", "Adafactor")([torch.zeros(1)]))
+
+
+class Adam(optim.SGD):
+    """Only its name is that of an adaptive optimizer."""
+
+
+@pytest.mark.parametrize("kind", [partial(optim.SGD, momentum=0.9), optim.Adadelta, optim.ASGD, Adam], ids=repr)
+def test_other_optimizers_do_not_change_by_a_bit(kind, capsys):
+    make = partial(kind, lr=LR, weight_decay=0.1)
+    assert torch.equal(trained(make), trained(make, adaptive_lr_scale=1))
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_rate_that_is_a_tensor_stays_that_tensor(fused):
+    rate = torch.tensor(2**-6)
+    made = []
+
+    def make(parameters):
+        made.append(optim.Adam([{"params": [p]} for p in parameters], rate, fused=fused))
+        return made[-1]
+
+    by_hand = trained(partial(optim.Adam, lr=2 * rate, fused=fused), adaptive_lr_scale=1)
+    assert torch.equal(trained(make), by_hand)
+    assert all(group["lr"] is rate for optimizer in made for group in optimizer.param_groups)
+    assert rate == 2**-6
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "expected"),
+    [
+        (Gossip, {}, 2),
+        (Gossip, {"ranks": 2}, math.sqrt(2)),
+        (Gossip, {"asynchronous": True}, 2),
+        (Gossip, {"outer_lr": 0.5}, 2),
+        (Gossip, {"outer_momentum": 0.2}, 1.6),
+        (Gossip, {"period": 8, "outer_momentum": 0.8}, 1),
+        (Gossip, {"orthogonalize": True}, 1),
+        (Gossip, {"orthogonalize": True, "adaptive_lr_scale": 3}, 3),
+        (LocalSGD, {}, 2),
+        (LocalSGD, {"period": "auto"}, 2),
+        (LocalSGD, {"adaptive_lr_scale": 0.5}, 0.5),
+        (DiLoCo, {}, 2),
+        (DiLoCo, {"outer_lr": 0.7}, 2 / 1.4),
+        (DiLoCo, {"outer_lr": 0.7, "outer_momentum": 0.9}, 1),
+    ],
+    ids=str,
+)
+def test_gains_do_not_multiply_and_one_line_states_the_factor(kind, options, expected, capsys):
+    def body(rank, create):
+        module = network()
+        with create(module) as replicas:
+            return first_step(replicas, module, optim.Adam(module.parameters(), LR))
+
+    for length in in_threads(body, kind=kind, **options):
+        assert length == pytest.approx(expected, rel=1e-4)
+    lines = capsys.readouterr().err.splitlines()
+    assert [line.partition(",")[0] for line in lines] == [f"Adam's steps are multiplied by {expected:.3g}"] * (
+        expected != 1
+    )
+
+
+@pytest.mark.parametrize("uses_closure", [False, True])
+def test_hooks_schedulers_and_closures_see_the_scripts_own_values(uses_closure):
+    def body(rank, create):
+        module, seen = network(), []
+        optimizer = optim.AdamW(module.parameters(), 1.0, weight_decay=0.25)
+        scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+
+        def look(*_):
+            seen.append((optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["weight_decay"]))
+
+        optimizer.register_step_pre_hook(look)
+        optimizer.register_step_post_hook(look)
+        optimizer.register_step_post_hook(lambda *_: scheduler.step())
+        with create(module) as replicas:
+            for step in range(3):
+                with replicas.step():
+                    backward(module, rank, step)
+                    optimizer.step(look if uses_closure else None)
+                seen.append(None)
+                optimizer.register_step_pre_hook(look)
+        return seen
+
+    seen = in_threads(body)[0]
+    for step in range(3):
+        assert set(seen[: seen.index(None)]) == {(0.5**step, 0.25)}
+        del seen[: seen.index(None) + 1]
+
+
+def test_a_rate_that_a_pre_hook_sets_is_scaled():
+    def make(parameters):
+        optimizer = optim.Adam(parameters, 1.0)
+        optimizer.register_step_pre_hook(lambda *_: optimizer.param_groups[0].update(lr=LR))
+        return optimizer
+
+    assert torch.equal(trained(make), trained(partial(optim.Adam, lr=2 * LR), adaptive_lr_scale=1))
+
+
+def test_a_rate_that_changes_within_the_update_does_not_grow(caplog):
+    class Decaying(optim.Adam):
+        def step(self):
+            self.param_groups[0]["lr"] *= 0.9
+            super().step()
+
+    decaying = trained(partial(Decaying, lr=LR))
+    assert "`lr` of Decaying was changed within `step()`" in caplog.text
+    assert torch.equal(decaying, trained(partial(Decaying, lr=2 * LR), adaptive_lr_scale=1))
+
+
+@pytest.mark.parametrize("caught", ["in the step", "after the step"])
+def test_an_exception_in_an_update_leaves_the_scripts_values(caught):
+    def body(rank, create):
+        module = network()
+        optimizer = optim.AdamW(module.parameters(), LR, weight_decay=0.0)
+        own = copy.deepcopy(optimizer.state_dict()["param_groups"])
+        with create(module) as replicas:
+            module.bias.grad = torch.ones(3).to_sparse()
+            with suppress(RuntimeError), replicas.step():
+                with suppress(RuntimeError if caught == "in the step" else ()):
+                    optimizer.step()
+            assert not optimizer.state
+            assert optimizer.state_dict()["param_groups"] == own
+            return first_step(replicas, module, optimizer)
+
+    assert in_threads(body, kind=LocalSGD) == pytest.approx([2] * 4, rel=1e-4)
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_a_step_that_gradient_scaling_skips_changes_nothing(fused):
+    def train(lr, **options):
+        def body(rank, create):
+            module, scaler = network(), torch.amp.GradScaler("cpu")
+            optimizer = optim.Adam(module.parameters(), lr, fused=fused)
+            with create(module) as replicas:
+                for step in range(4):
+                    with replicas.step():
+                        optimizer.zero_grad()
+                        loss = (module(torch.ones(4)) - rank).square().sum()
+                        scaler.scale(loss * (math.inf if step == 1 else 1)).backward()
+                        scaler.step(optimizer)
+                        scaler.update()
+                    assert optimizer.param_groups[0]["lr"] == lr
+            assert optimizer.state[module.bias]["step"] == 3
+            return module.weight.detach()
+
+        return torch.stack(in_threads(body, **options))
+
+    assert torch.equal(train(LR), train(2 * LR, adaptive_lr_scale=1))
+
+
+def test_an_optimizer_of_a_ranks_own_tensors_is_not_scaled():
+    """DDP would not average their gradients either."""
+
+    def body(rank, create):
+        module, outside = nn.Sequential(network(), network()), network()
+        module._ddp_params_and_buffers_to_ignore = ["1.weight", "1.bias"]
+        with create(module) as replicas:
+            return [first_step(replicas, part, optim.Adam(part.parameters(), LR)) for part in (*module, outside)]
+
+    assert in_threads(body, kind=LocalSGD)[0] == pytest.approx([2, 1, 1], rel=1e-4)
+
+
+def test_after_the_run_the_optimizer_is_the_scripts_own():
+    def body(rank, create):
+        module = network()
+        optimizer = optim.Adam(module.parameters(), LR)
+        with create(module) as replicas:
+            first_step(replicas, module, optimizer)
+        before = module.bias.detach().clone()
+        optimizer.step()
+        return float((before - module.bias.detach()).mean()) / LR
+
+    assert in_threads(body) == pytest.approx([1] * 4, rel=1e-4)
+
+
+@pytest.mark.faults
+def test_the_factor_follows_the_replicas_that_are_left():
+    def body(rank, create):
+        module = network()
+        optimizer = optim.Adam(module.parameters(), LR)
+        with suppress(InterruptedError), create(module) as replicas:
+            lengths = [first_step(replicas, module, optimizer)]
+            replicas.wait_for_all()
+            if rank == 3:
+                raise InterruptedError
+            deadline = time.monotonic() + LIMIT
+            while len(replicas.members) == 4 and time.monotonic() < deadline:
+                replicas.wait_for_all()
+            return [*lengths, first_step(replicas, module, optimizer)]
+
+    for lengths in in_threads(body, min_replicas=2)[:3]:
+        assert lengths == pytest.approx([2, math.sqrt(3)], rel=1e-4)
+
+
+@pytest.mark.parametrize("kind", [optim.Adam, optim.SGD])
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 1}], ids=str)
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_a_resumed_run_of_an_earlier_release_is_told_how_to_continue(kind, options, is_earlier, caplog):
+    def save(rank, create):
+        with create(network()) as replicas:
+            return replicas.state_dict()
+
+    def resume(rank, create):
+        module = network()
+        with create(module) as replicas:
+            replicas.load_state_dict(states[rank])
+            first_step(replicas, module, kind(module.parameters(), LR))
+
+    states = in_threads(save, ranks=2, **options)
+    if is_earlier:
+        for state in states:
+            del state["arguments"]["adaptive_lr_scale"]
+    in_threads(resume, ranks=2, **options)
+    is_told = is_earlier and kind is optim.Adam and not options
+    assert caplog.text.count("To continue as before, pass `adaptive_lr_scale=1`") == is_told
+
+
+@pytest.mark.parametrize("value", [0, -1, None, True, "sqrt", math.nan, math.inf])
+def test_an_invalid_factor_is_refused(value):
+    message = f"`adaptive_lr_scale` must be 'auto' or a number above 0, got {value!r}"
+    with pytest.raises(ValueError, match=message):
+        ElasticGossipStrategy(adaptive_lr_scale=value)
+    with pytest.raises(ValueError, match=message):
+        LocalSGD(network(), adaptive_lr_scale=value)
