@@ -1,6 +1,6 @@
 """Train a byte-level GPT from scratch, with infrequent communication between the replicas.
 
-python examples/gpt.py --devices 4 --strategy diloco --outer-momentum 0.9 --outer-warmup 0 --momentum 0.5
+python examples/gpt.py --devices 4 --strategy diloco --outer-lr 0.7 --outer-momentum 0.9 --outer-warmup 0 --momentum 0.5
 python examples/gpt.py --devices 4 --strategy elastic-gossip --outer-lr 0.7 --outer-momentum 0.9 --momentum 0.5
 python examples/gpt.py --devices 4 --strategy local-sgd --data-dir ~/books --model micro
 

@@ -28,7 +28,7 @@ from lightning_gossip import DiLoCo, Gossip, LocalSGD
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 
-SCHEMES = {"local-sgd": LocalSGD, "diloco": DiLoCo, "gossip": Gossip, "auto": LocalSGD}
+SCHEMES = {"local-sgd": LocalSGD, "diloco": partial(DiLoCo, outer_lr=0.7), "gossip": Gossip, "auto": LocalSGD}
 """The last one has ``period="auto"``, and makes the blocking sync that precedes a validation under Lightning."""
 RATES = {"pretrained": 2e-4, "random": 1e-3}
 """The peak learning rate, by the weights at the start."""
@@ -50,7 +50,8 @@ def train(task: FineTuning, case: dict[str, Any], out: Path) -> None:
     )
     batches, rows = task.batches(BATCH, rank, case["ranks"], case["seed"]), []
     period = "auto" if case["scheme"] == "auto" else PERIOD
-    with SCHEMES[case["scheme"]](network, period=period, wire_dtype="int4", overlap=True) as replicas:
+    options = {"period": period, "wire_dtype": "int4", "overlap": True, "adaptive_lr_scale": 1}
+    with SCHEMES[case["scheme"]](network, **options) as replicas:
         for step, batch in zip(range(1, steps + 1), batches, strict=False):
             with replicas.step():
                 optimizer.zero_grad()

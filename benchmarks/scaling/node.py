@@ -42,7 +42,7 @@ STRATEGIES: dict[str, Callable[..., Any]] = {
     "pull": partial(GossipStrategy, shared_memory=False, **_ROUNDS),
     "asynchronous": partial(ElasticGossipStrategy, period=8, wire_dtype="int4", asynchronous=True),
     "local-sgd": partial(LocalSGDStrategy, **_ROUNDS),
-    "diloco": partial(DiLoCoStrategy, outer_momentum=0.9, fragments=1, **_ROUNDS),
+    "diloco": partial(DiLoCoStrategy, outer_lr=0.7, outer_momentum=0.9, fragments=1, **_ROUNDS),
     "downpour": partial(DownpourStrategy, n_push=8, n_pull=8, reduction="sum"),
     "blocking": partial(ElasticGossipStrategy, shared_memory=False, period=8, overlap=True),
 }

@@ -102,7 +102,7 @@ def _rank(fit: Fit, steps: Sequence[float], root: Path, arguments: Mapping[str, 
     options = {"accelerator": "cpu", "devices": 1, "num_nodes": machines, "default_root_dir": folder}
     options |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     if machines > 1:
-        options["strategy"] = LocalSGDStrategy(**arguments)
+        options["strategy"] = LocalSGDStrategy(adaptive_lr_scale=1, **arguments)  # the benchmarks tune the rate
     else:
         del os.environ["LOCAL_RANK"]  # Hugging Face's Trainer would set up a process group for the single node
     return fit(options, steps[rank])

@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 
 from lightning_gossip import DiLoCoStrategy
 
-plain_diloco = partial(DiLoCoStrategy, outer_momentum=0.9, wire_dtype=None, outer_warmup=0)
+plain_diloco = partial(DiLoCoStrategy, outer_lr=0.7, outer_momentum=0.9, wire_dtype=None, outer_warmup=0)
 """DiLoCo as in its paper: the outer momentum is 0.9, transfers are not rounded, and there is no warm-up."""
 
 _QUIET: dict[str, Any] = {

@@ -63,8 +63,16 @@ def strategy_state(state: Mapping[str, Any], accepted: Collection[str]) -> State
     Raises:
         NewerFormat: if a later release has pickled it.
     """
-    if format_of(state, "The pickled strategy") >= 1:
-        return dict(state)
+    number = format_of(state, "The pickled strategy")
+    result = _from_unnumbered(state, accepted) if number < 1 else dict(state)
+    if number < 2:  # it has only the arguments that the script has passed, so it needs the defaults of its time
+        is_diloco = "fragments" in accepted and "outer_lr" in accepted
+        defaults = {"adaptive_lr_scale": 1} | ({"outer_lr": 0.7} if is_diloco else {})
+        result["arguments"] = defaults | result["arguments"]
+    return result | NUMBERED
+
+
+def _from_unnumbered(state: Mapping[str, Any], accepted: Collection[str]) -> State:
     if "scheme" in state:
         settings = vars(state["options"]) | vars(state["scheme"]) | {name: state[name] for name in _REBUILT[:2]}
         attributes = {name: value for name, value in state.items() if name not in _REBUILT}
@@ -86,7 +94,7 @@ def strategy_state(state: Mapping[str, Any], accepted: Collection[str]) -> State
         "changes": [],
         "saved": saved,
         "has_launcher": state["_launcher"] is not None,
-    } | NUMBERED
+    }
 
 
 def _arguments(settings: State) -> State:

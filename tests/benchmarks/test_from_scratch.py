@@ -31,7 +31,7 @@ TINY = Task(model=model, data=points, optimizer=torch.optim.SGD, lr=0.5, batch_s
     ("loop", "settings"),
     [
         (partial(LocalSGD, period=16, wire_dtype="int4"), {}),
-        (partial(DiLoCo, outer_momentum=0.9), {"method": "diloco", "period": 15, "interval": 15}),
+        (partial(DiLoCo, outer_lr=0.7, outer_momentum=0.9), {"method": "diloco", "period": 15, "interval": 15}),
         (partial(Gossip, period=8), {"method": "gossip", "period": 8}),
         (Gossip, {"method": "gossip", "period": 1}),
     ],

@@ -31,7 +31,7 @@ def named(messages):
         (Gossip, {"overlap": True}, {}, ["overlap=True"]),
         (Gossip, {"overlap": False}, {}, []),
         (LocalSGD, {"period": 32, "overlap": True}, {}, ["overlap=True, period=32"]),
-        (DiLoCo, {"period": 2, "outer_momentum": 0.9}, {"period": 2}, ["outer_momentum=0.9"]),
+        (DiLoCo, {"period": 2, "outer_momentum": 0.9}, {"period": 2}, ["outer_lr=0.7, outer_momentum=0.9"]),
     ],
 )
 def test_a_loop_names_the_arguments_of_its_state_once(kind, before, after, expected, caplog):
@@ -103,8 +103,13 @@ DILOCO = {"period": 4, "delay": 3, "fragments": 2}
         ("0.11.0/min_replicas", ElasticGossipStrategy, {"period": 2, "overlap": True}, []),
         ("0.11.0/elastic_gossip", ElasticGossipStrategy, {"period": 4, "delay": 3}, []),
         ("0.11.0/dealt", ElasticGossipStrategy, {"period": 2, "overlap": True}, ["load_balancing=True"]),
-        ("0.11.0/diloco_unrounded", DiLoCoStrategy, DILOCO, ["outer_momentum=0.9"]),
-        ("0.3.0/diloco", DiLoCoStrategy, DILOCO | {"outer_momentum": 0.4}, ["wire_dtype=None, outer_warmup=0"]),
+        ("0.11.0/diloco_unrounded", DiLoCoStrategy, DILOCO, ["outer_lr=0.7, outer_momentum=0.9"]),
+        (
+            "0.3.0/diloco",
+            DiLoCoStrategy,
+            DILOCO | {"outer_momentum": 0.4},
+            ["outer_lr=0.7, wire_dtype=None, outer_warmup=0"],
+        ),
         ("0.2.0/downpour", DownpourStrategy, {}, ["reduction='sum', load_balancing=True"]),
     ],
 )

@@ -45,6 +45,7 @@ def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(v
     overlap, reduction, momentum = (False, "mean", 0.5) if version in SINCE_0_12 else (True, "sum", 0.9)
     for strategy in (*everything["strategies"], *everything.get("connected", ())):
         assert has(strategy, load_balancing=False, evaluate="consensus", timeout=300.0)  # not a hang guard
+        assert has(strategy, adaptive_lr_scale=1)
         if isinstance(strategy, DownpourStrategy):
             assert has(strategy, reduction=reduction)
         else:

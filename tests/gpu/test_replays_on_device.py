@@ -72,10 +72,12 @@ def assert_equal(found, expected, error):
 @pytest.mark.parametrize("case", CASES)
 def test_a_training_equals_its_replay(tmp_path, case, ranks):
     make, alpha, optimizer = CASES[case]
+    scale = 1 if case.startswith(("diloco", "outer step")) else ranks**0.5
+    replayed = partial(adamw, lr=0.01 * scale, weight_decay=0.1 / scale) if optimizer is adamw else optimizer
 
     def both():
         found = train(tmp_path, Regression(torch.float64, optimizer), make(), ranks)
-        return found, Replicas(device(), torch.float64, optimizer).train(ranks, make(), alpha)
+        return found, Replicas(device(), torch.float64, replayed).train(ranks, make(), alpha)
 
     assert_equal(*on_device(both), 1e-12)
 

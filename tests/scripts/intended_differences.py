@@ -39,6 +39,8 @@ UPGRADES = [
     Upgrade('Pass `reduction="sum"`', "Downpour", "reduction", "sum"),
     Upgrade("Pass `period=32`", "LocalSGD", "period", 32),
     Upgrade("Pass `outer_momentum=0.9`", "DiLoCo", "outer_momentum", 0.9),
+    Upgrade("Pass `adaptive_lr_scale=1`", "", "adaptive_lr_scale", 1),
+    Upgrade("Pass `outer_lr=0.7`", "DiLoCo", "outer_lr", 0.7),
 ]
 
 

@@ -57,11 +57,13 @@ class InOrder(pl.LightningDataModule):
 
 
 def replayed(accumulate: int, clip: float | None, epochs: int, overlap: bool | None) -> list[dict[str, Tensor]]:
-    """Compute two replicas by hand, on strided shares of the data, with AdamW and elastic gossip with α = 0.3."""
+    """Compute two replicas by hand, on strided shares of the data, with AdamW times √2, and gossip with α = 0.3."""
     pl.seed_everything(3, verbose=False)
     modules = [Linear(), Linear()]
     modules[1].load_state_dict(modules[0].state_dict())
-    optimizers = [module.configure_optimizers() for module in modules]
+    optimizers = [
+        torch.optim.AdamW(module.parameters(), 0.05 * 2**0.5, weight_decay=0.1 / 2**0.5) for module in modules
+    ]
     x, y = regression().tensors
     shares = [(x[rank::2].split(4), y[rank::2].split(4)) for rank in range(2)]
     for _ in range(epochs):
@@ -429,6 +431,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "evaluate": "consensus",
         "timeout": 300.0,  # not a hang guard
         "shared_memory": True,
+        "adaptive_lr_scale": "auto",
         "asynchronous": False,
         "min_replicas": None,
         "restarts": 0,
