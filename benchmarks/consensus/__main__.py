@@ -28,7 +28,12 @@ from lightning_gossip import DiLoCo, Gossip, LocalSGD
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
 
-SCHEMES = {"local-sgd": LocalSGD, "diloco": partial(DiLoCo, outer_lr=0.7), "gossip": Gossip, "auto": LocalSGD}
+SCHEMES = {
+    "local-sgd": LocalSGD,
+    "diloco": partial(DiLoCo, outer_lr=0.7, outer_momentum=0.5),
+    "gossip": Gossip,
+    "auto": LocalSGD,
+}
 """The last one has ``period="auto"``, and makes the blocking sync that precedes a validation under Lightning."""
 RATES = {"pretrained": 2e-4, "random": 1e-3}
 """The peak learning rate, by the weights at the start."""

@@ -8,7 +8,7 @@ Defaults = dict[str, tuple[Any, Any]]
 
 _GOSSIP: Defaults = {"overlap": (False, True)}
 _LOCAL_SGD = _GOSSIP | {"period": (8, 32)}
-_DILOCO = _GOSSIP | {"outer_lr": (0.5, 0.7), "outer_momentum": (0.5, 0.9)}
+_DILOCO = _GOSSIP | {"outer_lr": (0.4, 0.7), "outer_momentum": (0.7, 0.9)}
 _DOWNPOUR: Defaults = {"reduction": ("mean", "sum")}
 _DILOCO_UP_TO_0_3: Defaults = {"period": (15, 100), "wire_dtype": ("int4", None), "outer_warmup": (300, 0)}
 

@@ -67,7 +67,7 @@ def strategy_state(state: Mapping[str, Any], accepted: Collection[str]) -> State
     result = _from_unnumbered(state, accepted) if number < 1 else dict(state)
     if number < 2:  # it has only the arguments that the script has passed, so it needs the defaults of its time
         is_diloco = "fragments" in accepted and "outer_lr" in accepted
-        defaults = {"adaptive_lr_scale": 1} | ({"outer_lr": 0.7} if is_diloco else {})
+        defaults = {"adaptive_lr_scale": 1} | ({"outer_lr": 0.7, "outer_momentum": 0.5} if is_diloco else {})
         result["arguments"] = defaults | result["arguments"]
     return result | NUMBERED
 

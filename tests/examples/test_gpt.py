@@ -151,7 +151,7 @@ def test_outer_steps_from_the_command_line(monkeypatch: pytest.MonkeyPatch) -> N
     rounds = ("--period", "32", "--delay", "5")
     diloco = strategy_of("--strategy", "diloco", "--fragments", "4", *rounds, monkeypatch=monkeypatch)
     assert (
-        diloco.hyperparameters.items() >= {"outer_lr": 0.5, "outer_momentum": 0.5, "fragments": 4, "period": 32}.items()
+        diloco.hyperparameters.items() >= {"outer_lr": 0.4, "outer_momentum": 0.7, "fragments": 4, "period": 32}.items()
     )
     local = strategy_of("--strategy", "local-sgd", *rounds, monkeypatch=monkeypatch)
     assert local.hyperparameters.items() >= {"period": 32, "delay": 5, "evaluate": "replica"}.items()

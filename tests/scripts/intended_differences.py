@@ -40,14 +40,16 @@ UPGRADES = [
     Upgrade("Pass `period=32`", "LocalSGD", "period", 32),
     Upgrade("Pass `outer_momentum=0.9`", "DiLoCo", "outer_momentum", 0.9),
     Upgrade("Pass `adaptive_lr_scale=1`", "", "adaptive_lr_scale", 1),
-    Upgrade("Pass `outer_lr=0.7`", "DiLoCo", "outer_lr", 0.7),
+    Upgrade("Pass `outer_lr=0.7, outer_momentum=0.5`", "DiLoCo", "outer_lr", 0.7),
+    Upgrade("Pass `outer_lr=0.7, outer_momentum=0.5`", "DiLoCo", "outer_momentum", 0.5),
 ]
+"""Oldest first. If a default has changed twice, the older step counts."""
 
 
 def upgraded(script, before, after):
     """Return ``script`` with the arguments that the changelog ``after`` asks for, and ``before`` does not."""
     steps = [step for step in UPGRADES if step.changelog in after and step.changelog not in before]
-    arguments = {step.name: step.value for step in steps if re.search(step.kinds, script.kind)}
+    arguments = {step.name: step.value for step in reversed(steps) if re.search(step.kinds, script.kind)}
     return replace(script, options=arguments | script.options)
 
 

@@ -265,7 +265,7 @@ def test_unknown_arguments_are_not_swallowed() -> None:
 def test_hyperparameters_contain_the_arguments() -> None:
     diloco = DiLoCoStrategy(period=50, delay=7, fragments=2, wire_dtype=torch.bfloat16).hyperparameters
     expected = {"period": 50, "delay": 7, "fragments": 2, "wire_dtype": "bfloat16", "evaluate": "consensus"}
-    assert diloco.items() >= (expected | {"outer_lr": 0.5, "outer_momentum": 0.5}).items()
+    assert diloco.items() >= (expected | {"outer_lr": 0.4, "outer_momentum": 0.7}).items()
     assert "outer_lr" not in LocalSGDStrategy().hyperparameters
     gossip = ElasticGossipStrategy(outer_lr=0.7, outer_momentum=0.9).hyperparameters
     assert gossip.items() >= {"outer_lr": 0.7, "outer_momentum": 0.9}.items()
