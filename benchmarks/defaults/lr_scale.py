@@ -1,6 +1,6 @@
 """Where the factor on Adam's learning rate stops paying: on many ranks, with long periods, large batches, own classes.
 
-    python -m benchmarks.defaults.lr_scale --data-dir DIR --results-dir logs/results  # three hours on one core
+    python -m benchmarks.defaults.lr_scale --data-dir DIR --results-dir logs/results  # 40 minutes on one core
     python -m benchmarks.defaults.lr_scale --table  # print the stored results
 
 All runs are simulated, with one seed. Each has at least 300 steps.
@@ -74,18 +74,22 @@ class Run:
 
 def planned() -> Iterator[Run]:
     """Yield the runs of each question in turn."""
-    all_three, two = ["elastic-gossip", "local-sgd", "downpour"], ["elastic-gossip", "local-sgd"]
-    problems = [("embeddings", 0.02), *(("gpt-small", lr) for lr in GPT_RATES)]
-    for task, lr in problems:
-        run = Run(task=task, lr=lr)
-        yield from replace(run, ranks=16).variants(all_three, [1, 2, 3, 4])
-        yield from replace(run, ranks=32).variants(two, [1, 2, 3, 4, math.sqrt(32)])
-        yield from replace(run, ranks=64).variants(["elastic-gossip"], [1, 3, 4, 8])
+    gossip, both = ["elastic-gossip"], ["elastic-gossip", "local-sgd"]
+    embeddings = Run(task="embeddings", lr=0.02)
+    yield from replace(embeddings, ranks=16).variants([*both, "downpour"], [1, 2, 3, 4])
+    yield from replace(embeddings, ranks=32).variants(both, [1, 2, 3, 4, math.sqrt(32)])
+    yield from replace(embeddings, ranks=64).variants(gossip, [1, 3, 4, 8])
+    gpts = [Run(task="gpt-small", lr=lr) for lr in GPT_RATES]
+    for run in gpts:
+        yield from replace(run, ranks=32).variants(both, [1, math.sqrt(32)])
+    for run in (embeddings, *gpts):
         yield run
         for period, scale in product((64, 256), (1.0, 2.0)):
             yield replace(run, strategy="local-sgd", period=period, scale=scale)
-        yield from replace(run, batch=16).variants(two, [1, 2])
-    yield from Run(task="resnet", lr=0.001, split="classes").variants(two, [1, 2])
+    yield from replace(embeddings, batch=16).variants(both, [1, 2])
+    for run in gpts:
+        yield from replace(run, batch=16).variants(gossip, [1, 2])
+    yield from Run(task="resnet", lr=0.001, split="classes").variants(both, [1, 2])
 
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
