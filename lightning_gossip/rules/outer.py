@@ -34,6 +34,9 @@ from lightning_gossip.arguments import check_integer, check_number
 Rows = Mapping[str, Sequence[int]]
 """By a parameter's name, the start and the end of a range of its first dimension that is longer than 1."""
 
+_LEFT_AFTER_A_ROUND = 0.1
+"""The part of an optimizer's momentum that may remain after a round, if gossip's step has a momentum too."""
+
 
 @dataclass(frozen=True, slots=True)
 class OuterStep:
@@ -91,6 +94,21 @@ class OuterStep:
             return self
         part = step / self.warmup
         return OuterStep(1 + part * (self.lr - 1), part * self.momentum)
+
+    def momentum_warning(self, momentum: float, name: str, period: int) -> str:
+        """Return a warning if an optimizer's ``momentum`` outlasts a round, so that :meth:`propose` repeats it.
+
+        Args:
+            name: the argument that sets ``period``, the steps of a round.
+        """
+        if self.momentum == 0 or momentum**period <= _LEFT_AFTER_A_ROUND:
+            return ""
+        return (
+            f"Both momenta are high: `outer_momentum` is {self.momentum:g}, and the optimizer's momentum (or"
+            f" Adam's first beta) is {momentum:g}, with `{name}={period}`. Together they overshoot, and training can"
+            " end at a much higher loss. Set the optimizer's to 0, or remove `outer_momentum`. With `OneCycleLR` and"
+            " `CyclicLR`, also pass `cycle_momentum=False`."
+        )
 
     @torch.no_grad()
     def descend(self, theta: Tensor | None, start: Tensor, velocity: Tensor | None, gradient: Tensor) -> None:

@@ -7,7 +7,8 @@
 The state lies flat in the layout of the snapshots, so only the parameters themselves are read and moved one by one.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -105,8 +106,7 @@ class OuterGossip:
             if not stretch.without(others).pieces:
                 continue
             whole = slice(0, stretch.numel)
-            with Chunks(device) as chunks, borrowed([stretch.numel], stretch.dtype, device) as room:
-                theta, split = _stepped(chunks, parameters, stretch, others, room)
+            with Chunks(device) as chunks, _stepped(chunks, parameters, stretch, others) as (theta, split):
                 outer.propose(
                     theta,
                     split(chunks.changed(starts.at(stretch), whole)),
@@ -160,6 +160,16 @@ class OuterGossip:
         self.state.reset()
         self._moves = FlatValues({})
 
+    def salvage(self) -> dict[str, Any]:
+        """Return the momentum for an emergency checkpoint; an exchange overwrites the global parameters."""
+        return {"gossip": self.state.saved(self.state.velocities)}
+
+    def load_salvaged(self, salvaged: Mapping[str, Any], parameters: Mapping[str, Tensor]) -> None:
+        """Begin a round at ``parameters`` with the momentum from :meth:`salvage`; ignore another outer step's state."""
+        if velocities := salvaged.get("gossip"):
+            starts = {name: parameter.detach() for name, parameter in parameters.items() if name in velocities}
+            self.state.load_state_dict({"starts": starts, "velocities": velocities}, parameters)
+
     def keep_on(self, device: torch.device) -> None:
         """Keep the state in the memory of ``device`` from now on."""
         self.state.keep_on(device)
@@ -176,22 +186,25 @@ class OuterGossip:
         return self._moves
 
 
+@contextmanager
 def _stepped(
-    chunks: Chunks, parameters: Mapping[str, Tensor], stretch: Stretch, others: frozenset[str], room: Tensor
-) -> tuple[list[Tensor], Callable[[Tensor], list[Tensor]]]:
-    """Return the parameters of a stretch but the ``others``, and a function that splits flat values in the same way.
+    chunks: Chunks, parameters: Mapping[str, Tensor], stretch: Stretch, others: frozenset[str]
+) -> Iterator[tuple[list[Tensor], Callable[[Tensor], list[Tensor]]]]:
+    """Yield the parameters of a stretch but the ``others``, and a function that splits flat values in the same way.
 
-    Many small parameters are gathered in ``room``. A few large ones are read where they are.
+    Many small parameters are gathered in borrowed room. A few large ones are read where they are.
     """
     stepped = stretch.without(others)
     if not stepped.has_many_pieces:
-        return chunks.pieces(parameters, stepped), stepped.views
+        yield chunks.pieces(parameters, stepped), stepped.views
+        return
     runs = stretch.runs(without=others)
 
     def split(values: Tensor) -> list[Tensor]:
         return [values[run] for run in runs]
 
-    return split(chunks.gathered(parameters, stepped, room)), split
+    with borrowed([stretch.numel], stretch.dtype, chunks.device) as room:
+        yield split(chunks.gathered(parameters, stepped, room)), split
 
 
 def _add(state: Tensor, change: Tensor, alpha: float, runs: Sequence[slice]) -> None:

@@ -31,9 +31,6 @@ from lightning_gossip.transport.link import KEPT_LINKS
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 from lightning_gossip.transport.pairwise.nccl import NcclTransport
 
-_LEFT_AFTER_A_ROUND = 0.1
-"""The part of an optimizer's momentum that may remain after ``period`` steps, if there is an outer momentum too."""
-
 
 class PairwiseGossip(Scheme):
     """Replicas exchange snapshots with the partners that a schedule draws, and mix them by a rule.
@@ -156,15 +153,7 @@ class PairwiseGossip(Scheme):
 
     def momentum_warning(self, momentum: float) -> str:
         """Return a warning if the optimizer's momentum outlasts a round, so that an outer momentum repeats it."""
-        period = self.schedule.period
-        if self.outer is None or self.outer.momentum == 0 or momentum**period <= _LEFT_AFTER_A_ROUND:
-            return ""
-        return (
-            f"Both momenta are high: `outer_momentum` is {self.outer.momentum:g}, and the optimizer's momentum (or"
-            f" Adam's first beta) is {momentum:g}, with `period={period}`. Together they overshoot, and training can"
-            " end at a much higher loss. Set the optimizer's to 0, or remove `outer_momentum`. With `OneCycleLR` and"
-            " `CyclicLR`, also pass `cycle_momentum=False`."
-        )
+        return "" if self.outer is None else self.outer.momentum_warning(momentum, "period", self.schedule.period)
 
     def _unstable(self, world_size: int) -> str:
         if not isinstance(self.rule, ElasticMixing):
