@@ -1,7 +1,8 @@
 """Decides whether the state that a round touches lives on the replica's GPU, as an optimizer's does, or on the host.
 
-That state is gossip's outer state and anchor, the origins of ``orthogonalize``, and Downpour's base. The GPU computes
-with it in both places, so they give the same bits. From the host, it crosses the bus in each round while the GPU idles.
+That state is the outer state of gossip and Downpour, gossip's anchor, the origins of ``orthogonalize``, and Downpour's
+base. The GPU computes with it in both places, so they give the same bits. From the host, it crosses the bus in each
+round while the GPU idles.
 """
 
 from collections.abc import Callable

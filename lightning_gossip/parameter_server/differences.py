@@ -6,7 +6,8 @@ decodes. So the rounding error is part of the next difference. The reference of 
 a quantization block can span two of them.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -54,6 +55,12 @@ class Difference:
             codec.decode_into(payload, frames)
             out.copy_(frames.view(-1)[: len(out)])
 
+    def add_to(self, values: Sequence[Tensor], alpha: float) -> None:
+        """Add ``alpha`` times the difference to ``values``."""
+        for codec, payload, (frames, _), (out,) in self._chunks(values):
+            codec.decode_into(payload, frames)
+            out.add_(frames.view(-1)[: len(out)], alpha=alpha)
+
     def advance(self, reference: Sequence[Tensor], copy: Sequence[Tensor]) -> None:
         """Add the difference to ``reference``, bit for bit as its sender did, and write the result to ``copy`` too."""
         for codec, payload, (frames, _), (old, out) in self._chunks(reference, copy):
@@ -71,9 +78,9 @@ class Difference:
 
 
 class Coded(NamedTuple):
-    """What a worker passes with a compressed request: the payload of a push, and the buffers for a pull."""
+    """What a worker passes with a compressed request: the update of a push, and the buffers for a pull."""
 
-    update: Sequence[Tensor]
+    update: Difference | None
     into: Sequence[Tensor]
 
 
@@ -93,13 +100,25 @@ class Mirror:
 
     def ask(self, link: Link, header: Header, value: Any) -> Answer:
         """On a worker, do what :func:`~.messages.ask` does. ``value`` is :class:`Coded` for a compressed request."""
-        sent, into = value if header.kind in EXACT else (value, value)
-        pulls = PAYLOADS[header.kind][1] == "parameters"
-        is_coded = pulls and self._is_reference(header)
-        answer = ask(link, self._setup, header, sent, self.difference.payload if is_coded else into)
-        if is_coded:
+        sent = into = value
+        if header.kind in EXACT:
+            sent = None if value.update is None else value.update.payload
+            into = value.into
+        request = partial(ask, link, self._setup, header, sent)
+        if PAYLOADS[header.kind][1] == "parameters":
+            return self.pull(header, into, request)
+        answer = request()
+        if header.kind == Message.INITIALISE:
+            self._reset(header, into)
+        return answer
+
+    def pull(self, header: Header, into: Sequence[Tensor], request: Callable[[Sequence[Tensor]], Answer]) -> Answer:
+        """On a worker, call ``request`` with the buffers for the answer, and write the parameters to ``into``."""
+        if self._is_reference(header):
+            answer = request(self.difference.payload)
             self.difference.advance(self._values, into)
-        elif pulls or header.kind == Message.INITIALISE:
+        else:
+            answer = request(into)
             self._reset(header, into)
         return answer
 
@@ -112,10 +131,10 @@ class Mirror:
         return buffer if header.kind in EXACT else value
 
     def answer(self, header: Header, parameters: Sequence[Tensor]) -> Sequence[Tensor]:
-        """On a shard, return the payload with which it answers a pull."""
+        """On a shard, return the payload with which it answers a pull. ``parameters`` may change afterwards."""
         if not self._is_reference(header):
             self._reset(header, parameters)
-            return parameters
+            return self._values
         self.difference.encode(parameters, self._values, self._values)
         return self.difference.payload
 

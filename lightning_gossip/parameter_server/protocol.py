@@ -135,11 +135,18 @@ class Message(IntEnum):
     ASSIGN = 36
     """Replace elements by those that a script has edited (parameters, with NaN for the others)."""
 
+    DUPLEX = 37
+    """Return the shard's parameters while an update arrives (parameters), then apply it (:mod:`.duplex`). The answer's
+    header comes last, with JSON: the update's weight, and the number of other updates during the transfer."""
+
+    CODED_DUPLEX = 38
+
 
 EXACT: Mapping[int, Message] = {
     Message.CODED_PUSH: Message.PUSH,
     Message.CODED_PULL: Message.PULL,
     Message.CODED_PUSH_PULL: Message.PUSH_PULL,
+    Message.CODED_DUPLEX: Message.DUPLEX,
 }
 """Maps each compressed request (:mod:`.differences`) to the uncompressed request with the same effect."""
 
@@ -156,12 +163,14 @@ class Answer(NamedTuple):
         others: number of these updates that other workers made.
         value: the payload of the answer, if it has one.
         nbytes: the size of the payload that was received.
+        missed: number of the ``others`` that came too late for the parameters in this answer.
     """
 
     version: int
     others: int
     value: Any = None
     nbytes: int = 0
+    missed: int = 0
 
 
 @dataclass(frozen=True)
@@ -210,6 +219,11 @@ class Setup:
         if self.reduction == "sum":
             return self
         return replace(self, dtypes=tuple("float32" if DTYPES[name].itemsize < 4 else name for name in self.dtypes))
+
+    @property
+    def serves_duplex(self) -> bool:
+        """Whether the shard accepts :attr:`Message.DUPLEX`. A sum keeps the order of the paper."""
+        return self.reduction == "mean" and self.optimizer is None
 
     def has(self, worker: int) -> bool:
         """Return whether ``worker`` is a valid worker number."""

@@ -20,6 +20,7 @@ from lightning_gossip.coordination.store.watch import tcp_store_of
 from lightning_gossip.host.addresses import own_address
 from lightning_gossip.host.helper_thread import HelperThread
 from lightning_gossip.parameter_server.differences import Mirror
+from lightning_gossip.parameter_server.duplex import Duplex
 from lightning_gossip.parameter_server.messages import Refused, ask
 from lightning_gossip.parameter_server.protocol import (
     ARRIVALS,
@@ -40,11 +41,15 @@ _WITHOUT_EFFECT: dict[int, Message] = {
     Message.PUSH: Message.PING,
     Message.CODED_PUSH_PULL: Message.CODED_PULL,
     Message.CODED_PUSH: Message.PING,
+    Message.DUPLEX: Message.PULL,
+    Message.CODED_DUPLEX: Message.CODED_PULL,
     Message.ASSIGN: Message.PING,
     Message.INITIALISE: Message.PING,
     Message.LOAD: Message.PING,
 }
 """The request that a worker repeats in place of each of these, if the shard carried it out but its answer was lost."""
+
+_Ask = Callable[[Header, Any], Answer]
 
 
 @dataclass
@@ -88,7 +93,7 @@ class ShardConnection:
         self.link = self._open_link()
         self._first_link = self.link.own
         self._ready: Link | None = self.link  # None while the link is being replaced
-        self._mirror: Mirror | None = None  # of the current link
+        self._ask: _Ask | None = None  # with the state of the current link
 
     @property
     def deadline(self) -> float:
@@ -117,7 +122,7 @@ class ShardConnection:
         self.monitor.close()
         if isinstance(self._store, ReconnectingStore):
             self._store.close()
-        self._device = self._mirror = None
+        self._device = self._ask = None
 
     def _open_link(self) -> Link:
         number = self._store.add(ARRIVALS, 1)
@@ -128,9 +133,7 @@ class ShardConnection:
 
     def _send(self, request: _Pending) -> None:
         if (link := self._ready) is not None:
-            if self._mirror is None and self.setup.wire_dtype is not None:
-                self._mirror = Mirror(self.setup)
-            asks = partial(ask, link, self.setup) if self._mirror is None else partial(self._mirror.ask, link)
+            asks = self._ask = self._ask or _asking(link, self.setup)
             attempt = link.submit(lambda: asks(request.header, request.payload()))
             attempt.add_done_callback(partial(self._settle, link, request))
 
@@ -144,7 +147,7 @@ class ShardConnection:
             elif request is not self._pending[0]:
                 return  # it shares the fate of the first one, whose error has the cause
             elif self._may_retry(error) and request.header.kind != Message.BYE:
-                self._ready = self._mirror = None
+                self._ready = self._ask = None
                 HelperThread(partial(self._resume, error), "downpour-resume", self.close, self._coordinator.threads)
             else:
                 self._fail(error)
@@ -193,3 +196,16 @@ class ShardConnection:
             if self._closing.is_set() or time.monotonic() > self.deadline:
                 raise RuntimeError("the shard did not answer")
         return answer.result()
+
+
+def _asking(link: Link, setup: Setup) -> _Ask:
+    """Return the function that makes a request on ``link``, and keeps the buffers that belong to this link."""
+    mirror = None if setup.wire_dtype is None else Mirror(setup)
+    duplex = Duplex(link, setup, mirror)
+
+    def asks(header: Header, value: Any) -> Answer:
+        if header.kind in (Message.DUPLEX, Message.CODED_DUPLEX):
+            return duplex.ask(header, value)
+        return ask(link, setup, header, value) if mirror is None else mirror.ask(link, header, value)
+
+    return asks

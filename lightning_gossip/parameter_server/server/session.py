@@ -4,11 +4,13 @@ import logging
 import threading
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
 from lightning_gossip.parameter_server.differences import Mirror
+from lightning_gossip.parameter_server.duplex import Duplex
 from lightning_gossip.parameter_server.messages import PAYLOADS, Payload, receive, receive_json, send
 from lightning_gossip.parameter_server.protocol import EXACT, Answer, Message, ProtocolError, Setup, fields, require
 from lightning_gossip.parameter_server.server.shard import Shard
@@ -69,11 +71,16 @@ class Session:
             self._reply(Header(Message.HELLO, step, 0, number=limit, extra=self._history.carried_out))
             buffer = setup.allocate()  # a request and its answer use it one after the other
             mirror = None if setup.wire_dtype is None else Mirror(setup)
+            duplex = Duplex(self._link, setup, mirror)
             while not self._said_goodbye:
                 header = self._next_header()
                 require(header.kind in PAYLOADS and header.kind != Message.HELLO, f"unknown request {header}")
                 takes, gives = PAYLOADS[header.kind]
-                value = self._receive(header, takes, setup, buffer, mirror)
+                value: Any
+                if header.kind in (Message.DUPLEX, Message.CODED_DUPLEX):
+                    value = buffer, duplex.receive(header, partial(shard.pull, self.worker, header.number), buffer)
+                else:
+                    value = self._receive(header, takes, setup, buffer, mirror)
                 self._said_goodbye = header.kind == Message.BYE
                 position, value = self._act_once(shard, header, value)
                 if mirror is not None and gives == "parameters":
@@ -127,6 +134,10 @@ class Session:
                 return shard.pull(worker, number, value), value
             case Message.PUSH_PULL:
                 return shard.push_pull(worker, number, value, header.extra), value
+            case Message.DUPLEX:
+                update, read = value
+                position, share = shard.push_for_share(worker, number, update, header.extra)
+                return position, {"share": share, "missed": position.others - read.others}
             case Message.INITIALISE:
                 return shard.initialise(number, value, header.extra == 1, worker), None
             case Message.LOAD:
@@ -176,7 +187,7 @@ class Session:
     def _next_header(self) -> Header:
         header = self._link.receive_header(self._timeout)
         match EXACT.get(header.kind, header.kind):
-            case Message.PUSH | Message.PUSH_PULL:
+            case Message.PUSH | Message.PUSH_PULL | Message.DUPLEX:
                 extras = range(header.step + 1)  # the steps that it contains
             case Message.INITIALISE | Message.LOAD:
                 extras = range(2)

@@ -149,9 +149,13 @@ class Shard:
         Raises:
             ProtocolError: if the shard is not initialised, another worker warms up, or ``worker`` was dropped.
         """
+        return self.push_for_share(worker, training, delta, steps)[0]
+
+    def push_for_share(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> tuple[Answer, float]:
+        """Do what :meth:`push` does, and also return the weight that the update got in a mean."""
         with self.lock:
-            self._update(worker, training, delta, steps)
-            return self._position(worker)
+            share = self._update(worker, training, delta, steps)
+            return self._position(worker), share
 
     def pull(self, worker: int, training: int, out: Sequence[Tensor]) -> Answer:
         """Copy the parameters to ``out`` and return their version.
@@ -251,12 +255,11 @@ class Shard:
             if worker != lead:
                 raise ProtocolError(f"{name(worker)} sent a push during the warm-up of {name(lead)}")
 
-    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> None:
+    def _update(self, worker: int, training: int, delta: Sequence[Tensor], steps: int) -> float:
         self._check_writer(worker, training)
         parameters = [parameter.detach() for parameter in self._parameters]
         delta = [part.to(parameter.dtype) for part, parameter in zip(delta, parameters, strict=True)]
-        if self.ready:  # until then, the leader trains alone
-            self._weigh(worker, delta, steps)
+        share = self._weigh(worker, delta, steps) if self.ready else 1.0  # until then, the leader trains alone
         if self._optimizer is None:
             torch._foreach_add_(parameters, list(delta))
         else:
@@ -270,19 +273,21 @@ class Shard:
                 part.copy_(mean)
         self.version += 1
         self.pushes[worker] += 1
+        return share
 
     def _active_ranks(self) -> set[int]:
         """Return the workers' ranks. Steps count by rank, so that a restarted worker continues its predecessor's."""
         return {number % self.setup.workers for number in self.workers}
 
-    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int) -> None:
-        """Scale the parts of an update that are averaged over the workers."""
+    def _weigh(self, worker: int, delta: Sequence[Tensor], steps: int) -> float:
+        """Scale the parts of an update that are averaged over the workers; return the weight of the rest."""
         if self.setup.reduction == "mean":
             share = self._shares.add(worker % self.setup.workers, self._active_ranks(), steps)
             torch._foreach_mul_(list(delta), share)
-        else:
-            for change in self._averaged(delta):
-                change.div_(len(self.workers))
+            return share
+        for change in self._averaged(delta):
+            change.div_(len(self.workers))
+        return 1.0
 
     def _averaged(self, parts: Sequence[Tensor]) -> list[Tensor]:
         return [part[len(part) - count :] for part, count in zip(parts, self.setup.averaged, strict=False)]

@@ -54,7 +54,7 @@ class ServerParameters:
             raise ValueError("the worker's state belongs to other parameters: names, shapes or dtypes differ")
         if not self.layout.shapes:
             raise ValueError("`parameters` must have at least one that requires a gradient")
-        self.trained = Trained()
+        self.trained = Trained(optimizers=optimizers)
         self.trained.load_state_dict({"trained": self.layout.shapes, "owned": ()})
         self._warned: set[str] = set()
 
