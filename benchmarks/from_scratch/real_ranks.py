@@ -38,17 +38,25 @@ SIMULATED = ("gossip", "downpour")
 """The lines of the simulation's plan, which depend on the task."""
 
 VARIANTS = LINES | {"gossip-int4": partial(LINES["gossip-between"], wire_dtype="int4")}
-SETTING = ("line", "task", "nodes", "mbit", "work")
+SETTING = ("line", "task", "nodes", "mbit", "work", "slowdown")
 PADDED_STEP = 0.05
-"""Seconds of a step on a limited link, so that the bytes per step do not depend on the processor."""
+"""Seconds of a step on a limited link or beside a slow rank, so that the ratios do not depend on the processor."""
 
 
 class TaskModule(Paced):
-    """A task's model with its optimizer settings, at ``lr`` times its learning rate."""
+    """A task's model with its optimizer settings, at ``lr`` times its learning rate.
 
-    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0) -> None:
+    A step takes at least ``seconds``, and ``slowdown`` times as long on the last rank.
+    """
+
+    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0, slowdown: float = 1.0) -> None:
         super().__init__()
         self.task, self.network, self.seconds, self.lr = task, task.model(), seconds, lr * task.lr
+        self.slowdown = slowdown
+
+    def on_train_start(self) -> None:
+        if self.global_rank == self.trainer.world_size - 1:
+            self.seconds *= self.slowdown
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
         return self.task.loss(self.network, *batch)
@@ -68,6 +76,7 @@ class RealRun:
     nodes: int
     mbit: float
     work: float
+    slowdown: int
     seed: int
 
     def strategy_and_lr(self, **options: Any) -> tuple[pl.strategies.Strategy, float]:
@@ -87,9 +96,10 @@ def fit(run: RealRun, data_dir: Path | None, options: dict[str, Any], seconds: f
     if run.line in WITHOUT_MOMENTUM:
         task = task.without_momentum()
     train, held_out = task.data(data_dir)
-    strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork")
+    balancing = {"load_balancing": True} if run.slowdown > 1 else {}
+    strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork", **balancing)
     pl.seed_everything(run.seed, verbose=False)
-    module = TaskModule(task, seconds, lr)
+    module = TaskModule(task, seconds, lr, run.slowdown)
     needed, count = round(task.batches * run.work) * task.batch_size, len(train.labels)
     samples = torch.cat([torch.randperm(count) for _ in range(needed // count + 1)])[:needed]
     options = options | {"strategy": strategy, "logger": RankTensorBoardLogger(options["default_root_dir"])}
@@ -105,7 +115,7 @@ def final_loss(run: RealRun, data_dir: Path | None) -> float:
             return on_nodes(partial(fit, run, data_dir), [PADDED_STEP] * run.nodes, Link(run.mbit))["loss"]
     with tempfile.TemporaryDirectory() as folder:
         options = {"accelerator": "cpu", "devices": run.nodes, "default_root_dir": folder, "enable_progress_bar": False}
-        return fit(run, data_dir, options)["loss"]
+        return fit(run, data_dir, options, PADDED_STEP if run.slowdown > 1 else 0.0)["loss"]
 
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
@@ -130,13 +140,14 @@ def main() -> None:
     add("--nodes", type=at_least(2), default=4, help="the number of ranks")
     add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
     add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
+    add("--slowdown", type=at_least(1), default=1, help="makes the last rank's steps longer, with load balancing")
     add("--seeds", type=listed(int), default=[0], help="seeds of the initial weights and the data order")
     add_cifar10_dir(parser)
     add_results_options(parser, RESULTS / "recommended_loss.csv")
     args = parser.parse_args()
     torch.set_num_threads(1)
     for seed, line in () if args.table else product(args.seeds, args.lines):
-        run = RealRun(line, args.task, args.nodes, args.mbit, args.work, seed)
+        run = RealRun(line, args.task, args.nodes, args.mbit, args.work, args.slowdown, seed)
         if not find(read(args.out), asdict(run)):
             append(args.out, [asdict(run) | {"loss": final_loss(run, args.data_dir)}], digits=5)
     show("Final loss on real ranks", (*SETTING, "seeds", "loss", "vs DDP"), lines(read(args.out)))
