@@ -7,6 +7,7 @@ DDP's loss is that of the simulation with the same seed.
 """
 
 import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -40,23 +41,15 @@ SIMULATED = ("gossip", "downpour")
 VARIANTS = LINES | {"gossip-int4": partial(LINES["gossip-between"], wire_dtype="int4")}
 SETTING = ("line", "task", "nodes", "mbit", "work", "slowdown")
 PADDED_STEP = 0.05
-"""Seconds of a step on a limited link or beside a slow rank, so that the ratios do not depend on the processor."""
+"""Seconds of a step on a limited link, so that the bytes per step do not depend on the processor."""
 
 
 class TaskModule(Paced):
-    """A task's model with its optimizer settings, at ``lr`` times its learning rate.
+    """A task's model with its optimizer settings, at ``lr`` times its learning rate."""
 
-    A step takes at least ``seconds``, and ``slowdown`` times as long on the last rank.
-    """
-
-    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0, slowdown: float = 1.0) -> None:
+    def __init__(self, task: Task, seconds: float = 0.0, lr: float = 1.0) -> None:
         super().__init__()
         self.task, self.network, self.seconds, self.lr = task, task.model(), seconds, lr * task.lr
-        self.slowdown = slowdown
-
-    def on_train_start(self) -> None:
-        if self.global_rank == self.trainer.world_size - 1:
-            self.seconds *= self.slowdown
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
         return self.task.loss(self.network, *batch)
@@ -65,6 +58,24 @@ class TaskModule(Paced):
         optimizer, steps = self.task.optimizer(self.parameters(), lr=self.lr), self.trainer.estimated_stepping_batches
         scheduler = LambdaLR(optimizer, lambda done: lr_schedule(done + 1, steps))
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class Straggler(pl.Callback):
+    """Lets the last of the forked ranks make one step for ``slowdown`` of each other rank, however busy the host is."""
+
+    def __init__(self, ranks: int, slowdown: int) -> None:
+        self._steps = torch.zeros(ranks, dtype=torch.int64).share_memory_()
+        self._slowdown = slowdown
+
+    def on_train_batch_end(self, trainer: pl.Trainer, *args: Any) -> None:
+        self._steps[trainer.global_rank] += 1
+        if trainer.global_rank == trainer.world_size - 1:
+            deadline = time.monotonic() + 1.0  # the others have ended the epoch
+            while self._steps[:-1].double().mean() < self._slowdown * self._steps[-1] and time.monotonic() < deadline:
+                time.sleep(0.005)
+
+    def on_train_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
+        trainer.print(f"Steps of the ranks: {self._steps.tolist()}")
 
 
 @dataclass(frozen=True)
@@ -99,11 +110,12 @@ def fit(run: RealRun, data_dir: Path | None, options: dict[str, Any], seconds: f
     balancing = {"load_balancing": True} if run.slowdown > 1 else {}
     strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork", **balancing)
     pl.seed_everything(run.seed, verbose=False)
-    module = TaskModule(task, seconds, lr, run.slowdown)
+    module = TaskModule(task, seconds, lr)
     needed, count = round(task.batches * run.work) * task.batch_size, len(train.labels)
     samples = torch.cat([torch.randperm(count) for _ in range(needed // count + 1)])[:needed]
     options = options | {"strategy": strategy, "logger": RankTensorBoardLogger(options["default_root_dir"])}
-    trainer = pl.Trainer(max_epochs=1, gradient_clip_val=task.clip, callbacks=[GossipMonitor()], **options)
+    callbacks = [GossipMonitor(), *([Straggler(run.nodes, run.slowdown)] if run.slowdown > 1 else [])]
+    trainer = pl.Trainer(max_epochs=1, gradient_clip_val=task.clip, callbacks=callbacks, **options)
     seconds = timed_fit(trainer, module, DataLoader(TensorDataset(*train.part(samples)), task.batch_size))
     return {"seconds": seconds, "loss": task.held_out_loss(module.network, held_out)}
 
@@ -115,7 +127,7 @@ def final_loss(run: RealRun, data_dir: Path | None) -> float:
             return on_nodes(partial(fit, run, data_dir), [PADDED_STEP] * run.nodes, Link(run.mbit))["loss"]
     with tempfile.TemporaryDirectory() as folder:
         options = {"accelerator": "cpu", "devices": run.nodes, "default_root_dir": folder, "enable_progress_bar": False}
-        return fit(run, data_dir, options, PADDED_STEP if run.slowdown > 1 else 0.0)["loss"]
+        return fit(run, data_dir, options)["loss"]
 
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
@@ -140,11 +152,13 @@ def main() -> None:
     add("--nodes", type=at_least(2), default=4, help="the number of ranks")
     add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
     add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
-    add("--slowdown", type=at_least(1), default=1, help="makes the last rank's steps longer, with load balancing")
+    add("--slowdown", type=at_least(1), default=1, help="how many times slower the last rank is; adds load balancing")
     add("--seeds", type=listed(int), default=[0], help="seeds of the initial weights and the data order")
     add_cifar10_dir(parser)
     add_results_options(parser, RESULTS / "recommended_loss.csv")
     args = parser.parse_args()
+    if args.mbit and args.slowdown > 1:
+        parser.error("--slowdown needs ranks on one node, so it does not work with --mbit")
     torch.set_num_threads(1)
     for seed, line in () if args.table else product(args.seeds, args.lines):
         run = RealRun(line, args.task, args.nodes, args.mbit, args.work, args.slowdown, seed)
