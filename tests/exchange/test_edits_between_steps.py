@@ -27,6 +27,7 @@ OPTIONS = {
     "downpour": {"reduction": "sum"},
     "downpour, two shards": {"reduction": "mean", "wire_dtype": "int4"},
     "downpour, adagrad": {},
+    "downpour, outer step": {},
 }
 
 
@@ -56,7 +57,7 @@ class Resting(Linear):
         return torch.optim.SGD(self.parameters(), lr=0.0)
 
 
-@pytest.mark.cases("diloco-1", "downpour-1")
+@pytest.mark.cases("diloco-1", "downpour-1", "downpour, outer step-1")
 @pytest.mark.parametrize("epoch", [0, 1])
 @pytest.mark.parametrize("scheme", OPTIONS)
 def test_weights_that_all_ranks_load_stay_as_they_are(tmp_path, scheme, epoch):
@@ -69,7 +70,7 @@ def test_weights_that_all_ranks_load_stay_as_they_are(tmp_path, scheme, epoch):
 
 
 @pytest.mark.cases("outer step")
-@pytest.mark.parametrize("scheme", ["diloco", "outer step", "downpour, adagrad"])
+@pytest.mark.parametrize("scheme", ["diloco", "outer step", "downpour, adagrad", "downpour, outer step"])
 def test_a_change_before_a_checkpoint_counts_once_after_a_resume(tmp_path, scheme):
     class Saves(Resting):
         def on_train_epoch_end(self):

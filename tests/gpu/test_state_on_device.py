@@ -164,6 +164,13 @@ def test_the_training_thread_of_downpour_makes_no_pass_on_the_host(tmp_path, tot
 
 
 @pytest.mark.long
+def test_with_room_the_outer_step_of_downpour_moves_nothing_more(tmp_path):
+    found = one_round(tmp_path, downpour(outer_momentum=0.8), EMPTY)
+    assert 1 <= found["bus"] <= 2.01, found
+    assert found["host"] < 0.01, found
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("reason", ["full", "shared"])
 def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
     options = OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}
@@ -248,8 +255,8 @@ def test_both_places_give_the_same_weights_and_states_and_resume_each_other(tmp_
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wire_dtype", [None, "int8"])
-def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, wire_dtype):
+@pytest.mark.parametrize("options", [{}, {"wire_dtype": "int8"}, {"outer_momentum": 0.5}], ids=str)
+def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, options):
     class Compares(Recorder):
         def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
             pending = trainer.strategy.exchange._pending
@@ -260,7 +267,7 @@ def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, wire_dtype):
             if batch_idx == 5:  # an edit
                 torch.nn.init.ones_(module.layer[2].weight)
 
-    ranks = on_device(lambda: train(tmp_path, downpour(wire_dtype=wire_dtype), rows=96, recorder=Compares(tmp_path)))
+    ranks = on_device(lambda: train(tmp_path, downpour(**options), rows=96, recorder=Compares(tmp_path)))
     assert all(len(rank["equal"]) > 20 and all(rank["equal"]) for rank in ranks), [rank["equal"] for rank in ranks]
 
 

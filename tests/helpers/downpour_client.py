@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import numpy as np
+
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
 from lightning_gossip.parameter_server.exchange import DownpourExchange
 from lightning_gossip.parameter_server.scheme import Downpour
@@ -19,6 +21,17 @@ DEFAULTS = {
     "warmup_steps": 0,
     "reduction": "sum",
 }
+
+
+def rounded(values, wire_dtype):
+    """Return one shard's part of a compressed message as its receiver decodes it, computed with NumPy."""
+    if wire_dtype is None:
+        return values
+    if wire_dtype == "float32":
+        return values.astype(np.float32).astype(np.float64)
+    blocks = np.pad(values, (0, -len(values) % 128)).reshape(-1, 128)
+    scales = (abs(blocks).max(1, keepdims=True) / {"int4": 7, "int8": 127}[wire_dtype]).astype(np.float32)
+    return (np.round(blocks / np.where(scales, scales, 1)) * scales).ravel()[: len(values)]
 
 
 class Client:
@@ -95,6 +108,7 @@ class Answered:
         step: step at whose end the acknowledgement was noticed or the pull was applied.
         versions: version of each shard that the push made or the pull read.
         staleness: staleness of a push.
+        is_duplex: whether a pull was read before the push of the same request.
     """
 
     kind: str
@@ -102,6 +116,7 @@ class Answered:
     step: int
     versions: tuple[int, ...]
     staleness: int = 0
+    is_duplex: bool = False
 
 
 class RecordedRequests(PendingRequests):
@@ -133,5 +148,6 @@ class RecordedRequests(PendingRequests):
         self._record("pull", positions, 0)
 
     def _record(self, kind, positions, staleness):
-        versions = tuple(position.version for position in positions)
-        self.answers.append(Answered(kind, self._asked[kind], self.links.clock(), versions, staleness))
+        is_duplex = kind == "pull" and positions[0].value is not None
+        versions = tuple(position.version - is_duplex * (1 + position.missed) for position in positions)
+        self.answers.append(Answered(kind, self._asked[kind], self.links.clock(), versions, staleness, is_duplex))

@@ -59,6 +59,7 @@ SCHEMES = {
         "Downpour", SUM | {"n_push": 2, "n_pull": 1, "warmup_steps": 3, "load_balancing": False}
     ),
     "downpour, two shards": Scheme("Downpour", SUM | {"n_push": 3, "n_pull": 1, "shards": 2, "max_staleness": 2}),
+    "downpour, outer step": Scheme("Downpour", {"n_push": 2, "n_pull": 2, **OUTER_STEP}),
     "downpour, adagrad": Scheme(
         "Downpour", SUM | {"n_push": 1, "server_optimizer": {"class_path": "torch.optim.Adagrad"}}
     ),

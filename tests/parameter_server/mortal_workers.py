@@ -15,6 +15,8 @@ from torch.distributed import HashStore
 
 from lightning_gossip.coordination.elastic.failure_detection import FaultTolerance
 from lightning_gossip.coordination.elastic.joining import ElasticCoordinator
+from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.push_shares import PushShares
 
 SIZE = 6
 
@@ -27,6 +29,15 @@ HALVES = slice(0, 3), slice(3, 6)
 
 
 BEFORE_THE_START = -1
+
+
+def doubled_and_halved(monkeypatch: Any) -> dict[str, Any]:
+    """Return arguments with an outer step and duplex requests, with which the server ends at the sum of all steps.
+
+    The outer step doubles each update, and the server halves it. A pull that a worker took for training would show.
+    """
+    monkeypatch.setattr(PushShares, "add", lambda *_: 0.5)
+    return {"reduction": "mean", "outer": OuterStep(lr=2), "n_push": 1, "n_pull": 1}
 
 
 class Killed(BaseException):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from helpers.downpour_client import Client
+from helpers.downpour_client import Client, rounded
 from helpers.threaded_ranks import run_ranks
 from helpers.threaded_shards import Shards
 from helpers.waiting import LOST_AFTER, TIMEOUT
@@ -38,14 +38,6 @@ def gradient(theta, rank, step):
     return theta - rank + np.random.default_rng([rank, step]).normal(size=SIZE)
 
 
-def rounded(values, wire_dtype):
-    if wire_dtype == "float32":
-        return values.astype(np.float32).astype(np.float64)
-    blocks = np.pad(values, (0, -len(values) % 128)).reshape(-1, 128)
-    scales = (abs(blocks).max(1, keepdims=True) / {"int4": 7, "int8": 127}[wire_dtype]).astype(np.float32)
-    return (np.round(blocks / np.where(scales, scales, 1)) * scales).ravel()[: len(values)]
-
-
 def train(make_client):
     """Return each worker's parameters after each step, and the server's at the end. The workers take turns."""
 
@@ -71,8 +63,11 @@ def train(make_client):
     return run_ranks(WORKERS, body)
 
 
-def replay(wire_dtype, n_push, n_pull, shards=1, weight=1.0, momentum=0.0, breaks=()):
-    """Return what `train` should. `breaks` has the rank and step of each request during which a link breaks."""
+def replay(wire_dtype, n_push, n_pull, shards=1, weight=1.0, momentum=0.0, breaks=(), duplex=False, repeats=True):
+    """Return what `train` should. `breaks` has the rank and step of each request during which a link breaks.
+
+    With `duplex`, a pull is read before its push, unless a link breaks after that push and so nothing `repeats` it.
+    """
 
     def sent(values):
         cuts = pairwise(SIZE * shard // shards for shard in range(shards + 1))
@@ -89,14 +84,18 @@ def replay(wire_dtype, n_push, n_pull, shards=1, weight=1.0, momentum=0.0, break
             if own.answer is not None:
                 own.theta, own.base, own.answer = own.theta + (own.answer - own.base), own.answer, None
             own.path.append(own.theta)
+            read, share = server, 0
             if is_last or step % n_push == 0:
                 push = own.theta - own.base if is_last else sent(own.theta - own.base)
                 server_velocity = momentum * server_velocity + weight * push
                 server, own.base = server + server_velocity, own.base + push
+                is_early = duplex and (repeats or (rank, step) not in breaks)
+                read, share = (read, weight * push) if is_early else (server, 0)
             if (rank, step) in breaks:
                 own.seen = None
             if step % n_pull == 0:
-                own.answer = own.seen = server if own.seen is None else own.seen + sent(server - own.seen)
+                own.seen = read if own.seen is None else own.seen + sent(read - own.seen)
+                own.answer = own.seen + share
     return [[*own.path[:-1], server] for own in workers]
 
 
@@ -105,7 +104,7 @@ def replay(wire_dtype, n_push, n_pull, shards=1, weight=1.0, momentum=0.0, break
     ("periods", "arguments", "rule"),
     [
         ((2, 3), {"reduction": "sum"}, {}),
-        ((1, 1), {"reduction": "mean"}, {"weight": 0.5}),
+        ((1, 1), {"reduction": "mean"}, {"weight": 0.5, "duplex": True}),
         ((3, 2), {"server_optimizer": partial(torch.optim.SGD, lr=1.0, momentum=0.5)}, {"momentum": 0.5}),
     ],
     ids=["sum", "mean", "optimizer"],
@@ -118,7 +117,12 @@ def test_workers_and_shards_equal_the_replay(wire_dtype, periods, arguments, rul
 
 @pytest.mark.faults
 @pytest.mark.parametrize("point", ["_act_once", "_reply"], ids=["request lost", "answer lost"])
-def test_they_equal_the_replay_across_broken_connections(monkeypatch, point):
+@pytest.mark.parametrize(
+    ("periods", "reduction", "rule"),
+    [((2, 3), "sum", {}), ((1, 1), "mean", {"weight": 0.5, "duplex": True})],
+    ids=["sum", "duplex"],
+)
+def test_they_equal_the_replay_across_broken_connections(monkeypatch, point, periods, reduction, rule):
     breaks = {(0, 2), (1, 3), (0, 6), (1, 8)}  # a push, a pull, both, and a second time
     method, attempts = getattr(Session, point), Counter()
 
@@ -136,11 +140,13 @@ def test_they_equal_the_replay_across_broken_connections(monkeypatch, point):
 
     monkeypatch.setattr(Session, point, breaking)
     monkeypatch.setattr(shard_links, "ShardConnection", as_with_min_replicas)
-    store, arguments = listen("127.0.0.1", 0, TIMEOUT), {"wire_dtype": "int4", "n_push": 2, "n_pull": 3}
+    store = listen("127.0.0.1", 0, TIMEOUT)
+    arguments = {"wire_dtype": "int4", "n_push": periods[0], "n_pull": periods[1]}
+    client = partial(Client, [f"127.0.0.1:{store.port}"], reduction=reduction, **arguments)
     with closing(ShardServer(store, store.clone, link_device("127.0.0.1"), TIMEOUT)):
-        found = train(lambda rank: Client([f"127.0.0.1:{store.port}"], rank.coordinator, **arguments))
-    np.testing.assert_array_equal(found, replay(**arguments, breaks=breaks))
-    assert not np.allclose(found, replay(**arguments))
+        found = train(lambda rank: client(rank.coordinator))
+    np.testing.assert_array_equal(found, replay(**arguments, **rule, breaks=breaks, repeats=point == "_act_once"))
+    assert not np.allclose(found, replay(**arguments, **rule))
 
 
 @pytest.mark.parametrize("wire_dtype", ["int4", "int8", "bfloat16", torch.float16])

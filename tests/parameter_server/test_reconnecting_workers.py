@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import Future
 from contextlib import closing
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -46,7 +47,9 @@ def connection(server):
 
 @pytest.mark.parametrize("calls", [{0}, {1}, {2}, {3}, {4}, {2, 3, 5}], ids=str)
 @pytest.mark.parametrize("point", ["_act_once", "_reply"], ids=["request lost", "answer lost"])
-def test_each_request_is_carried_out_once(connection, monkeypatch, point, calls):
+@pytest.mark.parametrize("both", [Message.PUSH_PULL, Message.DUPLEX], ids=["in turn", "duplex"])
+def test_each_request_is_carried_out_once(connection, monkeypatch, point, calls, both):
+    connection.setup = replace(SETUP, reduction="mean" if both == Message.DUPLEX else "sum")
     method, numbers = getattr(Session, point), count()
 
     def breaking(*arguments):
@@ -55,9 +58,9 @@ def test_each_request_is_carried_out_once(connection, monkeypatch, point, calls)
         return method(*arguments)
 
     monkeypatch.setattr(Session, point, breaking)
-    kinds = Message.INITIALISE, Message.PUSH, Message.PUSH_PULL, Message.PULL, Message.PUSH_PULL
+    kinds = Message.INITIALISE, Message.PUSH, both, Message.PULL, both
     buffers = [torch.full((SIZE,), 10.0**power) for power in range(len(kinds))]
-    answers = [connection.submit(*HELLO)]
+    answers = [connection.submit(HELLO[0], connection.hello)]
     for kind, buffer in zip(kinds, buffers, strict=True):
         answers.append(connection.submit(Header(kind, 0, 0, number=1), [[buffer]].pop))
     assert [answer.result(LIMIT).version for answer in answers][1:] == [0, 1, 2, 2, 3]

@@ -32,7 +32,7 @@ _GOSSIP = _PERIODIC | {
 _ROUNDS = _PERIODIC | {"period": [2, 3, 4, "auto"], "fragments": [2], "wire_dtype": ["bfloat16", "int8", "int4", None]}
 _OUTER = {"outer_lr": [0.8], "outer_momentum": [0.3], "outer_warmup": [6]}
 _ELASTIC = _GOSSIP | _OUTER | {"alpha": [0.3], "mixing": [OBJECT]}
-_DOWNPOUR = {
+_DOWNPOUR = _OUTER | {
     "n_push": [1, 2],
     "n_pull": [1, 3],
     "shards": [2],
@@ -174,10 +174,11 @@ class Script:
             "variant": ["outer_lr", "outer_momentum"],
             "process_group": ["replica_size", "min_replicas"],
             "shard_addresses": ["shards"],
+            "server_optimizer": ["outer_lr", "outer_momentum"],
         }
         names = [name for option in self.among(excluded) for name in excluded[option]]
         names += ["delay", "fragments", "overlap"] * (self["period"] == "auto")
-        names += ["orthogonalize"] * (self.kind == "DownpourStrategy" and self["reduction"] == "sum")
+        names += ["orthogonalize", "outer_lr", "outer_momentum"] * (self["reduction"] == "sum")
         names += ["load_balancing"] * bool(
             self["load_balancing"] and (self["uneven_shards"] or self["replica_size"] or self["epoch_ends"])
         )
