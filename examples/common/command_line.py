@@ -134,17 +134,18 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--outer-lr",
         type=float,
-        help="learning rate of the outer step: diloco (default 0.7), elastic-gossip (default 1: no outer step)",
+        help="learning rate of the outer step: diloco (default 0.7), elastic-gossip, downpour (default 1: none)",
     )
     add(
         "--outer-momentum",
         type=float,
-        help="momentum of the outer step: diloco (default 0.5), elastic-gossip (default 0)",
+        help="momentum of the outer step: diloco (default 0.5), elastic-gossip, downpour (default 0)",
     )
     add(
         "--outer-warmup",
         type=int,
-        help="steps over which the outer momentum rises from 0: diloco (default 300), elastic-gossip (default 0)",
+        help="steps over which the outer momentum rises from 0: diloco (default 300), elastic-gossip,"
+        " downpour (default 0)",
     )
     add(
         "--fragments",
@@ -440,12 +441,12 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}
     uncompressed = ("float32", "auto") if args.strategy == "downpour" else ("float32",)
     options |= {"wire_dtype": None if args.wire_dtype in uncompressed else args.wire_dtype}
+    if args.strategy in ("elastic-gossip", "diloco", "downpour"):
+        given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
+        options |= {name: value for name, value in given.items() if value is not None}
     if args.strategy == "downpour":
         return options | {"shards": args.shards}
     options |= {"delay": args.delay, "overlap": args.overlap}
-    if args.strategy in ("elastic-gossip", "diloco"):
-        given = {name: getattr(args, name) for name in ("outer_lr", "outer_momentum", "outer_warmup")}
-        options |= {name: value for name, value in given.items() if value is not None}
     if args.strategy in ROUNDS:
         return options | {"fragments": args.fragments}
     return options | {name: getattr(args, name) for name in ("probability", "peers", "seed", "asynchronous")}

@@ -15,7 +15,7 @@ USED_BY = {
     **dict.fromkeys(("wire_dtype", "orthogonalize", "min_replicas", "restarts"), EXCHANGING),
     **dict.fromkeys(("period", "delay", "overlap"), GOSSIP + ROUNDS),
     **dict.fromkeys(("probability", "peers", "asynchronous"), GOSSIP),
-    **dict.fromkeys(("outer_lr", "outer_momentum", "outer_warmup"), ("elastic-gossip", "diloco")),
+    **dict.fromkeys(("outer_lr", "outer_momentum", "outer_warmup"), ("elastic-gossip", "diloco", "downpour")),
     **dict.fromkeys(("reduction", "n_push", "n_pull", "shards"), ("downpour",)),
     "alpha": ("elastic-gossip",),
     "variant": ("gossip",),
