@@ -76,6 +76,7 @@ _pull = partial(GossipStrategy, variant="pull", **_elastic.keywords)
 _outer = partial(LINES["gossip-outer"], **_INT4)
 _outer_orthogonalized = partial(LINES["gossip-outer-orthogonalized"], **_INT4)
 _downpour = partial(LINES["downpour-between"], timeout=TIMEOUT)
+_downpour_outer = partial(LINES["downpour-outer"], timeout=TIMEOUT)
 _ddp = partial(DDPStrategy, process_group_backend="gloo", timeout=TIMEOUT, gradient_as_bucket_view=True)
 _alone = partial(ElasticGossipStrategy, period=8, overlap=True, timeout=TIMEOUT)
 _no_exchange = partial(ElasticGossipStrategy, period=8, peers=Nobody(), **_BETWEEN_NODES)
@@ -92,6 +93,7 @@ METHODS = {
     "elastic-outer": TimedMethod("gossip, outer momentum", _outer, momentum=0.0),
     "elastic-outer-int8": TimedMethod("gossip, outer momentum, int8", partial(_outer, **_INT8), momentum=0.0),
     "elastic-plain": TimedMethod("gossip", partial(_elastic, orthogonalize=False)),
+    "downpour-outer": TimedMethod("Downpour, outer momentum", _downpour_outer, momentum=0.0),
     "downpour-plain": TimedMethod("Downpour", partial(_downpour, orthogonalize=False)),
     "elastic-outer-orthogonalized": TimedMethod(
         "gossip, outer momentum, orthogonalize=2", _outer_orthogonalized, momentum=0.0

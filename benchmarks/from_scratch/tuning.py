@@ -17,12 +17,13 @@ TUNED_WITH = {
     "pull": "elastic",
     "elastic-outer-int8": "elastic-outer",
     "elastic-outer-orthogonalized": "elastic-outer",
+    "downpour-outer": "elastic-outer",
     "alone-outer-orthogonalized": "alone-outer",
     NO_EXCHANGE: "elastic-outer",
 }
 """Between two ranks, the first pair computes the same. ``orthogonalize`` has changed no other method's best rate.
 
-Of two nodes that never exchange, only the speed counts.
+Downpour's recipe has gossip's optimizer. Of two nodes that never exchange, only the speed counts.
 """
 
 

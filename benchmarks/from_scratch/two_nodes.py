@@ -55,12 +55,12 @@ from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 
 SHORT = [
-    *("alone-outer", "elastic-outer", "downpour-plain", ONE_MODEL, NO_EXCHANGE),
+    *("alone-outer", "elastic-outer", "downpour-outer", ONE_MODEL, NO_EXCHANGE),
     *("alone-outer-orthogonalized", "elastic-outer-orthogonalized"),
 ]
 BASELINES = ["ddp", BEST_PEER]
 SEEDS = [3, 4, 5]
-LIMITED = ("elastic-outer", "elastic-outer-int8", "elastic-plain", "downpour-plain", *BASELINES)
+LIMITED = ("elastic-outer", "elastic-outer-int8", "elastic-plain", "downpour-outer", "downpour-plain", *BASELINES)
 """The methods that have a share of the limit. With ``orthogonalize``, a model learns more from a batch."""
 
 LABELS = {name: method.label for name, method in METHODS.items()} | {LIMIT: "the limit of two nodes"}
@@ -78,7 +78,7 @@ PLOTTED = {
     "alone": ("One node", "0.1"),
     LIMIT: ("The limit of two nodes", "0.5"),
     "elastic-outer": ("Gossip with outer momentum", COLOURS[0]),
-    "downpour-plain": ("Downpour", COLOURS[1]),
+    "downpour-outer": ("Downpour with outer momentum", COLOURS[1]),
     "power-sgd": ("DDP with PowerSGD", COLOURS[3]),
     "ddp": ("DDP", COLOURS[2]),
 }
