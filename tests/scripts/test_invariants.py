@@ -98,7 +98,7 @@ def check_training(script, outcome, also_expected=()):
         expected += ["A step contains a collective", "`Classifier` has `on_train_batch_end`"]
     if script.is_loop and script["ema"] and script["uneven_shards"] and not script["waits_for_all"]:
         expected += ["its weights were changed after its last step", "it waits at a barrier"]
-    if "Gossip" in script.kind and script["outer_momentum"]:
+    if "DiLoCo" not in script.kind and script["outer_momentum"]:
         expected.append("Both momenta are high")
     if script.outlasts_timeout:
         expected.append("rank 2")
