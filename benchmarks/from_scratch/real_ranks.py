@@ -7,6 +7,7 @@ DDP's loss is that of the simulation with the same seed.
 """
 
 import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -38,7 +39,7 @@ SIMULATED = ("gossip", "downpour")
 """The lines of the simulation's plan, which depend on the task."""
 
 VARIANTS = LINES | {"gossip-int4": partial(LINES["gossip-between"], wire_dtype="int4")}
-SETTING = ("line", "task", "nodes", "mbit", "work")
+SETTING = ("line", "task", "nodes", "mbit", "work", "slowdown")
 PADDED_STEP = 0.05
 """Seconds of a step on a limited link, so that the bytes per step do not depend on the processor."""
 
@@ -59,6 +60,24 @@ class TaskModule(Paced):
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
+class Straggler(pl.Callback):
+    """Lets the last of the forked ranks make one step for ``slowdown`` of each other rank, however busy the host is."""
+
+    def __init__(self, ranks: int, slowdown: int) -> None:
+        self._steps = torch.zeros(ranks, dtype=torch.int64).share_memory_()
+        self._slowdown = slowdown
+
+    def on_train_batch_end(self, trainer: pl.Trainer, *args: Any) -> None:
+        self._steps[trainer.global_rank] += 1
+        if trainer.global_rank == trainer.world_size - 1:
+            deadline = time.monotonic() + 1.0  # the others have ended the epoch
+            while self._steps[:-1].double().mean() < self._slowdown * self._steps[-1] and time.monotonic() < deadline:
+                time.sleep(0.005)
+
+    def on_train_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
+        trainer.print(f"Steps of the ranks: {self._steps.tolist()}")
+
+
 @dataclass(frozen=True)
 class RealRun:
     """The settings of a run, which identify its row. ``--help`` describes them."""
@@ -68,6 +87,7 @@ class RealRun:
     nodes: int
     mbit: float
     work: float
+    slowdown: int
     seed: int
 
     def strategy_and_lr(self, **options: Any) -> tuple[pl.strategies.Strategy, float]:
@@ -87,13 +107,15 @@ def fit(run: RealRun, data_dir: Path | None, options: dict[str, Any], seconds: f
     if run.line in WITHOUT_MOMENTUM:
         task = task.without_momentum()
     train, held_out = task.data(data_dir)
-    strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork")
+    balancing = {"load_balancing": True} if run.slowdown > 1 else {}
+    strategy, lr = run.strategy_and_lr(start_method="popen" if run.mbit else "fork", **balancing)
     pl.seed_everything(run.seed, verbose=False)
     module = TaskModule(task, seconds, lr)
     needed, count = round(task.batches * run.work) * task.batch_size, len(train.labels)
     samples = torch.cat([torch.randperm(count) for _ in range(needed // count + 1)])[:needed]
     options = options | {"strategy": strategy, "logger": RankTensorBoardLogger(options["default_root_dir"])}
-    trainer = pl.Trainer(max_epochs=1, gradient_clip_val=task.clip, callbacks=[GossipMonitor()], **options)
+    callbacks = [GossipMonitor(), *([Straggler(run.nodes, run.slowdown)] if run.slowdown > 1 else [])]
+    trainer = pl.Trainer(max_epochs=1, gradient_clip_val=task.clip, callbacks=callbacks, **options)
     seconds = timed_fit(trainer, module, DataLoader(TensorDataset(*train.part(samples)), task.batch_size))
     return {"seconds": seconds, "loss": task.held_out_loss(module.network, held_out)}
 
@@ -130,13 +152,16 @@ def main() -> None:
     add("--nodes", type=at_least(2), default=4, help="the number of ranks")
     add("--mbit", type=float, default=0.0, help="makes each rank a node with this bandwidth; needs root")
     add("--work", type=float, default=1.0, help="the number of batches, as a multiple of the task's")
+    add("--slowdown", type=at_least(1), default=1, help="how many times slower the last rank is; adds load balancing")
     add("--seeds", type=listed(int), default=[0], help="seeds of the initial weights and the data order")
     add_cifar10_dir(parser)
     add_results_options(parser, RESULTS / "recommended_loss.csv")
     args = parser.parse_args()
+    if args.mbit and args.slowdown > 1:
+        parser.error("--slowdown needs ranks on one node, so it does not work with --mbit")
     torch.set_num_threads(1)
     for seed, line in () if args.table else product(args.seeds, args.lines):
-        run = RealRun(line, args.task, args.nodes, args.mbit, args.work, seed)
+        run = RealRun(line, args.task, args.nodes, args.mbit, args.work, args.slowdown, seed)
         if not find(read(args.out), asdict(run)):
             append(args.out, [asdict(run) | {"loss": final_loss(run, args.data_dir)}], digits=5)
     show("Final loss on real ranks", (*SETTING, "seeds", "loss", "vs DDP"), lines(read(args.out)))
