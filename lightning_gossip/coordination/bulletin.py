@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.coordination.store.server import value_of
+from lightning_gossip.coordination.traffic import OF_PROCESS
 
 KEPT = 32
 """The number of posts that a reader may lag behind, and still get that of its own step."""
@@ -63,7 +64,9 @@ class Bulletin:
         key = self._key(self._coordinator.rank, f"value/{self._versions % KEPT}")
         if is_new:
             put: Any = self._coordinator.store.set  # torch declares its values as strings, but takes bytes
-            put(key, value.digest.encode() + value.contents())
+            stored = value.digest.encode() + value.contents()
+            put(key, stored)
+            OF_PROCESS.sent += len(stored)
         return key
 
     def withdraw(self) -> None:
@@ -95,6 +98,7 @@ class Bulletin:
     def fetch(self, post: Post) -> bytes | None:
         """Return the value of ``post``; None if it was overwritten meanwhile."""
         stored = self._coordinator.store.get(post.key)
+        OF_PROCESS.received += len(stored)
         digest = post.digest.encode()
         return stored.removeprefix(digest) if stored.startswith(digest) else None
 

@@ -8,7 +8,6 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from torch import Tensor
 
 from lightning_gossip.coordination.arrivals import as_text, from_text
 from lightning_gossip.coordination.scaling import is_large
+from lightning_gossip.coordination.traffic import OF_PROCESS, all_reduce_bytes, broadcast_copies
 
 GatherBytes = Callable[[bytes], list[bytes]]
 """Does what :func:`gathered_bytes` does."""
@@ -88,6 +88,7 @@ def gathered_tensors(tensor: Tensor) -> list[Tensor]:
     else:
         rows = [torch.empty_like(padded) for _ in layouts]
         dist.all_gather(rows, padded, group=_group.get())
+        _count_with_each_rank(padded.nbytes)
     tensors = [
         row[:nbytes].view(getattr(torch, dtype)).view(shape)
         for row, (dtype, shape, nbytes) in zip(rows, layouts, strict=True)
@@ -146,12 +147,19 @@ def broadcast_(tensor: Tensor, source: int = 0) -> None:
         _scatter_and_gather_(tensor.view(-1), source)
     else:
         dist.broadcast(tensor, group=_group.get(), group_src=source)
+        distance = (group_rank() - source) % group_size()
+        copies = broadcast_copies(distance, group_size())
+        OF_PROCESS.add(copies * tensor.nbytes, tensor.nbytes if distance else 0)
 
 
 def _scatter_and_gather_(flat: Tensor, source: int) -> None:
     """Broadcast so that every rank sends one copy: each gets a part from ``source``, and passes it to the others."""
     ranks = range(group_size())
-    swap = partial(dist.all_to_all_single, group=_group.get())
+
+    def swap(incoming: Tensor, outgoing: Tensor, incoming_sizes: list[int], outgoing_sizes: list[int]) -> None:
+        dist.all_to_all_single(incoming, outgoing, incoming_sizes, outgoing_sizes, group=_group.get())
+        OF_PROCESS.add(outgoing.nbytes, incoming.nbytes)
+
     parts = [len(part) for part in flat.tensor_split(len(ranks) - 1)]
     parts.insert(source, 0)
     own = flat.new_empty(parts[group_rank()])
@@ -169,6 +177,8 @@ def all_reduce_(tensor: Tensor) -> None:
     """Replace ``tensor`` by its sum over ranks."""
     if not (tensor.is_cpu and avoids_rings()):
         dist.all_reduce(tensor, group=_group.get())
+        nbytes = all_reduce_bytes(tensor.nbytes, group_size())
+        OF_PROCESS.add(nbytes, nbytes)
         return
     total, *parts = all_to_all(torch.cat([tensor.reshape(-1), tensor.new_zeros(-tensor.numel() % group_size())]))
     for part in parts:  # in the order of ranks, which `sum` does not promise
@@ -183,6 +193,7 @@ def start_all_gather(tensor: Tensor) -> Callable[[], Tensor]:
         work: Any = dist.all_to_all_single(rows, tensor.repeat(group_size(), 1), group=_group.get(), async_op=True)
     else:
         work = dist.all_gather(list(rows), tensor, group=_group.get(), async_op=True)
+    _count_with_each_rank(tensor.nbytes)
 
     def wait() -> Tensor:
         work.wait()
@@ -195,7 +206,14 @@ def all_to_all(tensor: Tensor) -> Tensor:
     """Send each rank its equal part of ``tensor`` (1-D); return the received parts, one row for each rank."""
     received = torch.empty_like(tensor)
     dist.all_to_all_single(received, tensor, group=_group.get())
+    _count_with_each_rank(tensor.nbytes // group_size())
     return received.view(group_size(), -1)
+
+
+def _count_with_each_rank(nbytes: int) -> None:
+    """Count ``nbytes`` to each other rank of the group, and as many from it."""
+    total = nbytes * (group_size() - 1)
+    OF_PROCESS.add(total, total)
 
 
 def first_ranks(value: Any, source: int = 0) -> Any:

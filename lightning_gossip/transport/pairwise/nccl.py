@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_gossip.coordination.coordinator import Coordinator
+from lightning_gossip.coordination.traffic import OF_PROCESS
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.interface import Blame, BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link_pool import Links
@@ -64,8 +65,10 @@ class NcclTransport(Transport):
         for partner in present:
             if partner in done.sent_to:
                 operations.append(dist.P2POp(dist.isend, self._buffers[0], partner, self._group))
+                OF_PROCESS.sent += header.nbytes
             if partner in done.received:
                 operations.append(dist.P2POp(dist.irecv, done.received[partner], partner, self._group))
+                OF_PROCESS.received += header.nbytes
         works = dist.batch_isend_irecv(operations) if operations else []
         return _PostedOnStream(works, done, Blame(self._coordinator, header.step), self._group)
 
