@@ -60,6 +60,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.plugins.io.wrapper": "_WrappingCheckpointIO",
     "pytorch.strategies.ddp": """
         _configure_launcher _ddp_kwargs _get_process_group_backend _launcher _process_group_backend _setup_model
+        _ddp_comm_hook
     """,
     "pytorch.strategies.launchers.multiprocessing": """
         _GlobalStateSnapshot _MultiProcessingLauncher _already_fit _collect_rank_zero_results

@@ -8,7 +8,7 @@ This subpackage may import Lightning, ``strategies`` and the layers below ``stra
 * ``run_folder`` reserves that folder, and tells the other ranks of it.
 * ``metadata`` writes the folder's ``metadata.json``.
 * ``logger_keys`` names each logger by its arguments, so that a rank finds rank 0's folder before a Trainer runs.
-* ``fit_records`` marks the start of each ``fit`` in the event files, so that the report recognizes a resume.
+* ``fit_records`` marks the start and end of each ``fit`` in the event files, so that the report recognizes a resume.
 * ``shipping`` sends the scalars of other nodes to rank 0's log folder.
 
 The planner and the report are in :mod:`lightning_gossip.tools`.
