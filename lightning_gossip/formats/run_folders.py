@@ -1,7 +1,7 @@
 """The values that earlier releases have logged."""
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,6 +19,14 @@ def at_common_steps(tables: list[pd.DataFrame]) -> list[pd.DataFrame]:
     steps = np.array([table["step"] for table in tables])
     are_apart = (steps.max(axis=0)[:-1] < steps.min(axis=0)[1:]).all()
     return [table.assign(step=steps.max(axis=0)) for table in tables] if are_apart else tables
+
+
+def fit_record(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the record of a fit's start with all of today's keys, and ``records_end``.
+
+    Up to 0.12, it named neither the run nor the size of DDP's gradients, and no record marked the fit's end.
+    """
+    return {"run": None, "all_reduced": None, "records_end": "run" in record, **record}
 
 
 def received_tag(tag: str, logged: Collection[str]) -> str:

@@ -18,6 +18,7 @@ from tensorboard.compat.proto.event_pb2 import Event
 
 from lightning_gossip.formats.run_folders import at_common_steps, received_tag
 from lightning_gossip.tools.logged_steps import Record, at_updates, evaluated_models, without_abandoned
+from lightning_gossip.tools.recorded_fits import RecordedFit, recorded_fits
 
 _EVENT_FILES = "*tfevents*"
 _FRAME_BYTES = 16  # length of a record, its checksum, and the checksum of the data
@@ -45,6 +46,7 @@ class Run:
         parts: if it has recorded several, a run for each; see :meth:`by_model`.
         hparams: content of its ``hparams.yaml``, with every value as text; empty if there is none.
         unread: a sentence for each file of which a part, or all, could not be read.
+        fits: those that the logger has recorded.
     """
 
     path: Path
@@ -55,6 +57,7 @@ class Run:
     parts: tuple[Run, ...] = ()
     hparams: dict[str, Any] = field(default_factory=dict)
     unread: tuple[str, ...] = ()
+    fits: tuple[RecordedFit, ...] = ()
 
     def for_report(self) -> list[Run]:
         """Return a run for each logger's ``prefix`` in this folder, without it and with steps that count updates."""
@@ -79,7 +82,8 @@ class Run:
                 renamed = own.assign(tag=own["tag"].map(names), seconds=own["seconds"] - start)
                 ranks[rank] = at_updates(renamed, validated)
         parts = tuple(part._of_prefix(prefix, names, start) for part in self.parts)
-        return replace(self, ranks=ranks, prefix=prefix, parts=parts)
+        fits = tuple(fit for fit in self.fits if prefix in ("", f"{fit.start['prefix']}-"))
+        return replace(self, ranks=ranks, prefix=prefix, parts=parts, fits=fits)
 
     def by_model(self) -> dict[str, Run]:
         """Return a run for each evaluated model, with the values that were logged for it, in the order of evaluation.
@@ -88,6 +92,11 @@ class Run:
         later value. The tags of ``GossipMonitor`` are in all of these runs.
         """
         return {part.evaluated: part for part in self.parts or (self,)}
+
+    @property
+    def has_finished(self) -> bool | None:
+        """Whether the last ``fit`` has reached its end; None if the logger has not recorded that."""
+        return self.fits[-1].has_finished if self.fits else None
 
     @property
     def strategy(self) -> str:
@@ -121,7 +130,7 @@ class Run:
 
         Args:
             tag: name of the tag; None returns None.
-            windows: if given, each rank's values are first averaged over this number of equal spans of steps.
+            windows: if a rank has more values, each rank's are first averaged over this number of equal spans of steps.
 
         Returns:
             A table with the columns ``step``, ``seconds`` (mean over ranks), ``mean``, ``low``, ``high`` and ``ranks``
@@ -129,7 +138,7 @@ class Run:
         """
         if not (tables := self._tables(tag)):
             return None
-        if windows is not None:
+        if windows is not None and self.most_values(tag) > windows:
             last = max(table["step"].max() for table in tables)
             tables = [_averaged(table, float(last) / windows) for table in tables]
         steps = np.unique(np.concatenate([table["step"].to_numpy(dtype=float) for table in tables]))
@@ -154,6 +163,10 @@ class Run:
         return points.groupby("step", as_index=False).agg(
             seconds=("seconds", "mean"), **spread, ranks=("value", "size")
         )
+
+    def most_values(self, tag: str | None) -> int:
+        """Return the largest number of values of ``tag`` that a rank has logged."""
+        return max(map(len, self._tables(tag)), default=0)
 
     def ranks_at(self, tag: str | None, steps: pd.Series) -> np.ndarray:
         """Return how many ranks logged ``tag`` at each of ``steps``."""
@@ -244,32 +257,46 @@ def find_runs(path: Path) -> Iterator[Path]:
         yield path
 
 
-def read_run(path: Path) -> Run:
+def read_run(path: Path, *resumes: Path) -> Run:
     """Read one run folder, without the values that a resume from an earlier checkpoint has abandoned.
 
     Only resumes that ``RankTensorBoardLogger`` has recorded count. Otherwise all values stay, and of a step that was
     logged twice, the last. An event file is read up to its first record that is cut off or damaged, as in TensorBoard.
 
+    Args:
+        resumes: further folders, in which the run has continued.
+
     Raises:
         UnreadableRunError: if there are no scalars, or ``metadata.json`` is damaged.
     """
-    folders = {int(folder.name[5:]): folder for folder in path.glob("rank_*/") if folder.name[5:].isdigit()}
+    folders = _rank_folders([path, *resumes])
     unread: list[str] = []
-    read = {rank: _read_rank(folder, unread) for rank, folder in sorted((folders or {0: path}).items())}
+    read = {rank: _read_rank(own, unread) for rank, own in sorted(folders.items())}
     files = {rank: tables for rank, (tables, _, _) in read.items()}
     frames = [table for tables in files.values() for table in tables]
     if not frames:
         raise UnreadableRunError("no scalars in its event files" if _event_files(path) else "no event files")
     metadata = _read_metadata(path / "metadata.json")
-    _add_seconds(frames, _start_times(metadata), [time for _, opened, _ in read.values() for time in opened])
+    later = [time for folder in resumes for time in _start_times(_read_metadata(folder / "metadata.json"))]
+    starts = sorted([*_start_times(metadata), *later])
+    _add_seconds(frames, starts, [time for _, opened, _ in read.values() for time in opened])
     scalars = {rank: pd.concat(tables, ignore_index=True) for rank, tables in files.items() if tables}
     records = {rank: of_logger for rank, (_, _, of_logger) in read.items()}
     if not (kept := without_abandoned(scalars, records)):
         raise UnreadableRunError("a resume has abandoned all its scalars")
     hparams = _read_hparams(path / "hparams.yaml", unread)
     ranks = {rank: _latest(frame) for rank, frame in kept.items()}
-    run = Run(path, metadata, ranks, hparams=hparams, unread=tuple(unread))
+    run = Run(path, metadata, ranks, hparams=hparams, unread=tuple(unread), fits=recorded_fits(records))
     return _with_models(run, kept, records)
+
+
+def _rank_folders(paths: Sequence[Path]) -> dict[int, list[Path]]:
+    folders: dict[int, list[Path]] = {}
+    for path in paths:
+        own = {int(folder.name[5:]): folder for folder in path.glob("rank_*/") if folder.name[5:].isdigit()}
+        for rank, folder in (own or {0: path}).items():
+            folders.setdefault(rank, []).append(folder)
+    return folders
 
 
 def _with_models(run: Run, scalars: Mapping[int, pd.DataFrame], records: Mapping[int, Sequence[Record]]) -> Run:
@@ -299,18 +326,19 @@ def _event_files(path: Path) -> list[Path]:
     return sorted([*path.glob(_EVENT_FILES), *path.glob(f"rank_*/{_EVENT_FILES}")])
 
 
-def _read_rank(folder: Path, unread: list[str]) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
+def _read_rank(folders: Sequence[Path], unread: list[str]) -> tuple[list[pd.DataFrame], list[float], list[Record]]:
     """Return the scalars in each of a rank's files, the Unix times of their opening, and the logger's records."""
     frames = []
     opened = []
     of_logger = []
-    for file in sorted(folder.glob(_EVENT_FILES)):
+    for file in (file for folder in folders for file in sorted(folder.glob(_EVENT_FILES))):
         size = file.stat().st_size  # read first, because a run in progress appends records
         # the event reader stops at a damaged record without an error
         records = list(RawEventFileLoader(str(file)).Load())
         whole = sum(len(record) + _FRAME_BYTES for record in records)
         if whole < size:
-            unread.append(f"{folder.name}/{file.name} is cut off or damaged, and only {whole} of {size} bytes are read")
+            name = f"{file.parent.name}/{file.name}"
+            unread.append(f"{name} is cut off or damaged, and only {whole} of {size} bytes are read")
         opened += [Event.FromString(record).wall_time for record in records[:1]]
         for event in (Event.FromString(record) for record in records if _RECORD in record):
             message = event.log_message.message

@@ -69,7 +69,7 @@ def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
         elif record["lightning_gossip"] == "fit":
             if fits:
                 fits[-1].end = record["time"]
-            training = next((fit.training for fit in reversed(fits) if _resumes(record, fit.start)), len(fits))
+            training = next((fit.training for fit in reversed(fits) if resumes(record, fit.start)), len(fits))
             for fit in fits:
                 # a checkpoint can be saved before or after the values of its own step, so these stay
                 later = [step["time"] for step in fit.steps if step["step"] > record["step"]]
@@ -79,7 +79,7 @@ def _abandoned_times(records: Sequence[Record]) -> list[tuple[float, float]]:
     return spans
 
 
-def _resumes(start: Record, earlier: Record) -> bool:
+def resumes(start: Record, earlier: Record) -> bool:
     """Whether a fit has the prefix of an earlier one, and resumes a checkpoint from that fit's directories."""
     return bool(start["prefix"] == earlier["prefix"] and start["resumed_from"] == earlier["saves_to"])
 

@@ -201,6 +201,8 @@ def test_a_report_has_every_plot_that_there_is_data_for(
     plots = [
         "accuracy_vs_bytes.png",
         "loss_vs_bytes.png",
+        "final_accuracy_vs_bytes.png",
+        "final_loss_vs_bytes.png",
         "accuracy_vs_time.png",
         "accuracy_vs_updates.png",
         "traffic_vs_updates.png",
@@ -441,3 +443,10 @@ def test_names_of_runs_and_tags_stay_text(name: str, tmp_path: Path, monkeypatch
 def test_an_out_that_is_a_file_is_named(gossip_run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", str(gossip_run), "--out", str(gossip_run / "metadata.json")]) == 1
     assert "`out` must be a folder that can be written" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("steps", "is_averaged"), [(16, False), (100, True)])
+def test_the_legend_speaks_of_averages_only_if_points_were_averaged(tmp_path, steps, is_averaged):
+    waits = {"gossip/wait_seconds": [(step, 1.0) for step in range(steps)]}
+    [plot] = [each for each in report_plots.network({"": read_run(write_run(tmp_path, [waits]))}) if each.curves]
+    assert (len(plot.curves[""]) < steps, "averaged" in plot.caption(False, False)) == (is_averaged, is_averaged)

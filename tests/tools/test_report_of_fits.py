@@ -40,8 +40,11 @@ class Script(LogsLoss):
             self.log("step", float(self.step_per_epoch * self.current_epoch), sync_dist=True)
 
     def on_train_end(self):
-        stats = self.trainer.strategy.exchange.stats
-        recorded(self).update(sent=stats.bytes_sent, received=stats.bytes_received)
+        self.meter = self.trainer.strategy.running.membership.traffic
+
+
+def note_traffic(trainer, module):
+    recorded(module)["traffic"] = module.meter.read()
 
 
 def train(folder, scheme, epochs, step=0, prefix="", validates=True, evaluate="consensus", sub_dir=None, **options):
@@ -55,7 +58,7 @@ def train(folder, scheme, epochs, step=0, prefix="", validates=True, evaluate="c
         val=loader if validates else None,
         limit_val_batches=2 * validates,
         logger=RankTensorBoardLogger(folder / "logs", version=0, prefix=prefix, sub_dir=sub_dir),
-        callbacks=[GossipMonitor(every_n_steps=5), saving],
+        callbacks=[GossipMonitor(every_n_steps=5), pl.callbacks.LambdaCallback(on_fit_end=note_traffic), saving],
         enable_checkpointing=True,
         log_every_n_steps=3 if validates else 4,
         max_epochs=epochs,
@@ -86,7 +89,8 @@ def test_the_report_ends_with_what_the_script_saw(tmp_path, habit, scheme):
         options["ckpt_path"] = tmp_path / "saved_6/epoch=1.ckpt"
     ranks = train(tmp_path, scheme, 4, **options)
     tag = "val_loss" if options.get("validates", True) else "train_loss"
-    loss, sent, received = np.mean([(rank["metrics"][tag], rank["sent"], rank["received"]) for rank in ranks], axis=0)
+    loss = np.mean([rank["metrics"][tag] for rank in ranks])
+    sent, received = np.mean([rank["traffic"] for rank in ranks], axis=0)
 
     [(label, run)] = (runs := read_runs([tmp_path / "logs"])).items()
     plot = curves.against_traffic(curves.accuracy_and_loss(runs)[1], runs)

@@ -50,4 +50,5 @@ def test_frequent_pulls_are_more_traffic(tmp_path, wire_dtype, monkeypatch):
         counted[n_pull] = (stats["bytes_sent"] + stats["bytes_received"]).mean()
     write_report([tmp_path / "logs"], tmp_path / "report")
     table = pd.read_csv(tmp_path / "report" / "groups.csv").set_index("setting: n_pull")
-    assert table["traffic_bytes_per_rank"].to_dict() == pytest.approx(counted)
+    assert table["exchange_bytes_per_rank"].to_dict() == pytest.approx(counted)
+    assert table["traffic_bytes_per_rank"][1] > table["traffic_bytes_per_rank"][16] > counted[16]

@@ -6,7 +6,7 @@ the other output is still written.
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from lightning_gossip.arguments import make_folder
@@ -20,8 +20,11 @@ from lightning_gossip.tools.event_files import (
 )
 from lightning_gossip.tools.extras import without_missing
 from lightning_gossip.tools.report import curves
-from lightning_gossip.tools.report.groups import group_runs
+from lightning_gossip.tools.report.baseline import baselines_among, compared, target_of
+from lightning_gossip.tools.report.groups import Group, group_runs
 from lightning_gossip.tools.report.numbers import table_of_groups, table_of_runs
+from lightning_gossip.tools.report.ranges import Axes, zoomed
+from lightning_gossip.tools.report.resumes import chains_of
 from lightning_gossip.tools.report.tables import Table, as_csv
 
 
@@ -34,6 +37,8 @@ def write_report(
     metrics: Sequence[str] = (),
     settings: Sequence[str] | None = None,
     labels: Sequence[tuple[Path, str]] = (),
+    baseline: str | None = None,
+    axes: Axes | None = None,
 ) -> list[Path]:
     """Write figures of the groups of runs, their table ``groups``, the table ``summary`` of runs, and ``report.html``.
 
@@ -48,33 +53,41 @@ def write_report(
         metrics: further tags to plot and tabulate, under their own names and with their logged values.
         settings: the settings that tell groups apart; ``None`` for all that differ.
         labels: folders, each with the label of the group that its runs form.
+        baseline: the label of the group with which the others are compared; None for DDP, if there is such a group.
+        axes: limits and logarithmic axes of plots.
 
     Returns:
         The written files; empty if no run could be read.
 
     Raises:
-        ValueError: if ``out`` cannot be a folder, or a setting or a label's folder belongs to no run.
+        ValueError: if ``out`` cannot be a folder, or an argument names a setting, folder, group or plot that is
+            not there.
     """
-    runs = read_runs(paths)
+    runs = read_runs(paths, settings)
     if not runs:
         return []
     groups = group_runs(runs, settings, labels)
+    reference = _baseline_of(groups, baseline)
     given = list(dict.fromkeys(filter(None, (accuracy_tag, loss_tag, *metrics))))
     _name_what_is_missing(runs, given)
     accuracy_tag = choose_tag([accuracy_tag or ""], "acc", VALIDATION_WORDS)
     loss_tag = choose_tag([loss_tag or ""], "loss", VALIDATION_WORDS)
     metrics = [tag for tag in given if tag in metrics or tag not in (accuracy_tag, loss_tag)]
-    make_folder("out", out)
+    axes = axes or Axes()
 
-    def of_groups(plots: Sequence[curves.Plot]) -> list[curves.Plot]:
-        merged = (curves.over_seeds(plot, groups) for plot in plots)
+    def of_groups(plots: Iterable[curves.Plot]) -> list[curves.Plot]:
+        merged = (curves.over_seeds(axes.applied_to(plot), groups) for plot in plots)
         return [plot for plot in merged if plot.curves]
 
     of_runs = curves.accuracy_and_loss(runs, accuracy_tag, loss_tag)
     of_network = curves.network(runs)
     of_runs += curves.metrics(runs, metrics, taken=[plot.name for plot in (*of_runs, *of_network)])
-    results = of_groups(of_runs)
-    network = of_groups([*(curves.against_traffic(plot, runs) for plot in of_runs), *of_network])
+    results = list(map(zoomed, of_groups(of_runs)))
+    network = of_groups(curves.final_against_traffic(plot, runs) for plot in of_runs)
+    network += map(zoomed, of_groups(curves.against_traffic(plot, runs) for plot in of_runs))
+    network += of_groups(of_network)
+    axes.check([*results, *network])
+    make_folder("out", out)
     written: list[Path] = []
     with without_missing("report", "the figures are left out"):
         from lightning_gossip.tools.report.figures import draw
@@ -86,9 +99,13 @@ def write_report(
             written += draw(plot, groups, out)
 
     run_numbers = table_of_runs(groups, accuracy_tag, loss_tag, metrics)
+    target = None
+    if reference is not None:
+        target = target_of(run_numbers, reference, accuracy_tag, loss_tag)
+        run_numbers = compared(run_numbers, groups, reference, target, metrics)
     group_numbers = table_of_groups(groups, run_numbers)
     run_table = Table.of_runs(run_numbers, metrics)
-    group_table = Table.of_groups(group_numbers, list(groups[0].settings), metrics)
+    group_table = Table.of_groups(group_numbers, list(groups[0].settings), metrics, target)
     with without_missing("report", "report.html is left out"):
         from lightning_gossip.tools.report.page import write_page
 
@@ -105,8 +122,21 @@ def write_report(
     return [*written, *(out / name for name in texts)]
 
 
-def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
-    """Return the runs in ``paths`` without repetitions, by their label for legends. Unreadable ones go to stderr."""
+def _baseline_of(groups: Sequence[Group], given: str | None) -> Group | None:
+    found = baselines_among(groups, given)
+    if len(found) == len(groups):
+        return None
+    if len(found) > 1:
+        labels = "; ".join(repr(group.label) for group in found)
+        _complain(f"several groups have DDP, so none is the baseline. Choose one with --baseline: {labels}")
+    return found[0] if len(found) == 1 else None
+
+
+def read_runs(paths: Sequence[Path], settings: Sequence[str] | None = None) -> dict[str, Run]:
+    """Return the runs in ``paths`` without repetitions, by their label for legends. Unreadable ones go to stderr.
+
+    A run includes the folders in which it was resumed with the same ``settings``, which by default are all.
+    """
     runs: dict[Path, Run] = {}
     for path in paths:
         try:
@@ -130,10 +160,18 @@ def read_runs(paths: Sequence[Path]) -> dict[str, Run]:
             if isinstance(expected, int) and expected > len(run.ranks):
                 _complain(f"{folder}: found logs of only {len(run.ranks)} of {expected} ranks")
             runs[folder.resolve()] = run
+    runs = {chain[0].path.resolve(): _joined(chain) for chain in chains_of(runs.values(), settings)}
     common = os.path.commonpath([path.parent for path in runs] or [Path()])
     return {
         _label(os.path.relpath(path, common), part): part for path, run in runs.items() for part in run.for_report()
     }
+
+
+def _joined(chain: Sequence[Run]) -> Run:
+    first, *resumes = chain
+    for resume in resumes:
+        _complain(f"{resume.path} continues {first.path}, so they count as one run")
+    return read_run(*(run.path for run in chain)) if resumes else first
 
 
 def _name_what_is_missing(runs: Mapping[str, Run], tags: Sequence[str]) -> None:
@@ -142,6 +180,8 @@ def _name_what_is_missing(runs: Mapping[str, Run], tags: Sequence[str]) -> None:
             known = ", ".join(sorted(set().union(*(run.tags for run in runs.values()))))
             _complain(f"no run has the tag {tag!r}; there are: {known}")
     for run in runs.values():
+        if run.has_finished is False:
+            _complain(f"{run.path} has not finished, so it is left out of its group's final values")
         if run.monitor_tag("bytes_sent") in run.tags and run.received_tag() not in run.tags:
             _complain(f"{run.path} has not logged the bytes that it received, so its traffic is left out")
 

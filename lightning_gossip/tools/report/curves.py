@@ -11,6 +11,7 @@ import pandas as pd
 from lightning_gossip.tools.event_files import Run
 from lightning_gossip.tools.plot_style import MANY_COLOURS
 from lightning_gossip.tools.report.groups import Group
+from lightning_gossip.tools.report.traffic import COUNTED, bytes_at, traffic_of
 
 _WINDOWS = 25  # number of spans over which noisy quantities are averaged
 _MARKERS_A_LINE = 10
@@ -36,6 +37,9 @@ class Plot:
         note: processing of the values, for the legend.
         subjects: evaluated model of each run (consensus or replicas).
         traffic: label of the horizontal axis, if that shows the curves' column ``bytes`` instead of steps or time.
+        traffic_kinds: how the traffic of each run was found, unless all of it was counted.
+        limits: range of the vertical axis; None for that of all values.
+        is_final: whether each curve has only its last point.
     """
 
     name: str
@@ -47,11 +51,24 @@ class Plot:
     note: str = ""
     subjects: Mapping[str, str] = field(default_factory=dict)
     traffic: str = ""
+    traffic_kinds: Mapping[str, str] = field(default_factory=dict)
+    limits: tuple[float, float] | None = None
+    is_final: bool = False
 
     def entry(self, label: str) -> str:
         """Return the legend's text for a curve. It names the evaluated model only if other curves show another."""
         subject = "" if self._common_subject else self.subjects.get(label, "")
-        return f"{label}, {subject}" if subject else label
+        text = f"{label}, {subject}" if subject else label
+        kind = self.traffic_kinds.get(label)
+        return f"{text} (traffic: {kind})" if kind else text
+
+    @property
+    def has_log_traffic(self) -> bool:
+        """Whether the horizontal axis shows traffic, and is logarithmic because the curves end far apart."""
+        if not self.traffic:
+            return False
+        ends = [curve["bytes"].iloc[-1] for curve in self.curves.values()]
+        return bool(max(ends) > 10 * min(ends) > 0)
 
     def caption(self, dashes: bool, moments: bool) -> str:
         """Return what the lines mean, also the ``dashes`` of consensus models and the ``moments`` of losses."""
@@ -79,14 +96,20 @@ def over_seeds(plot: Plot, groups: Sequence[Group]) -> Plot:
 
     The curve of several runs has their number in the column ``runs``. Its ``low`` and ``high`` are a standard deviation
     away from their mean. It covers the steps that all of them have reached, so a run that diverges leaves a gap.
+    Runs that have not finished are left out, unless the group has no others.
     """
+    drawn = {group.label: group.finished or group.runs for group in groups}
 
     def merged(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
-        found = {group.label: [curves[label] for label in group.runs if label in curves] for group in groups}
+        found = {group: [curves[label] for label in runs if label in curves] for group, runs in drawn.items()}
         return _drawable({label: _mean_of_runs(each, plot.log) for label, each in found.items() if each})
 
     subjects = {group.label: plot.subjects.get(next(iter(group.runs)), "") for group in groups}
-    return replace(plot, curves=merged(plot.curves), consensus=merged(plot.consensus), subjects=subjects)
+    kinds = {}
+    for group, runs in drawn.items():
+        kinds[group] = " or ".join(sorted({plot.traffic_kinds.get(label, "") for label in runs} - {""}))
+    curves = merged(plot.curves)
+    return replace(plot, curves=curves, consensus=merged(plot.consensus), subjects=subjects, traffic_kinds=kinds)
 
 
 def _mean_of_runs(curves: Sequence[pd.DataFrame], log: bool) -> pd.DataFrame:
@@ -182,58 +205,57 @@ def _models_of(run: Run, tag: str | None) -> _Models:
 
 
 def against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
-    """Return ``plot`` against the bytes that a rank has sent and received, for the runs that logged them."""
-    sent, unit = _traffic(runs)
+    """Return ``plot`` against the bytes that a rank has sent and received, for the runs that have them."""
+    traffic = _traffic(runs)
 
     def with_bytes(curves: Mapping[str, pd.DataFrame]) -> dict[str, pd.DataFrame]:
-        return {label: c.assign(bytes=_sent_by(c["step"], sent[label])) for label, c in curves.items() if label in sent}
+        known = {label: curve for label, curve in curves.items() if label in traffic.curves}
+        return {label: c.assign(bytes=bytes_at(c["step"], traffic.curves[label])) for label, c in known.items()}
 
     curves = with_bytes(plot.curves)
     consensus = with_bytes(plot.consensus)
-    return replace(plot, curves=curves, consensus=consensus, traffic=_TRAFFIC.format(unit))
+    return replace(plot, curves=curves, consensus=consensus, traffic=traffic.label, traffic_kinds=traffic.traffic_kinds)
 
 
-def _sent_by(steps: pd.Series, sent: pd.DataFrame) -> np.ndarray:
-    """Interpolate the traffic at ``steps``, which count from 0. After its last value, it grows at its mean rate."""
-    known = sent["step"].to_numpy() + 1
-    updates = steps.to_numpy() + 1
-    return np.interp(updates, [0, *known], [0, *sent["mean"]]) * np.maximum(1, updates / known[-1])
+def final_against_traffic(plot: Plot, runs: Mapping[str, Run]) -> Plot:
+    """Return the last value of each finished run in ``plot``, if it is finite, against the traffic of the whole run."""
+    traffic = _traffic(runs)
+    points = {}
+    for label, curve in plot.curves.items():
+        if label in traffic.curves and runs[label].has_finished is not False:
+            points[label] = curve.tail(1).assign(bytes=traffic.curves[label]["mean"].iloc[-1], measured=True)
+    final = Plot(f"final_{plot.name}", plot.label, _drawable(points), note="final values", subjects=plot.subjects)
+    return replace(final, traffic=traffic.label, traffic_kinds=traffic.traffic_kinds, is_final=True)
 
 
-def _traffic(runs: Mapping[str, Run]) -> tuple[dict[str, pd.DataFrame], str]:
-    """Return the curves of the bytes that a rank has sent and received, and their unit."""
-    received = _interpolated(runs, {label: run.received_tag() for label, run in runs.items()})
-    sent = _logged(runs, "bytes_sent")
-    both = {label: _sum(sent[label], received[label]) for label in sent if label in received}
-    largest = max((float(np.nanmax(curve["high"])) for curve in both.values()), default=0.0)
+def _traffic(runs: Mapping[str, Run]) -> Plot:
+    """Return the plot of the bytes that a rank has sent and received."""
+    found = {label: traffic_of(run) for label, run in runs.items()}
+    known = _drawable({label: each.curve for label, each in found.items()})
+    largest = max((float(np.nanmax(curve["high"])) for curve in known.values()), default=0.0)
     scale, unit = next((pair for pair in _BYTE_UNITS if largest >= pair[0]), _BYTE_UNITS[-1])
-    return {label: _scaled(curve, 1 / scale) for label, curve in both.items()}, unit
-
-
-def _sum(sent: pd.DataFrame, received: pd.DataFrame) -> pd.DataFrame:
-    """Add the ranks' mean of the bytes received to a curve of the bytes sent, and to its band."""
-    mean = _sent_by(sent["step"], received)
-    return sent.assign(**{column: sent[column] + mean for column in ("mean", "low", "high")})
+    curves = {label: _scaled(curve, 1 / scale) for label, curve in known.items()}
+    kinds = {label: each.kind for label, each in found.items() if each.kind and each.kind != COUNTED}
+    return Plot("traffic", _TRAFFIC.format(unit), curves, from_zero=True, traffic_kinds=kinds)
 
 
 def network(runs: Mapping[str, Run]) -> list[Plot]:
     """Return the plots of consensus and partner distance, traffic, waiting, staleness and lags."""
-    sent, unit = _traffic(runs)
-    waits = {label: _scaled(curve, 1e3) for label, curve in _logged(runs, "wait_seconds", _WINDOWS).items()}
+
+    def noisy(name: str, label: str, factor: float = 1.0) -> Plot:
+        curves = {run: _scaled(curve, factor) for run, curve in _logged(runs, name, _WINDOWS).items()}
+        is_averaged = any(run.most_values(run.monitor_tag(name)) > _WINDOWS for run in runs.values())
+        return Plot(name, label, curves, note="averaged over windows of steps" if is_averaged else "")
+
     distance = _evaluations(runs, _tags(runs, "consensus_distance"))
-    busy = _logged(runs, "busy")
-    partners, staleness, lags = (
-        _logged(runs, name, _WINDOWS) for name in ("partner_distance", "staleness", "partner_step_lag")
-    )
-    averaged = f"averaged over {_WINDOWS} windows of steps"
     return [
         Plot("consensus_distance", "Consensus distance (relative)", distance, log=True),
-        Plot("partner_distance", "Peer distance (relative)", partners, log=True, note=averaged),
-        Plot("traffic", _TRAFFIC.format(unit), sent, from_zero=True),
-        Plot("wait_seconds", "Waiting time per step (ms)", waits, from_zero=True, note=averaged),
-        Plot("staleness", "Staleness (updates by others)", staleness, from_zero=True, note=averaged),
-        Plot("partner_step_lag", "Peer lag (steps)", lags, note=averaged),
-        Plot("busy", "Share of rounds without a peer", busy, from_zero=True),
+        replace(noisy("partner_distance", "Peer distance (relative)"), log=True),
+        _traffic(runs),
+        replace(noisy("wait_seconds", "Waiting time per step (ms)", 1e3), from_zero=True),
+        replace(noisy("staleness", "Staleness (updates by others)"), from_zero=True),
+        noisy("partner_step_lag", "Peer lag (steps)"),
+        Plot("busy", "Share of rounds without a peer", _logged(runs, "busy"), from_zero=True),
     ]
 
 

@@ -65,6 +65,8 @@ def draw(plot: Plot, groups: Sequence[Group], out: Path, *, against: str = "step
     with rc_context(_STYLE):
         figure = Figure(figsize=(_WIDTH, _HEIGHT), dpi=_DPI, layout="constrained")
         axes = figure.add_subplot(xlabel=axis, yscale="log" if plot.log else "linear")
+        if plot.has_log_traffic:
+            axes.set_xscale("log")
         axes.set_ylabel(textwrap.fill(plot.label, 36), parse_math=False)
         entries = []
         has_moments = False
@@ -73,6 +75,8 @@ def draw(plot: Plot, groups: Sequence[Group], out: Path, *, against: str = "step
             if (curve := plot.curves.get(group.label)) is not None:
                 # markers have different positions for each group, so that they are visible on overlapping curves
                 markers = {"marker": _MARKERS[index % len(_MARKERS)], "markevery": marked(curve, index / len(groups))}
+                if plot.is_final:
+                    style |= {"linestyle": "", "markersize": 5}
                 line = _draw_curve(axes, curve[against] / scale, curve, plot, style | markers)
                 entries.append((line, plot.entry(group.label)))
             if (curve := plot.consensus.get(group.label)) is not None:
@@ -83,7 +87,11 @@ def draw(plot: Plot, groups: Sequence[Group], out: Path, *, against: str = "step
                 has_moments = True
         if plot.consensus:
             entries.append((Line2D([], [], color="0.35", linestyle="--"), "consensus model"))
-        if plot.from_zero:
+        if plot.is_final and not plot.has_log_traffic:
+            axes.set_xlim(0, 1.02 * axes.get_xlim()[1])
+        if plot.limits is not None:
+            axes.set_ylim(plot.limits)
+        elif plot.from_zero:
             axes.set_ylim(bottom=0)
         _add_legend(figure, entries, plot.caption(False, has_moments))
         files = [out / f"{plot.name}_vs_{suffix}.{extension}" for extension in _FORMATS]
@@ -97,7 +105,7 @@ def _draw_curve(axes: Axes, x: pd.Series, curve: pd.DataFrame, plot: Plot, style
     values = curve[["mean", "low", "high"]]
     if plot.log:  # equal replicas have distance 0, which a logarithmic axis cannot show
         values = values.where(values.gt(0).all(axis=1))
-    if plot.from_zero:
+    if plot.from_zero and plot.limits is None:
         style = style | {"clip_on": False, "zorder": 3}  # draws a line at 0 completely and above the axis
     [line] = axes.plot(x, values["mean"], **style)
     if has_band(curve):

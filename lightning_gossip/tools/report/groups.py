@@ -34,6 +34,11 @@ class Group:
     settings: Settings
     runs: Mapping[str, Run]
 
+    @property
+    def finished(self) -> dict[str, Run]:
+        """The runs without those that are known not to have finished."""
+        return _finished(self.runs)
+
 
 def group_runs(
     runs: Mapping[str, Run], shown: Sequence[str] | None = None, labels: Sequence[tuple[Path, str]] = ()
@@ -93,6 +98,27 @@ def _seeds_of(run: Run) -> tuple[str, ...]:
     return tuple(value for name, value in _recorded(run).items() if _SEED.fullmatch(name))
 
 
+def seed_of(run: Run) -> str | None:
+    """Return the seeds that a run under any strategy would have recorded alike, as one text; None if it has none."""
+    seeds = {name: value for name, value in _recorded(run).items() if _SEED.fullmatch(name) and value}
+    seeds.pop("strategy.seed", None)
+    return " ".join(sorted(set(seeds.values()))) or None
+
+
+def are_one_experiment(run: Run, other: Run, shown: Sequence[str] | None) -> bool:
+    """Whether two runs have the same strategy, seeds and settings; of the settings, those ``shown`` unless None."""
+
+    def identity(each: Run) -> tuple[object, ...]:
+        settings = {name: value for name, value in _settings_of(each).items() if shown is None or name in shown}
+        return each.strategy, _seeds_of(each), settings
+
+    return identity(run) == identity(other)
+
+
+def _finished(runs: Mapping[str, Run]) -> dict[str, Run]:
+    return {label: run for label, run in runs.items() if run.has_finished is not False}
+
+
 def _differing(names: Iterable[str], runs: Mapping[str, Run], settings: Mapping[str, Settings]) -> list[str]:
     """Return the settings that have several values. That a strategy lacks another one's argument is no difference."""
     differing = []
@@ -136,7 +162,8 @@ def _repetitions(runs: Mapping[str, Run]) -> list[tuple[str, Mapping[str, Run]]]
 
 
 def _have_different_seeds(runs: Mapping[str, Run]) -> bool:
-    return len({_seeds_of(run) for run in runs.values()}) == len(runs)
+    counted = _finished(runs) or runs  # a seed that failed may have been trained again
+    return len({_seeds_of(run) for run in counted.values()}) == len(counted)
 
 
 def _folder(runs: Mapping[str, Run]) -> str:

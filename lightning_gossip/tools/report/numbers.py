@@ -8,6 +8,7 @@ import pandas as pd
 
 from lightning_gossip.tools.event_files import Run
 from lightning_gossip.tools.report.groups import Group
+from lightning_gossip.tools.report.traffic import exchanges_of, traffic_of
 
 
 class Column(NamedTuple):
@@ -30,6 +31,7 @@ COLUMNS = (
     Column("evaluated", "evaluated"),
     Column("ranks", "ranks", "{:.0f}"),
     Column("updates", "updates", "{:.0f}"),
+    Column("finished", "finished"),
     Column("seconds", "time (s)", "{:.1f}"),
     Column("val_accuracy_percent", "val. accuracy (%)", "{:.2f}"),
     Column("val_accuracy_percent_min", "min", "{:.2f}"),
@@ -39,20 +41,33 @@ COLUMNS = (
     Column("test_accuracy_percent", "test accuracy (%)", "{:.2f}"),
     Column("test_loss", "test loss", "{:.4g}"),
     Column("consensus_distance", "consensus distance", "{:.3g}"),
+    Column("consensus_distance_peak", "peak", "{:.3g}"),
     Column("bytes_sent_per_rank", "sent by a rank (MB)", "{:.4g}", 1e-6),
     Column("wait_seconds_per_step", "waiting in a step (ms)", "{:.3g}", 1e3),
     Column("staleness", "staleness", "{:.3g}"),
     Column("bytes_received_per_rank", "received by a rank (MB)", "{:.4g}", 1e-6),
+    Column("exchange_bytes_per_rank", "of both, in exchanges (MB)", "{:.4g}", 1e-6),
+    Column("traffic_is", "traffic is"),
 )
 TRAFFIC = Column("traffic_bytes_per_rank", "traffic (MB)", "{:.4g}", 1e-6)
+TRAFFIC_RATIO = Column("traffic_ratio", "traffic ratio", "{:.2g}")
+TIME_RATIO = Column("time_ratio", "time ratio", "{:.2g}")
+COMPARED = "compared"
+"""The column that says whether a run belongs to the baseline, or is compared with it by seed or without."""
 RESULTS = ("val_accuracy_percent", "val_loss", "train_loss", "test_accuracy_percent", "test_loss")
 """The columns that the table of groups shows, beside the traffic and the metrics that the user names."""
-_RESERVED = {column.name for column in (*COLUMNS, TRAFFIC)} | {"group", "runs"}
+_RESERVED = {column.name for column in (*COLUMNS, TRAFFIC, TRAFFIC_RATIO, TIME_RATIO)}
+_RESERVED |= {"group", "runs", "model", "seed", COMPARED}
 
 
 def metric_column(tag: str) -> Column:
     """Return the column of a logged metric."""
     return Column(f"{tag} (logged)" if tag in _RESERVED else tag, tag, "{:.4g}")
+
+
+def difference_of(name: str) -> str:
+    """Return the name of the column with the differences from the baseline."""
+    return f"{name}_difference"
 
 
 def setting_column(setting: str) -> Column:
@@ -78,15 +93,23 @@ def table_of_runs(
     return table.loc[:, table.notna().any() | (table.columns == "ranks")]
 
 
-def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame:
-    """Return a row for each group and evaluated model, from the :func:`table_of_runs`.
-
-    Each number X is the mean of the runs that have a finite one. ``X_std`` is their sample standard deviation, and
-    ``X_count`` their number.
-    """
+def final_values(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the numbers in a :func:`table_of_runs`, and the traffic; nan if not finite, or the run is unfinished."""
     numbers = runs.select_dtypes("number").drop(columns="ranks").astype(float).replace([np.inf, -np.inf], np.nan)
     if "bytes_received_per_rank" in numbers:
         numbers[TRAFFIC.name] = numbers["bytes_sent_per_rank"] + numbers["bytes_received_per_rank"]
+    if "finished" in runs:
+        numbers.loc[runs["finished"] == "no"] = np.nan
+    return numbers
+
+
+def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame:
+    """Return a row for each group and evaluated model, from the :func:`table_of_runs`.
+
+    Each number X is the mean of the finished runs that have a finite one. ``X_std`` is their sample standard
+    deviation, and ``X_count`` their number. The time ratio is infinite if no run has reached the baseline's value.
+    """
+    numbers = final_values(runs)
     models = runs["evaluated"].fillna("") if "evaluated" in runs else pd.Series("", runs.index)
     by_label = {group.label: group for group in groups}
     rows = []
@@ -97,6 +120,10 @@ def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame
         row |= {"evaluated": model or None, "runs": len(own)}
         for name, values in own.items():
             row |= {name: values.mean(), f"{name}_std": values.std(), f"{name}_count": values.count()}
+        texts = runs.loc[own.index].filter(["traffic_is", COMPARED])
+        row |= {name: " or ".join(values.dropna().unique()) or None for name, values in texts.items()}
+        if TIME_RATIO.name in own and own[TIME_RATIO.name].isna().all():
+            row[TIME_RATIO.name] = runs.loc[own.index, TIME_RATIO.name].max()
         rows.append(row)
     return pd.DataFrame(rows)
 
@@ -105,17 +132,24 @@ def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_ta
     """Return one row of the table: the last value of each rank, averaged over ranks; nan if nothing was logged."""
     logged = pd.concat(run.ranks.values())
     waits = logged["tag"] == run.monitor_tag("wait_seconds")
+    distances = run.evaluations("gossip/consensus_distance")
+    traffic = traffic_of(run)
+    exchanges = exchanges_of(run)
     numbers = {
         "run": label,
         "strategy": run.strategy or None,
         "evaluated": run.evaluated or None,
         "ranks": run.world_size,
-        "updates": _updates(logged),
+        "updates": run.fits[-1].updates if run.fits else _updates(logged),
+        "finished": {True: "yes", False: "no", None: None}[run.has_finished],
         "seconds": logged["seconds"].max(),
         "train_loss": _mean(run.last(None if loss_tag else run.training_loss_tag())),
         "consensus_distance": _mean(run.last("gossip/consensus_distance")),
-        "bytes_sent_per_rank": _mean(run.last(run.monitor_tag("bytes_sent"))),
-        "bytes_received_per_rank": _mean(run.last(run.received_tag())),
+        "consensus_distance_peak": np.nan if distances is None else distances["mean"].max(),
+        "bytes_sent_per_rank": traffic.sent,
+        "bytes_received_per_rank": traffic.received,
+        "exchange_bytes_per_rank": exchanges.sent + exchanges.received,
+        "traffic_is": traffic.kind,
         "wait_seconds_per_step": _mean(logged.loc[waits, "value"].to_numpy()),
         "staleness": _mean(logged.loc[logged["tag"] == "downpour/staleness", "value"].to_numpy()),
     }
@@ -141,7 +175,7 @@ def _metrics(run: Run, tags: Sequence[str]) -> dict[str, float]:
 
 
 def _updates(logged: pd.DataFrame) -> int:
-    """Return the number of updates up to the last logged one.
+    """Return the number of updates up to the last logged one, for a run whose logger has not recorded it.
 
     During ``fit`` Lightning logs the index of the last update, counted from 0; afterwards it logs their number.
     Only the tags of ``GossipMonitor`` are certain to be logged during ``fit``.

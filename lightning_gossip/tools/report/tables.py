@@ -1,15 +1,29 @@
 """The tables of a report as text, and as CSV, Markdown and LaTeX. Names and tags stay text in each of these."""
 
-import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import pandas as pd
 
+from lightning_gossip.tools.report import precision
+from lightning_gossip.tools.report.baseline import BASELINE, UNPAIRED, Target
 from lightning_gossip.tools.report.groups import shortened
-from lightning_gossip.tools.report.numbers import COLUMNS, RESULTS, TRAFFIC, Column, metric_column, setting_column
+from lightning_gossip.tools.report.numbers import (
+    COLUMNS,
+    COMPARED,
+    RESULTS,
+    TIME_RATIO,
+    TRAFFIC,
+    TRAFFIC_RATIO,
+    Column,
+    difference_of,
+    metric_column,
+    setting_column,
+)
+from lightning_gossip.tools.report.traffic import COUNTED
 
 _MARKUP = re.compile(r"[\\|$*`<\[~&]|(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is none
 _FORMULA = re.compile(r"(?!-?\d+\.?\d*(?:e[-+]?\d+)?$)[=+\-@\t\r]")  # a negative number is none
@@ -18,16 +32,22 @@ _LATEX = str.maketrans(
     | {character: f"{{{character}}}" for character in "[*-"}  # `\\` would take the first two, and dashes would merge
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"}
     | {"<": r"\textless{}", ">": r"\textgreater{}", "±": r"$\pm$", "–": "--", "…": r"\dots{}"}
+    | {"Δ": r"$\Delta$", "−": "$-$"}
 )
 _OF_RUNS = (
     "Updates is the last logged optimizer step. Accuracy, loss, consensus distance and traffic are each rank's last"
-    " value, averaged over the ranks; min and max are taken over the ranks. Waiting time and staleness are averaged"
-    " over all logged steps and ranks."
+    " value, averaged over the ranks; min and max are taken over the ranks. Peak is the largest consensus distance."
+    " Waiting time and staleness are averaged over all logged steps and ranks."
 )
 _OF_GROUPS = (
     "Mean ± sample standard deviation of the runs' last values. Traffic is what a rank has sent and received. A count"
-    " in parentheses means that the other runs have no finite value."
+    " in parentheses means that the other runs have not finished, or have no finite value."
 )
+_OF_BASELINE = (
+    " Δ is the difference from the baseline's run with the same seed, or if unpaired from the baseline's mean. Ratios"
+    " have the baseline in the denominator."
+)
+_OF_TIME = " The time ends when a run first reaches the baseline's final {}."
 
 
 @dataclass(frozen=True)
@@ -42,23 +62,29 @@ class Table:
     def of_runs(cls, table: pd.DataFrame, metrics: Sequence[str] = ()) -> Table:
         """Format the result of :func:`~.numbers.table_of_runs`."""
         columns = [column for column in (*COLUMNS, *map(metric_column, metrics)) if column.name in table]
-        rows = [[_cell(row[column.name], column) for column in columns] for row in table.to_dict("records")]
-        return cls(columns, rows, _OF_RUNS)
+        cells = [_values(table[column.name], column) for column in columns]
+        return cls(columns, list(zip(*cells, strict=True)), _OF_RUNS)
 
     @classmethod
-    def of_groups(cls, table: pd.DataFrame, settings: Sequence[str], metrics: Sequence[str] = ()) -> Table:
+    def of_groups(
+        cls, table: pd.DataFrame, settings: Sequence[str], metrics: Sequence[str] = (), target: Target | None = None
+    ) -> Table:
         """Format the result of :func:`~.numbers.table_of_groups`, with few enough columns for a paper."""
-        names = [Column("group", "method"), *map(setting_column, settings)]
+        names = list(map(setting_column, settings))
         if table["evaluated"].nunique() > 1:
             names.append(Column("evaluated", "evaluated"))
+        cells = {Column("group", "method"): list(table["group"])}
+        cells |= {column: list(map(shortened, _values(table[column.name], column))) for column in names}
+        cells[Column("runs", "runs", "{:.0f}")] = list(map(str, table["runs"]))
         results = [column for column in COLUMNS if column.name in RESULTS]
-        numbers = [column for column in (*results, *map(metric_column, metrics), TRAFFIC) if column.name in table]
-        rows = []
-        for row in table.to_dict("records"):
-            words = [_cell(row[column.name], column) for column in names]
-            words[1:] = map(shortened, words[1:])
-            rows.append([*words, str(row["runs"]), *(_spread(row, column) for column in numbers)])
-        return cls([*names, Column("runs", "runs", "{:.0f}"), *numbers], rows, _OF_GROUPS)
+        for column in (*results, *map(metric_column, metrics)):
+            cells |= _result(table, column)
+        cells |= _costs(table)
+        note = _OF_GROUPS + _OF_BASELINE * (COMPARED in table)
+        if target is not None and TIME_RATIO in cells:
+            heading = next(column.heading for column in results if column.name == target.column)
+            note += _OF_TIME.format(heading.removesuffix(" (%)"))
+        return cls(list(cells), list(zip(*cells.values(), strict=True)), note)
 
     @property
     def headings(self) -> list[str]:
@@ -93,20 +119,65 @@ def as_csv(table: pd.DataFrame) -> str:
     return str(table.assign(**words).rename(columns=inert).to_csv(index=False, lineterminator="\n"))
 
 
-def _cell(value: Any, column: Column) -> str:
-    if isinstance(value, str):
-        return value
-    return "–" if pd.isna(value) else column.form.format(value * column.scale)
+def _values(values: pd.Series, column: Column) -> list[str]:
+    """Return the cells of a column of single values."""
+    if column.is_text:
+        return ["–" if pd.isna(value) else str(value) for value in values]
+    scaled = values.astype(float) * column.scale
+    form = _form_of(scaled, column)
+    return ["–" if np.isnan(value) else precision.formatted(value, form) for value in scaled]
 
 
-def _spread(row: dict[str, Any], column: Column) -> str:
-    """Return mean ± standard deviation, to the deviation's second significant digit."""
-    mean, deviation, count = (row[column.name + suffix] for suffix in ("", "_std", "_count"))
-    text = _cell(mean, column)
-    if deviation > 1e-6 * abs(mean):  # less is the rounding of event files
-        mean, deviation = mean * column.scale, deviation * column.scale
-        digits = max(0, 1 - math.floor(math.log10(deviation)))
-        text = f"{mean:.{digits}f} ± {deviation:.{digits}f}"
-    elif count > 1:
-        text += " ± 0"
-    return text if count in (0, row["runs"]) else f"{text} ({count} of {row['runs']})"
+def _form_of(values: pd.Series, column: Column) -> str:
+    form = column.form.strip("{:}")
+    return precision.for_values(values, _significant(column)) if form.endswith("g") else form
+
+
+def _significant(column: Column) -> int:
+    return int(column.form[3]) if column.form.endswith("g}") else 4
+
+
+def _result(table: pd.DataFrame, column: Column) -> dict[Column, list[str]]:
+    """Return the cells of a result, and of its difference from the baseline, with the same precision."""
+    if column.name not in table:
+        return {}
+    form = precision.for_means(table[column.name], table[f"{column.name}_std"], _significant(column))
+    cells = {column: _spreads(table, column, form)}
+    difference = Column(difference_of(column.name), "Δ", column.form)
+    if difference.name in table:
+        cells[difference] = []
+        for text, how in zip(_spreads(table, difference, form, sign="+"), table[COMPARED], strict=True):
+            remark = f" ({UNPAIRED})" if how == UNPAIRED and text != "–" else ""
+            cells[difference].append(BASELINE if how == BASELINE else re.sub("^-", "−", text) + remark)
+    return cells
+
+
+def _costs(table: pd.DataFrame) -> dict[Column, list[str]]:
+    """Return the cells of the traffic, and of the ratios to the baseline."""
+    cells = {}
+    for column in (TRAFFIC, TRAFFIC_RATIO, TIME_RATIO):
+        if column.name in table:
+            cells[column] = _spreads(table, column, _form_of(table[column.name] * column.scale, column))
+    if TRAFFIC in cells:
+        pairs = zip(cells[TRAFFIC], table["traffic_is"], strict=True)
+        cells[TRAFFIC] = [text if text == "–" or kind == COUNTED else f"{text} ({kind})" for text, kind in pairs]
+    return cells
+
+
+def _spreads(table: pd.DataFrame, column: Column, form: str, sign: str = "") -> list[str]:
+    """Return mean ± standard deviation for each group. The deviations are left out if all of them round to 0."""
+    means = table[column.name] * column.scale
+    deviations = table[f"{column.name}_std"] * column.scale
+    has_spread = any(float(format(deviation, form)) > 0 for deviation in deviations)
+    cells = []
+    for mean, deviation, count, runs in zip(
+        means, deviations, table[f"{column.name}_count"], table["runs"], strict=True
+    ):
+        if count == 0:
+            cells.append("not reached" if np.isinf(mean) else "–")
+            continue
+        text = precision.formatted(mean, form, sign)
+        if has_spread and count > 1:
+            text += f" ± {precision.formatted(deviation, form)}"
+        cells.append(text if count == runs else f"{text} ({count} of {runs})")
+    return cells
