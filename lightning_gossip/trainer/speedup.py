@@ -1,6 +1,6 @@
 """The summary at the end of a multi-node ``fit``: its speedup over the fastest node alone.
 
-Early in the run, the first rank warns if a slow rank holds up the others, or if one node would be faster.
+Early in the run, the first rank warns if one node would be faster. The same times show a straggler.
 
 A node's own speed is its samples over the time in its steps, without the time for exchanges.
 """
@@ -23,6 +23,7 @@ from torch.distributed import DistNetworkError
 from torch.utils._pytree import tree_leaves
 
 from lightning_gossip.coordination.stop import POLL
+from lightning_gossip.coordination.stragglers import Advice, Stragglers
 from lightning_gossip.exchange.interface import Scheme
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.exchange.stats import STALLED_AFTER
@@ -37,9 +38,6 @@ log = logging.getLogger(__name__)
 
 FIRST_ROUNDS, FIRST_SECONDS = 3, 10.0
 """The comparison with one node covers at least this many exchanges and seconds, after the first exchange."""
-
-WARM_BATCHES, STEP_SECONDS = 4, 2.0
-"""The comparison of ranks leaves out so many batches, and covers three times as many, and at least these seconds."""
 
 
 @dataclass(frozen=True)
@@ -150,18 +148,19 @@ class SpeedupMeter:
         advice: returns a warning for the seconds that each replica needs for a batch, by rank; empty for none.
     """
 
-    def __init__(self, trainer: pl.Trainer, run: Run, advice: Callable[[dict[int, float]], str] | None = None) -> None:
+    def __init__(self, trainer: pl.Trainer, run: Run, advice: Advice | None = None) -> None:
         self._trainer = trainer
         self._run = run
         self._node = trainer.node_rank
-        self._advice = advice
+        membership = run.membership
+        self._stragglers = advice and Stragglers(lambda: membership.coordinator, membership.replica_size, advice)
         self._totals: defaultdict[str, float] = defaultdict(float)
         self._kind = WAITING
         self._since = time.monotonic()
         self._watch = Stopwatch(trainer.strategy.root_device)
         self._step = run.exchange.step
-        self._first: dict[str, tuple[float, RankTimes]] = {}  # the count and the times at each comparison's start
-        self._comparisons: dict[str, Future[None]] = {}
+        self._first: tuple[int, RankTimes] | None = None  # the exchanges and the times at the comparison's start
+        self._comparison: Future[None] | None = None
         self._counted = 0.0  # seconds of the current step's exchange that were part of a wait
         self._has_ended = threading.Event()
         run.closing.callback(self._has_ended.set)
@@ -198,10 +197,10 @@ class SpeedupMeter:
             self._counted = 0.0
             self._totals[STEPS] -= seconds
             self._totals[WAITING] += seconds
-            if self._advice is not None:
-                self._compare_early("ranks", self._totals["batches"] // WARM_BATCHES, STEP_SECONDS)
+            if self._stragglers is not None:
+                self._stragglers.note(self._totals["batches"], self._totals[STEPS])
             if self._trainer.num_nodes > 1:
-                self._compare_early("nodes", getattr(stats, "exchanges", getattr(stats, "pushes", 0)), FIRST_SECONDS)
+                self._compare_early(getattr(stats, "exchanges", getattr(stats, "pushes", 0)))
 
     def _close(self) -> None:
         """Release the device's event, which a forked process must not collect."""
@@ -212,8 +211,8 @@ class SpeedupMeter:
         self._switch(self._kind)
         self._has_ended.set()
         membership = self._run.membership
-        for comparison in self._comparisons.values():
-            comparison.result(membership.timeout.total_seconds())
+        if self._comparison is not None:
+            self._comparison.result(membership.timeout.total_seconds())
         if self._trainer.num_nodes == 1:
             return
         gathered = membership.gather(asdict(self._times()), "the times of all ranks")
@@ -252,38 +251,37 @@ class SpeedupMeter:
             failed_in_a_row=getattr(stats, "failed_in_a_row", 0),
         )
 
-    def _compare_early(self, what: str, count: float, seconds: float) -> None:
-        """Compare the times once ``count`` has grown for ``seconds``; in a thread, so that no step waits for it."""
-        if what in self._comparisons or not count:
+    def _compare_early(self, exchanges: int) -> None:
+        """Compare the nodes after their first ``exchanges``; in a thread, so that no step waits for it."""
+        if self._comparison is not None or not exchanges:
             return
         now = self._times()
-        first, before = self._first.setdefault(what, (count, now))
+        self._first = self._first or (exchanges, now)
+        first, before = self._first
         times = now.since(before)
-        if count >= first + FIRST_ROUNDS and times.seconds[STEPS] + times.seconds[WAITING] >= seconds:
+        if exchanges >= first + FIRST_ROUNDS and times.seconds[STEPS] + times.seconds[WAITING] >= FIRST_SECONDS:
             threads = self._run.membership.coordinator.threads
-            self._comparisons[what] = in_thread(partial(self._publish, what, times), "gain", threads)
+            self._comparison = in_thread(partial(self._publish, times), "gain", threads)
 
-    def _publish(self, what: str, times: RankTimes) -> None:
+    def _publish(self, times: RankTimes) -> None:
         """Publish this replica's times. The first member waits for those of all, and warns."""
         membership, rank = self._run.membership, self._run.membership.place.rank
-        keys = {each: f"gain/{what}/{each}" for each in membership.members if each % membership.replica_size == 0}
+        keys = [f"gain/nodes/{each}" for each in membership.members if each % membership.replica_size == 0]
         of_replica = replace(times, samples=times.samples * membership.replica_size)
         with suppress(DistNetworkError):  # the coordinator reports a store that is gone
             store = membership.place.connect()
-            store.set(f"gain/{what}/{rank}", json.dumps(asdict(of_replica)))
+            store.set(f"gain/nodes/{rank}", json.dumps(asdict(of_replica)))
             if rank != membership.members[0]:
                 return
-            while not store.check(list(keys.values())):
+            while not store.check(keys):
                 if self._has_ended.wait(POLL):
                     return
-            replicas = [RankTimes(**json.loads(text)) for text in store.multi_get(list(keys.values()))]
-            if warning := self._warning(what, dict(zip(keys, replicas, strict=True))):
+            replicas = [RankTimes(**json.loads(text)) for text in store.multi_get(keys)]
+            if warning := self._warning(replicas):
                 log.warning("%s", warning)
 
-    def _warning(self, what: str, by_rank: Mapping[int, RankTimes]) -> str:
-        if what == "ranks" and self._advice is not None:
-            return self._advice({rank: times.step_seconds / times.batches for rank, times in by_rank.items()})
-        metrics = metrics_of(list(by_rank.values()), (STEPS, WAITING))
+    def _warning(self, replicas: Sequence[RankTimes]) -> str:
+        metrics = metrics_of(replicas, (STEPS, WAITING))
         if metrics["speedup"] >= 1:
             return ""
         return (

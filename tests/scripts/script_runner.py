@@ -19,7 +19,7 @@ from helpers.own_nodes import run_nodes
 from helpers.waiting import LIMIT
 from script_bodies import with_loop, with_trainer
 
-TIMING_ADVICE = re.compile(r"waited up to|alone would be faster|Waiting for rank")
+TIMING_ADVICE = re.compile(r"waited up to|alone would be faster|Waiting for rank|is a straggler")
 """Warnings about speed, which depend on the node's load."""
 
 

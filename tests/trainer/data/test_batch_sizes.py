@@ -16,7 +16,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SubsetRandomSampler
 
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
-from lightning_gossip.trainer import speedup
+from lightning_gossip.coordination import stragglers
 from lightning_gossip.trainer.data.batch_sizes import BatchSizes
 
 pytestmark = [pytest.mark.forks, pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint")]
@@ -297,8 +297,8 @@ def said_by(folder, module, strategy):
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_a_slow_rank_gets_one_warning_with_the_sizes(tmp_path, monkeypatch, scheme):
-    monkeypatch.setattr(speedup, "STEP_SECONDS", 0)
-    [said] = said_by(tmp_path, Counting(2, 2, rows=4 * 24, pauses=(0, 0.1)), SCHEMES[scheme]())
+    monkeypatch.setattr(stragglers, "WINDOW_SECONDS", 0)
+    [said] = said_by(tmp_path, Counting(2, 2, rows=4 * 60, pauses=(0, 0.1)), SCHEMES[scheme]())
     sizes = r"[34] on rank 0, 1 on rank 1"
     assert re.fullmatch(
         r"Waiting for rank 1 costs \d+% of the time, because every rank takes every step\."
@@ -311,13 +311,13 @@ def test_a_slow_rank_gets_one_warning_with_the_sizes(tmp_path, monkeypatch, sche
 @pytest.mark.parametrize(
     "module",
     [
-        Counting(2, 2, rows=4 * 24, pauses=(0.1, 0.1)),
-        Counting(3, 1, rows=4 * 24, pauses=(0.1, 0.1)),
+        Counting(2, 2, rows=4 * 60, pauses=(0.1, 0.1)),
+        Counting(3, 1, rows=4 * 60, pauses=(0.1, 0.1)),
     ],
     ids=["equal nodes", "sizes that suit"],
 )
 def test_nothing_is_said_if_no_rank_waits(tmp_path, monkeypatch, module):
-    monkeypatch.setattr(speedup, "STEP_SECONDS", 0)
+    monkeypatch.setattr(stragglers, "WINDOW_SECONDS", 0)
     assert said_by(tmp_path, module, SCHEMES["auto"]()) == []
 
 
