@@ -84,7 +84,8 @@ def test_the_script_of_the_readme_without_any_setting_of_the_tests(tmp_path):
     assert not re.search(r"lightning_gossip/\S+: \w*Warning", ended.printed), ended.printed
 
 
-def test_the_guide_for_one_machine_with_a_layer_of_100_000_weights(tmp_path):
+@pytest.mark.parametrize("with_ddp", [True, False])
+def test_the_guide_for_one_machine_with_a_layer_of_100_000_weights(tmp_path, with_ddp):
     pytest.importorskip("sklearn")
     event_files = pytest.importorskip("lightning_gossip.tools.event_files")
     script = python_blocks("docs/howto/one_machine.md")[0]
@@ -96,13 +97,17 @@ def test_the_guide_for_one_machine_with_a_layer_of_100_000_weights(tmp_path):
         "range(3)": "range(1)",
         "lr=0.2": "lr=0.02",
         "max_epochs=12": "max_epochs=2",
+        "devices=8": "devices=4",
+        "(1, 8)": "(1,)",
     }
+    if not with_ddp:  # only Lightning's own fork needs the limit on threads
+        changes |= {"torch.set_num_threads(1)": "", 'train("ddp", strategy="ddp_fork", devices=4)': ""}
     for old, new in changes.items():
         assert old in script
         script = script.replace(old, new)
     ended = run_on_workstation(tmp_path, script, extras=True)
     assert ended.code == 0, ended.printed
-    for name in ("ring", "matching", "exponential"):
-        accuracies = event_files.read_run(tmp_path / "logs" / "topologies" / name / "version_0").last("val_accuracy")
+    for name in ("ring_1", "exponential_1"):
+        accuracies = event_files.read_run(tmp_path / "logs" / "sweep" / name / "version_0").last("val_accuracy")
         assert len(accuracies) == 4
         assert accuracies.min() > 0.4  # a replica that knows only its own shard has at most 0.3
