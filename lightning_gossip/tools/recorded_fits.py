@@ -16,7 +16,7 @@ class RecordedFit:
     Attributes:
         start: the record of its start.
         updates: the number of updates, with those before a resume; up to the last logged one if it has not finished.
-        has_finished: None if its release recorded no ends.
+        has_finished: None if its release recorded no ends. ``updates`` may then be one too many.
     """
 
     start: Record

@@ -140,7 +140,7 @@ def final_numbers(label: str, run: Run, accuracy_tag: str | None = None, loss_ta
         "strategy": run.strategy or None,
         "evaluated": run.evaluated or None,
         "ranks": run.world_size,
-        "updates": run.fits[-1].updates if run.fits else _updates(logged),
+        "updates": _updates(logged) if run.has_finished is None else run.fits[-1].updates,
         "finished": {True: "yes", False: "no", None: None}[run.has_finished],
         "seconds": logged["seconds"].max(),
         "train_loss": _mean(run.last(None if loss_tag else run.training_loss_tag())),
