@@ -158,7 +158,8 @@ def _scatter_and_gather_(flat: Tensor, source: int) -> None:
 
     def swap(incoming: Tensor, outgoing: Tensor, incoming_sizes: list[int], outgoing_sizes: list[int]) -> None:
         dist.all_to_all_single(incoming, outgoing, incoming_sizes, outgoing_sizes, group=_group.get())
-        OF_PROCESS.add(outgoing.nbytes, incoming.nbytes)
+        kept = outgoing_sizes[group_rank()] * flat.itemsize
+        OF_PROCESS.add(outgoing.nbytes - kept, incoming.nbytes - kept)
 
     parts = [len(part) for part in flat.tensor_split(len(ranks) - 1)]
     parts.insert(source, 0)

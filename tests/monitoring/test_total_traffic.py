@@ -111,6 +111,7 @@ def test_the_report_counts_the_start_and_validations_and_shows_the_exchanges(tmp
 
 CASES = {
     "four ranks": (gossip, {"devices": 4}),
+    "a large group": (gossip, {"devices": 9, "epochs": 2}),
     "4 bits": (lambda: gossip(wire_dtype="int4"), {"devices": 3}),
     "small buffers": (gossip, {"buffer": MODEL // 4}),
     "large buffers": (gossip, {"buffer": MODEL}),
