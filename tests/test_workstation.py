@@ -100,7 +100,9 @@ def test_the_guide_for_one_machine_with_a_layer_of_100_000_weights(tmp_path, wit
         "devices=8": "devices=4",
         "(1, 8)": "(1,)",
     }
-    if not with_ddp:  # only Lightning's own fork needs the limit on threads
+    if with_ddp:  # Lightning's own fork leaves a temporary folder
+        changes |= {"import torch\n": "import tempfile\nimport torch\ntempfile.tempdir = '.'\n"}
+    else:  # and only it needs the limit on threads
         changes |= {"torch.set_num_threads(1)": "", 'train("ddp", strategy="ddp_fork", devices=4)': ""}
     for old, new in changes.items():
         assert old in script
