@@ -89,6 +89,7 @@ class BatchDistribution:
             self.loading.reload()  # sets the epoch of the samplers
 
     def _install(self, context: EpochContext) -> EpochDecisions:
+        self._membership.watch_stragglers(self._run.exchange)
         if self._meter is not None:
             self.speedup = self._meter(self._trainer, self._run)
         if self._skips_batches:
