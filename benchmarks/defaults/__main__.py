@@ -55,7 +55,7 @@ def settings_of(strategy: str) -> dict[str, Any]:
 
 def scale_of(strategy: str, ranks: int) -> float:
     """Return the factor that ``adaptive_lr_scale="auto"`` means with a strategy's defaults."""
-    return default_scale(ranks, STRATEGIES[strategy]().scheme.amplification(10**6))
+    return default_scale(ranks, STRATEGIES[strategy]().scheme.amplification)
 
 
 @dataclass(frozen=True)

@@ -81,14 +81,13 @@ def planned() -> Iterator[Run]:
     yield from replace(embeddings, ranks=64).variants(gossip, [1, 3, 4, 8])
     gpts = [Run(task="gpt-small", lr=lr) for lr in GPT_RATES]
     for run in gpts:
-        yield from replace(run, ranks=32).variants(both, [1, math.sqrt(32)])
+        yield from replace(run, ranks=32).variants(gossip, [1, math.sqrt(32)])
     for run in (embeddings, *gpts):
         yield run
-        for period, scale in product((64, 256), (1.0, 2.0)):
+        for period, scale in product((64, 256) if run is embeddings else (256,), (1.0, 2.0)):
             yield replace(run, strategy="local-sgd", period=period, scale=scale)
     yield from replace(embeddings, batch=16).variants(both, [1, 2])
-    for run in gpts:
-        yield from replace(run, batch=16).variants(gossip, [1, 2])
+    yield from replace(gpts[1], batch=16).variants(gossip, [1, 2])
     yield from Run(task="resnet", lr=0.001, split="classes").variants(both, [1, 2])
 
 

@@ -92,6 +92,7 @@ class RealRun:
 
     def strategy_and_lr(self, **options: Any) -> tuple[pl.strategies.Strategy, float]:
         """Return the strategy, and the learning rate as a multiple of the task's."""
+        options["adaptive_lr_scale"] = 1  # as in the simulation that chose these rates
         if self.line in VARIANTS:
             return VARIANTS[self.line](**options), 1.0
         _, gossip, downpour = recommended(Case(task=self.task, nodes=self.nodes))

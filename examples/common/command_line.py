@@ -134,12 +134,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add(
         "--outer-lr",
         type=float,
-        help="learning rate of the outer step: diloco (default 0.7), elastic-gossip, downpour (default 1: none)",
+        help="learning rate of the outer step: diloco (default 0.4), elastic-gossip, downpour (default 1: none)",
     )
     add(
         "--outer-momentum",
         type=float,
-        help="momentum of the outer step: diloco (default 0.5), elastic-gossip, downpour (default 0)",
+        help="momentum of the outer step: diloco (default 0.7), elastic-gossip, downpour (default 0)",
     )
     add(
         "--outer-warmup",
@@ -162,6 +162,12 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
         metavar="GAIN",
         help="synchronous gossip, local-sgd, diloco, downpour with --reduction mean: orthogonalize each replica's"
         " updates, for training from scratch",
+    )
+    add(
+        "--adaptive-lr-scale",
+        type=float,
+        metavar="FACTOR",
+        help="factor on the steps of AdamW; 1 turns it off. None: the square root of the number of replicas",
     )
     add("--n-push", type=int, default=5, help="downpour: steps between pushes to the parameter server")
     add("--n-pull", type=int, default=5, help="downpour: steps between pulls from the parameter server")
@@ -420,7 +426,7 @@ def make_strategy(args: argparse.Namespace) -> Strategy | str:
         case "all-reduce":
             return DDPStrategy(**more)
         case "none":
-            return ElasticGossipStrategy(peers=Nobody(), **more)
+            return ElasticGossipStrategy(peers=Nobody(), adaptive_lr_scale=1, **more)
     return "auto"
 
 
@@ -439,6 +445,8 @@ def strategy_options(args: argparse.Namespace) -> dict[str, Any]:
     if args.strategy == "none":
         return options
     options |= {"min_replicas": args.min_replicas, "restarts": args.restarts, "orthogonalize": args.orthogonalize}
+    if args.adaptive_lr_scale is not None:
+        options |= {"adaptive_lr_scale": args.adaptive_lr_scale}
     uncompressed = ("float32", "auto") if args.strategy == "downpour" else ("float32",)
     options |= {"wire_dtype": None if args.wire_dtype in uncompressed else args.wire_dtype}
     if args.strategy in ("elastic-gossip", "diloco", "downpour"):

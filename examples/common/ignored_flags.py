@@ -12,7 +12,7 @@ DISTRIBUTED = (*EXCHANGING, "all-reduce", "none")
 
 USED_BY = {
     **dict.fromkeys(("devices", "num_nodes", "timeout", "process_group_backend"), DISTRIBUTED),
-    **dict.fromkeys(("wire_dtype", "orthogonalize", "min_replicas", "restarts"), EXCHANGING),
+    **dict.fromkeys(("wire_dtype", "orthogonalize", "adaptive_lr_scale", "min_replicas", "restarts"), EXCHANGING),
     **dict.fromkeys(("period", "delay", "overlap"), GOSSIP + ROUNDS),
     **dict.fromkeys(("probability", "peers", "asynchronous"), GOSSIP),
     **dict.fromkeys(("outer_lr", "outer_momentum", "outer_warmup"), ("elastic-gossip", "diloco", "downpour")),

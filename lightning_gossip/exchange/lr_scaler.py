@@ -122,7 +122,7 @@ class LearningRateScaler:
         self._replica = replica
         self._membership = membership
         self._resumes_unscaled = resumes_unscaled
-        self._amplification = math.inf if replica.orthogonalize else scheme.amplification(10**9)  # it has its own gain
+        self._amplification = math.inf if replica.orthogonalize else scheme.amplification  # it has its own gain
         self._seen: WeakKeyDictionary[Optimizer, _ScaledOptimizer | None] = WeakKeyDictionary()
         self._has_announced = False
 
@@ -136,21 +136,14 @@ class LearningRateScaler:
         """Return the factor for the replicas with which the run begins, after any warm-up."""
         return self._scale_of(len(self._membership.members) // self._membership.replica_size)
 
-    def applies_to(self, optimizer: Optimizer) -> bool:
-        """Whether an optimizer is adaptive, and trains the replica, not a tensor of this rank such as a latent code."""
-        if not adaptive_lr.is_adaptive(optimizer):
-            return False
-        module = self._replica.module
-        updated = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        names = {name for name, p in module.named_parameters() if id(p) in updated}
-        if names:
-            return not names <= ignored_names(module)
-        return optimizer in self._replica.optimizers()  # it updates copies, such as float32 ones of bfloat16 weights
+    def has_optimizer(self) -> bool:
+        """Whether the factor applies to one of the optimizers that the front end knows."""
+        return any(map(self._applies_to, self._replica.optimizers()))
 
     def watch(self, optimizer: Optimizer) -> None:
         """Scale this optimizer from now on, if that applies to it; called before its own hooks."""
         if optimizer not in self._seen:
-            self._seen[optimizer] = self._add(optimizer) if self.applies_to(optimizer) else None
+            self._seen[optimizer] = self._add(optimizer) if self._applies_to(optimizer) else None
         if (scaled := self._seen[optimizer]) is not None:
             scaled.follow_other_hooks()
 
@@ -164,6 +157,17 @@ class LearningRateScaler:
         for scaled in filter(None, self._seen.values()):
             scaled.remove()
         self._seen.clear()
+
+    def _applies_to(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer is adaptive, and trains the replica, not a tensor of this rank such as a latent code."""
+        if not adaptive_lr.is_adaptive(optimizer):
+            return False
+        module = self._replica.module
+        updated = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        names = {name for name, p in module.named_parameters() if id(p) in updated}
+        if names:
+            return not names <= ignored_names(module)
+        return optimizer in self._replica.optimizers()  # it updates copies, such as float32 ones of bfloat16 weights
 
     def _scale_of(self, replicas: int) -> float:
         given = self._replica.adaptive_lr_scale

@@ -149,14 +149,14 @@ def test_a_replica_that_a_barrier_has_repaired_has_no_momentum():
 
 @pytest.mark.parametrize("arguments", [{"reduction": "sum"}, {"server_optimizer": torch.optim.Adagrad}], ids=str)
 def test_only_a_server_that_averages_accepts_an_outer_step(arguments):
-    assert DownpourStrategy(**arguments).scheme.amplification(1) == math.inf
+    assert DownpourStrategy(**arguments).scheme.amplification == math.inf
     with pytest.raises(ValueError, match=f"`outer_momentum` need a server that only averages.*{next(iter(arguments))}"):
         DownpourStrategy(outer_momentum=0.5, **arguments)
 
 
 def test_the_scheme_states_its_amplification_and_warns_of_two_momenta():
     plain, scheme = DownpourStrategy().scheme, DownpourStrategy(8, 8, outer_momentum=0.75, outer_warmup=30).scheme
-    assert [plain.amplification(50), scheme.amplification(20), scheme.amplification(50)] == [1, 2, 4]
+    assert [plain.amplification, scheme.amplification] == [1, 4]
     assert plain.momentum_warning(0.9) == scheme.momentum_warning(0.7) == ""
     assert "is 0.9, with `n_push=8`" in scheme.momentum_warning(0.9)
 

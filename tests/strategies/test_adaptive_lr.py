@@ -1,8 +1,10 @@
 """`adaptive_lr_scale` under Lightning's Trainer, with the simulation and DDP as controls."""
 
 import copy
+import json
 import math
 from functools import partial
+from pathlib import Path
 
 import lightning.pytorch as pl
 import pytest
@@ -100,6 +102,7 @@ class Constant(pl.LightningModule):
     ("make", "ranks", "expected"),
     [
         pytest.param(DownpourStrategy, 2, math.sqrt(2), id="downpour"),
+        pytest.param(partial(DownpourStrategy, outer_momentum=0.5), 2, 1, id="outer step"),
         pytest.param(partial(DownpourStrategy, reduction="sum"), 2, 1, id="sum"),
         pytest.param(partial(DownpourStrategy, server_optimizer=torch.optim.Adagrad), 2, 1, id="server optimizer"),
         pytest.param(partial(LocalSGDStrategy, replica_size=2), 4, math.sqrt(2), id="replica_size"),
@@ -110,6 +113,7 @@ def test_each_adaptive_optimizer_gets_the_factor_of_the_replicas(tmp_path, make,
     logger = RankTensorBoardLogger(tmp_path, version=0)
     for seen in fit(tmp_path, module, make(**FORKED), devices=ranks, max_epochs=1, logger=logger, log_every_n_steps=1):
         assert seen["lengths"][0] == pytest.approx([expected, 1, expected])
+    assert json.loads(Path(logger.log_dir, "metadata.json").read_text())["adaptive_lr_scale"] == expected
 
 
 def test_downpours_first_worker_is_not_scaled_while_it_trains_alone(tmp_path):

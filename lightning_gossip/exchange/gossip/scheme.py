@@ -114,9 +114,10 @@ class PairwiseGossip(Scheme):
         """Return the period of the exchanges, from which ``orthogonalize`` derives its own steps."""
         return {"period": self.schedule.period}
 
-    def amplification(self, step: int) -> float:
-        """Return that of the outer step."""
-        return 1.0 if self.outer is None else self.outer.at(step).amplification
+    @property
+    def amplification(self) -> float:
+        """That of the outer step."""
+        return 1.0 if self.outer is None else self.outer.amplification
 
     def as_json(self) -> dict[str, Any]:
         """Return the arguments by name."""

@@ -85,9 +85,10 @@ class PeriodicAveraging(Scheme):
         """Return the period with which ``orthogonalize`` is aligned; nothing for an adaptive sync interval."""
         return {} if self.period == "auto" else {"period": self.period}
 
-    def amplification(self, step: int) -> float:
-        """Return that of the outer step."""
-        return self.outer.at(step).amplification
+    @property
+    def amplification(self) -> float:
+        """That of the outer step."""
+        return self.outer.amplification
 
     @property
     def _steps(self) -> int:
