@@ -81,7 +81,7 @@ def planned() -> Iterator[Run]:
     yield from replace(embeddings, ranks=64).variants(gossip, [1, 3, 4, 8])
     gpts = [Run(task="gpt-small", lr=lr) for lr in GPT_RATES]
     for run in gpts:
-        yield from replace(run, ranks=32).variants(gossip, [1, math.sqrt(32)])
+        yield from replace(run, ranks=32).variants(both, [1, math.sqrt(32)])
     for run in (embeddings, *gpts):
         yield run
         for period, scale in product((64, 256) if run is embeddings else (256,), (1.0, 2.0)):

@@ -15,8 +15,6 @@ from lightning_gossip.arguments import check_number
 
 Scale = float | Literal["auto"]
 
-LARGEST_DEFAULT = math.inf
-
 _DECOUPLE_ON_REQUEST = {
     "torch.optim.adam.Adam",  # and its subclass AdamW
     "torch.optim.adamax.Adamax",
@@ -52,8 +50,7 @@ def check_scale(value: Scale) -> None:
 
 def default_scale(replicas: int, amplification: float) -> float:
     """Return what is left of √n if the exchange already amplifies the replicas' mean update."""
-    wanted = min(math.sqrt(replicas), LARGEST_DEFAULT)
-    return max(1.0, wanted / max(1.0, amplification))
+    return max(1.0, math.sqrt(replicas) / max(1.0, amplification))
 
 
 def is_adaptive(optimizer: Optimizer) -> bool:
