@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
+from benchmarks.defaults.simulated import PROBLEMS
 from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
 from benchmarks.round_cost.__main__ import round_ms
@@ -231,11 +232,6 @@ def _link_of(method: str) -> str:
     return "" if method.startswith("alone") or method == curves.ONE_MODEL else "100"
 
 
-def step_cost(line: str, task: str, over: str = "ddp") -> float:
-    """Return the step time of a recommended line over DDP's, or over that of another line."""
-    return _ratio("step_cost", line, over, task=task)
-
-
 def real_loss(line: str) -> float:
     """Return the small GPT's final loss on four real ranks over simulated DDP's, as the mean over seeds."""
     runs = _rows("recommended_loss", {"line": line, "task": "gpt-small", "nodes": 4, "mbit": 0, "work": 1})
@@ -257,16 +253,28 @@ def outer_to_ddp(recipe: str, task: str, nodes: int = 4) -> float:
     return outer(recipe, task, nodes) / outer("tuned-ddp", task, nodes)
 
 
-def by_default(strategy: str, task: str, column: str = "loss", pick: Any = fmean) -> float:
+def by_default(strategy: str, task: str, column: str = "loss", pick: Any = fmean, **where: Any) -> float:
     """Return a result of a strategy with its default arguments, by default the mean over seeds."""
-    return middle("defaults", column, pick, strategy=strategy, task=task)
+    return middle("defaults", column, pick, strategy=strategy, task=task, **where)
 
 
-def above_ddp(strategy: str, task: str, pick: Any = fmean) -> float:
-    """Return the percentage by which that strategy's loss exceeds DDP's with the same seed."""
-    runs = _rows("defaults", {"strategy": strategy, "task": task})
-    of_ddp = partial(value, "defaults", "loss", strategy="ddp", task=task)
-    return pick([100 * (float(run["loss"]) / of_ddp(seed=run["seed"]) - 1) for run in runs])
+def to_ddp(strategy: str, task: str, ranks: int = 4, pick: Any = fmean) -> float:
+    """Return that strategy's loss divided by DDP's with the same seed."""
+    runs = _rows("defaults", {"strategy": strategy, "task": task, "ranks": ranks})
+    of_ddp = partial(value, "defaults", "loss", strategy="ddp", task=task, ranks=ranks)
+    return pick([float(run["loss"]) / of_ddp(seed=run["seed"]) for run in runs])
+
+
+def of_all_tasks(strategy: str, pick: Any, *ranks: int) -> float:
+    """Return the smallest or largest :func:`to_ddp` of the simulated tasks on these numbers of ranks."""
+    cells = [(task, count) for task, problem in PROBLEMS.items() for count in problem.ranks if count in ranks]
+    return pick([to_ddp(strategy, *cell) for cell in cells])
+
+
+def scaled(task: str, lr: float, strategy: str = "ddp", scale: float = 1, **where: Any) -> float:
+    """Return the loss with a factor on Adam's steps; by default on four ranks with the task's own batches."""
+    where = {"ranks": 4, "batch": 1} | where
+    return value("lr_scale", "loss", task=task, lr=lr, strategy=strategy, scale=float(scale), **where)
 
 
 def by_class(recipe: str) -> float:
@@ -286,18 +294,13 @@ def storm(scheme: str, column: str = "") -> float:
     return float(run["steps"]) / (float(run["live_s"]) * float(free["steps"]) / float(free["live_s"]))
 
 
-def rounded_consensus() -> float:
-    """Return the largest difference in loss between a rounded consensus model and the exact mean, in per cent."""
-    return max(100 * abs(float(row["rounded"]) / float(row["exact"]) - 1) for row in _rows("consensus", {}))
-
-
 FUNCTIONS = {
     function.__name__: function
     for function in (
         value, middle, min, max, len, scaling, one_machine, popen_on_64, non_iid, stalls, straggler, slow_epoch, storm,
-        thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet, rounded_consensus,
+        thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet,
         timed, timed_speedup, timed_rate, of_limit,
-        step_cost, round_cost, real_loss, outer, outer_to_ddp, by_class, by_default, above_ddp,
+        round_cost, real_loss, outer, outer_to_ddp, by_class, by_default, to_ddp, of_all_tasks, scaled,
     )
 }  # fmt: skip
 

@@ -129,6 +129,7 @@ class FollowedBuffers:
 
     def _synchronize(self, step: int) -> None:
         membership = self._membership
+        membership.stop_pace()
         self._earn()
         buffers = self._changing.update(step, self._can_afford)
         # Ranks learn at different steps that the first member is lost. Only a barrier lets them rely on its successor.

@@ -50,19 +50,13 @@ class _ScaledOptimizer:
         _move(self._before, last=True)
 
     def restore(self) -> None:
-        """Put the script's values back, except those that it has replaced during the update."""
+        """Put the script's values back."""
         while self._entries:
             entry = self._entries.pop()
             if entry.group[entry.key] is entry.scaled:
                 entry.group[entry.key] = entry.own
-            elif not self._sets_own_rate:
-                self._sets_own_rate = True  # the new value may derive from the scaled one, and would grow in each step
-                log.warning(
-                    "`%s` of %s was changed within `step()`, so `adaptive_lr_scale` no longer applies to it. Change it"
-                    " between steps, as a scheduler does, or pass `adaptive_lr_scale=1`.",
-                    entry.key,
-                    self._name,
-                )
+            else:
+                self._give_up(entry)
 
     def remove(self) -> None:
         """Leave the optimizer as the script has made it."""
@@ -92,6 +86,22 @@ class _ScaledOptimizer:
             for key, value in adaptive_lr.scaled_settings(group, scale, self._decouples).items():
                 self._entries.append(_Scaled(group, key, group[key], value))
                 group[key] = value
+
+    def _give_up(self, entry: _Scaled) -> None:
+        """Take the factor out of a value that the script has changed during the update, and stop scaling.
+
+        If the script has not derived that value from the scaled one, scaling it again would be wrong in every step.
+        """
+        if entry.scaled:
+            entry.group[entry.key] = entry.group[entry.key] * (entry.own / entry.scaled)
+        if not self._sets_own_rate:
+            log.warning(
+                "`%s` of %s was changed within `step()`, while it was scaled. The factor is taken out of the new value,"
+                " and no longer applies. Change it between steps, as a scheduler does, or pass `adaptive_lr_scale=1`.",
+                entry.key,
+                self._name,
+            )
+        self._sets_own_rate = True
 
     def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.restore()

@@ -29,6 +29,14 @@ def fit_record(record: Mapping[str, Any]) -> dict[str, Any]:
     return {"run": None, "all_reduced": None, "records_end": "run" in record, **record}
 
 
+def strategy_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the recorded arguments of a strategy, and those that 0.12 lacked with the values that it had in effect."""
+    if "evaluate" not in arguments:  # not one of this package
+        return dict(arguments)
+    of_downpour = {"outer_lr": 1.0, "outer_momentum": 0.0, "outer_warmup": 0} if "n_push" in arguments else {}
+    return {"adaptive_lr_scale": 1, **of_downpour, **arguments}
+
+
 def received_tag(tag: str, logged: Collection[str]) -> str:
     """Return ``tag``, that of the bytes received, or a substitute if it is not among the ``logged`` ones.
 

@@ -1,7 +1,8 @@
 """Times the steps of a rank that waits for others in its exchanges, to find :mod:`~..coordination.stragglers`.
 
 A rank's own time is what remains without those waits. The time from a barrier to the end of the batch is left out too,
-because validations and checkpoints begin with one. A step without an exchange costs no call.
+because validations and checkpoints begin with one. So is that from an epoch's end, and from a copy of rank 0's buffers.
+A step without an exchange costs no call.
 """
 
 import time

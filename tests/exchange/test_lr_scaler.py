@@ -226,15 +226,20 @@ def test_a_rate_that_a_pre_hook_sets_is_scaled():
     assert torch.equal(trained(make), trained(partial(optim.Adam, lr=2 * LR), adaptive_lr_scale=1))
 
 
-def test_a_rate_that_changes_within_the_update_does_not_grow(caplog):
+def test_a_rate_that_changes_within_the_update_does_not_keep_the_factor(caplog):
     class Decaying(optim.Adam):
         def step(self):
             self.param_groups[0]["lr"] *= 0.9
             super().step()
 
-    decaying = trained(partial(Decaying, lr=LR))
-    assert "`lr` of Decaying was changed within `step()`" in caplog.text
-    assert torch.equal(decaying, trained(partial(Decaying, lr=2 * LR), adaptive_lr_scale=1))
+    def make(parameters):
+        made.append(Decaying(parameters, LR))
+        return made[-1]
+
+    made = []
+    trained(make, steps=6)
+    assert caplog.text.count("`lr` of Decaying was changed within `step()`") == 4
+    assert [optimizer.param_groups[0]["lr"] for optimizer in made] == pytest.approx([LR * 0.9**6] * 4)
 
 
 @pytest.mark.parametrize("caught", ["in the step", "after the step"])

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
 from lightning_gossip.coordination import stragglers
+from lightning_gossip.coordination.bulletin import Bulletin
 from lightning_gossip.replica.checks.drift import DriftCheck
 
 pytestmark = pytest.mark.forks
@@ -59,6 +60,45 @@ def test_a_straggler_is_named_once(tmp_path, monkeypatch, name):
     assert said.startswith("Waiting for rank 1 " if name == "downpour" else "Rank 1 is a straggler")
 
 
+class Plotting(Linear):
+    def training_step(self, batch, batch_idx):
+        time.sleep(0.05)
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        time.sleep(0.5 * self.trainer.is_global_zero)
+
+
+@pytest.mark.long
+def test_work_at_the_end_of_an_epoch_makes_no_straggler(tmp_path, monkeypatch):
+    monkeypatch.setattr(stragglers, "WINDOW_SECONDS", 0)
+    data = DataLoader(regression(16), 2)
+    assert not said_by(tmp_path, Plotting(), ElasticGossipStrategy(start_method="fork"), train=data, max_epochs=12)
+
+
+@pytest.mark.long
+def test_the_wait_for_rank_zeros_buffers_makes_no_straggler(tmp_path, monkeypatch):
+    class WithQueue(Linear):
+        def training_step(self, batch, batch_idx):
+            time.sleep(0.05)
+            self.queue.add_(self.global_rank + 1)
+            return super().training_step(batch, batch_idx)
+
+    fetch = Bulletin.fetch
+    monkeypatch.setattr(Bulletin, "fetch", lambda *args: time.sleep(0.6) or fetch(*args))  # a slow link
+    monkeypatch.setattr(stragglers, "WINDOW_STEPS", 8)
+    monkeypatch.setattr(stragglers, "WINDOW_SECONDS", 0)
+    module = WithQueue()
+    module.register_buffer("queue", torch.zeros(4))
+    data = DataLoader(regression(352), 2)
+    assert not said_by(tmp_path, module, LocalSGDStrategy(start_method="fork"), train=data, max_epochs=1)
+
+
+def test_weights_near_zero_get_no_warning_of_drift(caplog):
+    DriftCheck({}, lambda: {"weight": torch.full((8,), 0.03)}).note(0.6, 62)
+    assert not caplog.messages
+
+
 class Opposed(Linear):
     """The ranks' labels have opposite signs."""
 
@@ -88,5 +128,5 @@ def test_a_large_drift_gets_one_warning(tmp_path, module, warnings):
     ids=["every step", "probability", "downpour"],
 )
 def test_the_warning_names_the_arguments_that_set_the_interval(strategy, ending, caplog):
-    DriftCheck(strategy.scheme.as_json()).note(1.7, 128)
+    DriftCheck(strategy.scheme.as_json(), lambda: {"weight": torch.ones(4)}).note(1.7, 128)
     assert caplog.messages[0].endswith(ending)

@@ -75,6 +75,22 @@ def test_seeds_that_the_baseline_lacks_are_marked(report, tmp_path):
     assert [row["Δ"] for row in rows[2:]] == ["+2.5 ± 0.0 (2 of 3)", "+1.5 ± 0.7 (unpaired)"]
 
 
+def test_runs_from_before_an_argument_join_those_on_which_it_has_no_effect(report, tmp_path):
+    old = {"evaluate": "consensus", "n_push": 5}
+    new = old | {"adaptive_lr_scale": "auto", "outer_lr": 1.0, "outer_momentum": 0.0, "outer_warmup": 0}
+    points = {"val_loss": [(10, 200.0)]}
+    for seed, arguments, facts in [
+        (0, old, {}),
+        (1, new, {"adaptive_lr_scale": 1.0}),
+        (2, new, {"adaptive_lr_scale": 2.0}),
+    ]:
+        strategy = {"class": "x.DownpourStrategy", "arguments": arguments}
+        write_run(tmp_path / "logs" / "Downpour" / f"version_{seed}", [points], strategy=strategy, seed=seed, **facts)
+    rows, _ = report()
+    downpour = [row for row in rows if "Downpour" in row.values()]
+    assert {row["adaptive_lr_scale"]: row["runs"] for row in downpour} == {"1": "2", "auto": "1"}
+
+
 def test_several_groups_of_ddp_need_a_choice(report, tmp_path, capsys):
     run(tmp_path, "DDP", 0, (900, 100), period=2)
     rows, _ = report()

@@ -3,6 +3,7 @@
 import os
 import signal
 from contextlib import suppress
+from functools import partial
 
 import lightning.pytorch as pl
 import pandas as pd
@@ -130,6 +131,29 @@ def test_a_finished_run_can_be_extended_but_loses_nothing(tmp_path):
     alone(tmp_path, epochs=4, resume=(0, 1))
     alone(tmp_path, epochs=3, resume=(0, 1))
     assert validated_steps(tmp_path) == {"version_0": [0, 1, 2, 3], "version_2": [2]}
+
+
+def with_callback(folder, callback, steps, **options):
+    logger = RankTensorBoardLogger(folder / "logs", name=None)
+    quiet = {"enable_progress_bar": False, "enable_model_summary": False, "log_every_n_steps": 1}
+    trainer = pl.Trainer(accelerator="cpu", logger=logger, callbacks=[callback], max_steps=steps, **quiet)
+    data = DataLoader(regression(), 12)
+    trainer.fit(Linear(), data, data, **options)
+
+
+def test_a_finished_run_is_extended_from_a_checkpoint_of_its_last_batch(tmp_path):
+    saves = partial(pl.callbacks.ModelCheckpoint, tmp_path / "saved", "{step}", every_n_train_steps=4)
+    with_callback(tmp_path, saves(), steps=8)
+    with_callback(tmp_path, saves(), steps=16, ckpt_path=tmp_path / "saved" / "step=8.ckpt")
+    assert tables(tmp_path)[0][["finished", "updates"]].to_numpy().tolist() == [["yes", 16]]
+
+
+def test_a_fit_that_tests_in_its_last_hook_has_finished(tmp_path):
+    def test(trainer, module):
+        trainer.test(module, DataLoader(regression(), 48), verbose=False)
+
+    with_callback(tmp_path, pl.callbacks.LambdaCallback(on_fit_end=test), steps=8)
+    assert tables(tmp_path)[0][["finished", "updates"]].to_numpy().tolist() == [["yes", 8]]
 
 
 def test_a_resume_with_other_settings_is_another_experiment(tmp_path):

@@ -8,6 +8,7 @@ from pathlib import Path, PurePath
 
 import pandas as pd
 
+from lightning_gossip.formats.run_folders import strategy_arguments
 from lightning_gossip.tools.event_files import Run
 
 Settings = dict[str, str]
@@ -81,7 +82,9 @@ def group_runs(
 def _recorded(run: Run) -> Settings:
     """Return the strategy's arguments, the number of ranks and the module's hyperparameters."""
     strategy = run.metadata.get("strategy")
-    arguments = strategy.get("arguments", {}) if isinstance(strategy, dict) else {}
+    arguments = strategy_arguments(strategy.get("arguments", {}) if isinstance(strategy, dict) else {})
+    if run.metadata.get("adaptive_lr_scale") == 1:  # the argument has had no effect, as with SGD
+        arguments["adaptive_lr_scale"] = 1
     values = {"prefix": run.prefix[:-1], "ranks": run.world_size, "seed": run.metadata.get("seed")}
     values |= {f"strategy.{name}" if name in values else name: value for name, value in arguments.items()}
     values.pop("replicas_per_node", None)  # `ranks` says it

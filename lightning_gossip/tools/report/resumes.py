@@ -30,7 +30,8 @@ def chains_of(runs: Iterable[Run], shown: Sequence[str] | None) -> list[list[Run
 def _continues(run: Run, chain: Sequence[Run], shown: Sequence[str] | None) -> bool:
     resume = run.fits[0]
     last = chain[-1].fits[-1]
-    if last.has_finished and resume.start["step"] < last.updates:
+    # Lightning saves a checkpoint at the end of a batch before it counts that batch's step
+    if last.has_finished and resume.start["step"] + 1 < last.updates:
         return False
     has_its_checkpoint = any(resume.continues(fit) for earlier in chain for fit in earlier.fits)
     return has_its_checkpoint and are_one_experiment(run, chain[-1], shown)

@@ -135,6 +135,7 @@ class BatchDistribution:
 
     def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
         self._skips_batches = False
+        self._membership.stop_pace()
         interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
 
