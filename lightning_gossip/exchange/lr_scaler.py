@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.comparison import ignored_names
-from lightning_gossip.replica.updates import Arguments, closure_of, with_closure
+from lightning_gossip.replica.updates import Arguments, around_closure
 from lightning_gossip.rules import adaptive_lr
 
 log = logging.getLogger(__name__)
@@ -65,27 +65,19 @@ class _ScaledOptimizer:
         self._after.remove()
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
-        self.restore()  # the last update may have raised
-        closure = closure_of(args, kwargs)
-        if closure is None:
-            self._apply(optimizer)
-            return None
-        return with_closure(args, kwargs, partial(self._apply_after, closure, optimizer))
+        return around_closure(partial(self._apply, optimizer), args, kwargs)
 
-    def _apply_after(self, closure: Callable[[], Any], optimizer: Optimizer) -> Any:
-        self.restore()  # a subclass may call its closure twice
-        result = closure()
-        self._apply(optimizer)
-        return result
-
-    def _apply(self, optimizer: Optimizer) -> None:
+    def _apply(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+        """Scale the groups after the ``closure``, and return its result."""
+        self.restore()  # the last update may have raised, or a subclass calls its closure twice
+        result = None if closure is None else closure()
         scale = self._scale()
-        if scale == 1 or self._entries or self._sets_own_rate:
-            return
-        for group in optimizer.param_groups:
-            for key, value in adaptive_lr.scaled_settings(group, scale, self._decouples).items():
-                self._entries.append(_Scaled(group, key, group[key], value))
-                group[key] = value
+        if scale != 1 and not self._entries and not self._sets_own_rate:
+            for group in optimizer.param_groups:
+                for key, value in adaptive_lr.scaled_settings(group, scale, self._decouples).items():
+                    self._entries.append(_Scaled(group, key, group[key], value))
+                    group[key] = value
+        return result
 
     def _give_up(self, entry: _Scaled) -> None:
         """Take the factor out of a value that the script has changed during the update, and stop scaling.

@@ -56,17 +56,20 @@ def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Cal
     return closing
 
 
-def closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any] | None:
-    """Return the closure among the arguments of an optimizer's ``step``, if it has one."""
+def around_closure(call: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    """Let ``call(closure)`` replace the closure of an optimizer's ``step``; without one, call ``call()`` at once.
+
+    Returns:
+        The result for a pre-hook of that optimizer.
+    """
     closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-    return closure if callable(closure) else None
-
-
-def with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[[], Any]) -> Arguments:
-    """Return the arguments of an optimizer's ``step``, with their closure replaced."""
+    if not callable(closure):
+        call()
+        return None
+    closing = partial(call, closure)
     if "closure" in kwargs:
-        return args, {**kwargs, "closure": closure}
-    return (args[0], closure, *args[2:]), kwargs
+        return args, {**kwargs, "closure": closing}
+    return (args[0], closing, *args[2:]), kwargs
 
 
 def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
@@ -75,11 +78,7 @@ def _before(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any])
     for hook in _called:
         if hook.at_start is not None and (at_start := hook.at_start()) is not None:
             at_start(optimizer)
-    closure = closure_of(args, kwargs)
-    if closure is None:
-        _call_hooks(optimizer)
-        return None
-    return with_closure(args, kwargs, partial(_call_hooks, optimizer, closure))
+    return around_closure(partial(_call_hooks, optimizer), args, kwargs)
 
 
 def _call_hooks(optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:

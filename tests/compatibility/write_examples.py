@@ -84,12 +84,13 @@ EXAMPLES = {
     "diloco_unrounded": Example(lambda **launch: EXAMPLES["diloco"].strategy(**launch)),
     "diloco_int4": Example(
         lambda **launch: package.DiLoCoStrategy(
-            period=4, overlap=True, wire_dtype="int4", outer_momentum=0.9, outer_warmup=8, **launch
+            period=4, overlap=True, wire_dtype="int4", outer_lr=0.7, outer_momentum=0.9, outer_warmup=8, **launch
         ),
         rounds=True,
     ),
     "diloco_auto": Example(
-        lambda **launch: package.DiLoCoStrategy(period="auto", outer_momentum=0.9, **launch), by_clock=True
+        lambda **launch: package.DiLoCoStrategy(period="auto", outer_lr=0.7, outer_momentum=0.9, **launch),
+        by_clock=True,
     ),
     "min_replicas": Example(
         lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, overlap=True, **launch)

@@ -41,7 +41,9 @@ class Ends(forked_fit.Recorder):
 
 def train(folder: Path, kind: str, **trainer: Any) -> list[dict[str, Any]]:
     """Train for two epochs on four ranks, and return the final replica of each."""
-    strategy = LocalSGDStrategy(period=4, overlap=True, start_method="fork", replica_size=2, evaluate="replica")
+    strategy = LocalSGDStrategy(
+        period=4, overlap=True, adaptive_lr_scale=1, start_method="fork", replica_size=2, evaluate="replica"
+    )
     return forked_fit.fit(folder, Adapted(kind), strategy, devices=4, recorder=Ends(folder), max_epochs=2, **trainer)
 
 

@@ -74,9 +74,14 @@ def calls(folder: Path, *callbacks: Callback, module: Any = None, **arguments: A
 
 
 def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path: Path) -> None:
-    found = calls(tmp_path, period=100)
-    assert found.total() <= 23, found
+    found = calls(tmp_path, period=100, adaptive_lr_scale=1)
+    assert found.total() <= 24, found
     assert len({file for file, _ in found}) <= 10, found
+
+
+def test_scaling_adams_step_adds_a_few_calls(tmp_path: Path) -> None:
+    added = calls(tmp_path, period=100) - calls(tmp_path, period=100, adaptive_lr_scale=1)
+    assert added.total() <= 15, added
 
 
 def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_path: Path) -> None:
@@ -85,7 +90,7 @@ def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_pat
     larger.more = torch.nn.ParameterList(torch.zeros(2, dtype=torch.float64) for _ in range(20))
     larger.layer.register_forward_hook(lambda layer, x, y: y + sum((p - y.mean()).square().sum() for p in larger.more))
     for module in (Linear(), larger):
-        found = calls(tmp_path, StartsTogether(), module=module)
+        found = calls(tmp_path, StartsTogether(), module=module, adaptive_lr_scale=1)
         own = sum(count for (file, _), count in found.items() if file.startswith(("/replica", "/exchange", "/rules")))
         assert own <= 85, found
 

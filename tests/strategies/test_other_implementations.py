@@ -77,6 +77,8 @@ def test_diloco_equals_torchft(tmp_path):
     recorded = json.loads(RECORD.read_text())["replicas"]
     expected = [{name: torch.tensor(values, dtype=torch.float64) for name, values in one.items()} for one in recorded]
     found = replicas_after_fit(
-        tmp_path, Network(), DiLoCoStrategy(PERIOD, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, **REPLICAS)
+        tmp_path,
+        Network(),
+        DiLoCoStrategy(PERIOD, outer_lr=0.7, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, **REPLICAS),
     )
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)

@@ -118,7 +118,9 @@ def test_two_ranks_that_gossip_in_every_round_train_as_under_diloco(tmp_path: Pa
     """Two protocols give the same result: pairs over shared memory, and the all-reduce over links."""
     diloco = run(
         tmp_path,
-        DiLoCoStrategy(**ROUNDS, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, start_method="fork"),
+        DiLoCoStrategy(
+            **ROUNDS, outer_lr=0.7, outer_momentum=0.9, wire_dtype=None, outer_warmup=0, start_method="fork"
+        ),
         max_epochs=6,
     )
     outer: Any = {"outer_lr": 0.7, "outer_momentum": 0.9}

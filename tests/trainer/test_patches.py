@@ -150,6 +150,7 @@ def test_a_fit_and_its_resume_wrap_each_method_once_and_restore_it(tmp_path, mon
 
 OF_A_DEFAULT_RUN = {
     "Trainer": "save_checkpoint",
+    "ElasticGossipStrategy": "optimizer_step",  # with an adaptive optimizer
     "ModelCheckpoint": "_monitor_candidates _save_topk_checkpoint _save_last_checkpoint",
     "_CheckpointConnector": "resume_start",
     "_SignalConnector": "_sigterm_notifier_fn",

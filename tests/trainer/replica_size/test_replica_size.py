@@ -197,7 +197,12 @@ def test_a_replica_trains_as_with_ddp(tmp_path: Path, manual: bool, options: dic
     shares = [list(range(rank, ROWS, 4)) for rank in range(4)]
     trainer: dict[str, Any] = {"max_epochs": 1, "use_distributed_sampler": False, **options}
     strategy = ElasticGossipStrategy(
-        probability=1e-9, evaluate="replica", start_method="fork", replica_size=2, find_unused_parameters=True
+        probability=1e-9,
+        adaptive_lr_scale=1,
+        evaluate="replica",
+        start_method="fork",
+        replica_size=2,
+        find_unused_parameters=True,
     )
     loader = DataLoader(regression(ROWS), BATCH, sampler=Share(shares))
     ours = fit(tmp_path, Partly(manual), strategy, devices=4, train=loader, **trainer)
