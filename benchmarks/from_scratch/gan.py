@@ -1,4 +1,4 @@
-"""How far a small GAN ends from its data under Downpour, beside DDP.
+"""How far a small GAN ends from its data under Downpour and LocalSGD, beside DDP.
 
     python -m benchmarks.from_scratch.gan --results-dir logs/results  # a minute per seed
     python -m benchmarks.from_scratch.gan --table  # print the stored results
@@ -30,6 +30,7 @@ from benchmarks.shared.results_dir import add_results_options, report_if_all_ski
 from benchmarks.shared.rows import Row, append, find, read
 from benchmarks.shared.tables import median_and_range, show
 from benchmarks.shared.trainer import make_trainer, quieten
+from lightning_gossip import LocalSGDStrategy
 
 RANKS, STEPS, BATCH_SIZE, LATENT_SIZE = 2, 800, 64, 8
 STRATEGIES = {
@@ -37,7 +38,9 @@ STRATEGIES = {
     "recommended": LINES["downpour-within"],
     "every-fifth": partial(LINES["downpour-within"], n_push=5, n_pull=5),
     "every-step": partial(LINES["downpour-within"], n_push=1, n_pull=1),
-    "every-step-plain": partial(LINES["downpour-within"], n_push=1, n_pull=1, orthogonalize=False),
+    "every-step-plain": partial(LINES["downpour-within"], n_push=1, n_pull=1, orthogonalize=False, adaptive_lr_scale=1),
+    "local-sgd": LocalSGDStrategy,
+    "local-sgd-unscaled": partial(LocalSGDStrategy, adaptive_lr_scale=1),
 }
 
 

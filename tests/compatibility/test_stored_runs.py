@@ -102,9 +102,10 @@ def test_training_resumes_from_a_stored_checkpoint(run: Path, tmp_path: Path) ->
     written, written_replicas = load(tmp_path / "1.ckpt")
     for each in (saved, *replicas):
         each[KEY].get("dealing", {}).pop("validated", None)  # now follows from the batches that are left
-        for index in (each[KEY].get("content", {}), each[KEY].get("references", {})):
-            for place in [place for place, value in index.items() if "data_order" in f"{place} {value}"]:
-                del index[place]  # these differ between the middle of an epoch and its end
+        each[KEY].pop("content", None)  # a container without tensors now has one hash, and had one for each value
+        references = each[KEY].get("references", {})
+        for place in [place for place, value in references.items() if "data_order" in f"{place} {value}"]:
+            del references[place]  # these differ between the middle of an epoch and its end
     assert list(lost(saved[KEY], written[KEY])) == []
     for each in replicas:
         each[KEY].pop("shared", None)  # now among the "references"

@@ -68,7 +68,7 @@ def test_local_sgd_equals_torchs_periodic_model_averager(tmp_path):
         return module.train_plainly(rank, optimizer, lambda: averager.average_parameters(module.parameters()))
 
     expected = run_processes(tmp_path, RANKS, with_torch)
-    found = replicas_after_fit(tmp_path, Network(), LocalSGDStrategy(PERIOD, **REPLICAS))
+    found = replicas_after_fit(tmp_path, Network(), LocalSGDStrategy(PERIOD, adaptive_lr_scale=1, **REPLICAS))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
 
 
