@@ -31,7 +31,7 @@ def named(messages):
         (Gossip, {"overlap": True}, {}, ["overlap=True"]),
         (Gossip, {"overlap": False}, {}, []),
         (LocalSGD, {"period": 32, "overlap": True}, {}, ["overlap=True, period=32"]),
-        (DiLoCo, {"period": 2, "outer_momentum": 0.9}, {"period": 2}, ["outer_lr=0.7, outer_momentum=0.9"]),
+        (DiLoCo, {"period": 2, "outer_momentum": 0.9}, {"period": 2}, ["outer_momentum=0.9"]),
     ],
 )
 def test_a_loop_names_the_arguments_of_its_state_once(kind, before, after, expected, caplog):

@@ -27,6 +27,7 @@ VALUES = {
     "--outer-momentum": (0.5, 0.6),
     "--outer-warmup": (5, 6),
     "--fragments": (1, 2),
+    "--adaptive-lr-scale": (1, 2),
     "--n-push": (5, 6),
     "--n-pull": (5, 6),
     "--shards": (1, 2),

@@ -48,7 +48,7 @@ KINDS = {
         "parameter_server/test_mean_of_workers.py": ["test_the_steps_of_all_workers_weigh_the_same[slow link]"],
         "parameter_server/test_compressed.py": [
             "test_workers_and_shards_equal_the_replay[mean-int4]",
-            "test_they_equal_the_replay_across_broken_connections[answer lost]",
+            "test_they_equal_the_replay_across_broken_connections[duplex-answer lost]",
         ],
         "parameter_server/test_server_state.py": ["test_server_optimizers_equal_their_replay[momentum]"],
     },

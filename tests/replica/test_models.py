@@ -37,6 +37,7 @@ def gloo(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(dist.distributed_c10d, "_get_default_group", lambda: on_cpu)
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda group: groups.own.size())
+    monkeypatch.setattr(dist, "get_rank", lambda group: groups.own.rank())
     return join
 
 
