@@ -197,16 +197,16 @@ def _thesis_curve(row: str) -> list[rows.Row]:
     return _rows("thesis_mnist_curves", {"id": row, "seed": 1234, "epochs": 100})
 
 
-def timed(method: str, percent: int, pick: Any = median, column: str = "seconds") -> float:
+def timed(method: str, percent: int, pick: Any = median, column: str = "seconds", of: str = "") -> float:
     """Return the seconds until AlexNet reaches an accuracy at 100 Mbit/s, by default the median over seeds."""
-    runs = curves.curves(_timed_rows(), method, _link_of(method))
+    runs = curves.curves(_timed_rows(of), method, _link_of(method))
     return pick(curves.to_target(run, column, percent / 100) for run in runs)
 
 
-def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "plain") -> float:
+def timed_speedup(method: str, percent: int, pick: Any = median, over: str = "plain", of: str = "") -> float:
     """Return how many times longer the method ``over`` needs, or the fastest of ``_NODES[over]``."""
     others = _NODES.get(over, (over,))
-    return pick(curves.speedups(_timed_rows(), method, _link_of(method), *others, target=percent / 100))
+    return pick(curves.speedups(_timed_rows(of), method, _link_of(method), *others, target=percent / 100))
 
 
 def of_limit(method: str, percent: int, pick: Any = median) -> float:
@@ -224,8 +224,9 @@ def timed_rate(method: str, over: str) -> float:
 _NODES = {"plain": curves.PLAIN_NODE, "orthogonalized": curves.ORTHOGONALIZED_NODE}
 
 
-def _timed_rows() -> list[rows.Row]:
-    return curves.with_limit(_file("time_to_accuracy"))
+def _timed_rows(of: str = "") -> list[rows.Row]:
+    """Return the runs that took turns with gossip's, or with those ``of`` another strategy."""
+    return curves.with_limit(_file(f"time_to_accuracy_{of}" if of else "time_to_accuracy"))
 
 
 def _link_of(method: str) -> str:
