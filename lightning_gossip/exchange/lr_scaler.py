@@ -130,9 +130,7 @@ class LearningRateScaler:
 
     def scale(self) -> float:
         """Return the factor for the replicas that train now."""
-        if self._exchange.trains_alone:
-            return self._scale_of(1)
-        return self._scale_of(len(self._membership.coordinator.members) // self._membership.replica_size)
+        return self._scale_of(1 if self._exchange.trains_alone else self._membership.replicas)
 
     def initial_scale(self) -> float:
         """Return the factor for the replicas with which the run begins, after any warm-up."""
