@@ -12,46 +12,50 @@ from lightning_gossip.tools.report.traffic import exchanges_of, traffic_of
 
 
 class Column(NamedTuple):
-    """A column with its ``name`` in CSV files, and with the ``heading``, ``form`` and ``scale`` of other tables."""
+    """A column with its ``name`` in CSV files, and with the ``heading``, ``scale`` and precision of other tables.
+
+    A column of numbers has either a number of ``decimals`` or of ``significant`` digits.
+    """
 
     name: str
     heading: str
-    form: str = "{}"
+    decimals: int | None = None
+    significant: int | None = None
     scale: float = 1.0
 
     @property
     def is_text(self) -> bool:
         """Whether the cells are no numbers."""
-        return self.form == "{}"
+        return self.decimals is None and self.significant is None
 
 
 COLUMNS = (
     Column("run", "run"),
     Column("strategy", "strategy"),
     Column("evaluated", "evaluated"),
-    Column("ranks", "ranks", "{:.0f}"),
-    Column("updates", "updates", "{:.0f}"),
+    Column("ranks", "ranks", decimals=0),
+    Column("updates", "updates", decimals=0),
     Column("finished", "finished"),
-    Column("seconds", "time (s)", "{:.1f}"),
-    Column("val_accuracy_percent", "val. accuracy (%)", "{:.2f}"),
-    Column("val_accuracy_percent_min", "min", "{:.2f}"),
-    Column("val_accuracy_percent_max", "max", "{:.2f}"),
-    Column("val_loss", "val. loss", "{:.4g}"),
-    Column("train_loss", "training loss", "{:.4g}"),
-    Column("test_accuracy_percent", "test accuracy (%)", "{:.2f}"),
-    Column("test_loss", "test loss", "{:.4g}"),
-    Column("consensus_distance", "consensus distance", "{:.3g}"),
-    Column("consensus_distance_peak", "peak", "{:.3g}"),
-    Column("bytes_sent_per_rank", "sent by a rank (MB)", "{:.4g}", 1e-6),
-    Column("wait_seconds_per_step", "waiting in a step (ms)", "{:.3g}", 1e3),
-    Column("staleness", "staleness", "{:.3g}"),
-    Column("bytes_received_per_rank", "received by a rank (MB)", "{:.4g}", 1e-6),
-    Column("exchange_bytes_per_rank", "of both, in exchanges (MB)", "{:.4g}", 1e-6),
+    Column("seconds", "time (s)", decimals=1),
+    Column("val_accuracy_percent", "val. accuracy (%)", decimals=2),
+    Column("val_accuracy_percent_min", "min", decimals=2),
+    Column("val_accuracy_percent_max", "max", decimals=2),
+    Column("val_loss", "val. loss", significant=4),
+    Column("train_loss", "training loss", significant=4),
+    Column("test_accuracy_percent", "test accuracy (%)", decimals=2),
+    Column("test_loss", "test loss", significant=4),
+    Column("consensus_distance", "consensus distance", significant=3),
+    Column("consensus_distance_peak", "peak", significant=3),
+    Column("bytes_sent_per_rank", "sent by a rank (MB)", significant=4, scale=1e-6),
+    Column("wait_seconds_per_step", "waiting in a step (ms)", significant=3, scale=1e3),
+    Column("staleness", "staleness", significant=3),
+    Column("bytes_received_per_rank", "received by a rank (MB)", significant=4, scale=1e-6),
+    Column("exchange_bytes_per_rank", "of both, in exchanges (MB)", significant=4, scale=1e-6),
     Column("traffic_is", "traffic is"),
 )
-TRAFFIC = Column("traffic_bytes_per_rank", "traffic (MB)", "{:.4g}", 1e-6)
-TRAFFIC_RATIO = Column("traffic_ratio", "traffic ratio", "{:.2g}")
-TIME_RATIO = Column("time_ratio", "time ratio", "{:.2g}")
+TRAFFIC = Column("traffic_bytes_per_rank", "traffic (MB)", significant=4, scale=1e-6)
+TRAFFIC_RATIO = Column("traffic_ratio", "traffic ratio", significant=2)
+TIME_RATIO = Column("time_ratio", "time ratio", significant=2)
 COMPARED = "compared"
 """The column that says whether a run belongs to the baseline, or is compared with it by seed or without."""
 RESULTS = ("val_accuracy_percent", "val_loss", "train_loss", "test_accuracy_percent", "test_loss")
@@ -62,7 +66,7 @@ _RESERVED |= {"group", "runs", "model", "seed", COMPARED}
 
 def metric_column(tag: str) -> Column:
     """Return the column of a logged metric."""
-    return Column(f"{tag} (logged)" if tag in _RESERVED else tag, tag, "{:.4g}")
+    return Column(f"{tag} (logged)" if tag in _RESERVED else tag, tag, significant=4)
 
 
 def difference_of(name: str) -> str:

@@ -25,6 +25,7 @@ from lightning_gossip.tools.report.numbers import (
 )
 from lightning_gossip.tools.report.traffic import COUNTED
 
+_DIGITS_OF_PERCENTAGES = 4
 _MARKUP = re.compile(r"[\\|$*`<\[~&]|(?<![^\W_])_|_(?![^\W_])")  # an underscore within a word is none
 _FORMULA = re.compile(r"(?!-?\d+\.?\d*(?:e[-+]?\d+)?$)[=+\-@\t\r]")  # a negative number is none
 _LATEX = str.maketrans(
@@ -75,7 +76,7 @@ class Table:
             names.append(Column("evaluated", "evaluated"))
         cells = {Column("group", "method"): list(table["group"])}
         cells |= {column: list(map(shortened, _values(table[column.name], column))) for column in names}
-        cells[Column("runs", "runs", "{:.0f}")] = list(map(str, table["runs"]))
+        cells[Column("runs", "runs", decimals=0)] = list(map(str, table["runs"]))
         results = [column for column in COLUMNS if column.name in RESULTS]
         for column in (*results, *map(metric_column, metrics)):
             cells |= _result(table, column)
@@ -129,21 +130,19 @@ def _values(values: pd.Series, column: Column) -> list[str]:
 
 
 def _form_of(values: pd.Series, column: Column) -> str:
-    form = column.form.strip("{:}")
-    return precision.for_values(values, _significant(column)) if form.endswith("g") else form
-
-
-def _significant(column: Column) -> int:
-    return int(column.form[3]) if column.form.endswith("g}") else 4
+    if column.significant is None:
+        return f".{column.decimals}f"
+    return precision.for_values(values, column.significant)
 
 
 def _result(table: pd.DataFrame, column: Column) -> dict[Column, list[str]]:
     """Return the cells of a result, and of its difference from the baseline, with the same precision."""
     if column.name not in table:
         return {}
-    form = precision.for_means(table[column.name], table[f"{column.name}_std"], _significant(column))
+    significant = column.significant or _DIGITS_OF_PERCENTAGES
+    form = precision.for_means(table[column.name], table[f"{column.name}_std"], significant)
     cells = {column: _spreads(table, column, form)}
-    difference = Column(difference_of(column.name), "Δ", column.form)
+    difference = column._replace(name=difference_of(column.name), heading="Δ")
     if difference.name in table:
         cells[difference] = []
         for text, how in zip(_spreads(table, difference, form, sign="+"), table[COMPARED], strict=True):
