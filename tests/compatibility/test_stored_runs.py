@@ -7,7 +7,6 @@ import re
 import shutil
 import zipfile
 from collections.abc import Iterator
-from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -156,7 +155,7 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
 
 @pytest.mark.forks
 @pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f", "0.12.0"])
+@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f", "0.12.0", "0.13.0"])
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
 def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
@@ -166,7 +165,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 
 @pytest.mark.forks
 @pytest.mark.cases("outer_int4-b0994f0f")
-@pytest.mark.parametrize("version", ["b0994f0f", "0.12.0"])
+@pytest.mark.parametrize("version", ["b0994f0f", "0.12.0", "0.13.0"])
 @pytest.mark.parametrize("kind", write_loops.ROUNDED)
 def test_an_outer_step_in_flight_with_rounded_snapshots_resumes(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
@@ -283,16 +282,16 @@ def test_a_stored_fit_with_sign_compression_resumes_with_its_residuals(tmp_path)
     )
 
 
+def update_rules() -> Iterator[tuple[str, str]]:
+    """Yield the version and the case of each run that `write_update_rules.py` has stored."""
+    for archive in sorted(STORED.glob("update_rules_*.zip")):
+        for case in sorted(each.name for each in zipfile.Path(io.BytesIO(archive.read_bytes())).iterdir()):
+            yield archive.stem.removeprefix("update_rules_"), case
+
+
 @pytest.mark.forks
 @pytest.mark.cases("70a2a8e-gossip", "70a2a8e-mean_orthogonalize", "0.9.0-mean_int4", "3c81d7d-mean", "0.11.0-mean")
-@pytest.mark.parametrize(
-    ("version", "case"),
-    [
-        ("d54d805", "gossip"),
-        *(("70a2a8e", case) for case in write_update_rules.CASES if case != "mean_int4"),
-        *product(("0.9.0", "3c81d7d", "0.10.0", "0.11.0", "0.12.0"), write_update_rules.CASES),
-    ],
-)
+@pytest.mark.parametrize(("version", "case"), list(update_rules()))
 def test_stored_runs_with_orthogonalize_or_the_mean_resume(version, case, tmp_path):
     shutil.unpack_archive(STORED / f"update_rules_{version}.zip", tmp_path)
     ranks = write_update_rules.fit(tmp_path, case, ckpt_path=tmp_path / case / "saved.ckpt")

@@ -25,7 +25,16 @@ from lightning_gossip.trainer.registration import STRATEGIES
 
 STORED = Path(__file__).with_name("stored")
 VERSIONS = sorted(file.stem.removeprefix("strategies_") for file in STORED.glob("strategies_*"))
-SINCE_0_12 = ["0.12.0"]
+DEFAULTS = {
+    "earlier": {"overlap": True, "reduction": "sum", "scale": 1, "outer": {"outer_lr": 0.7, "outer_momentum": 0.9}},
+    "0.12.0": {"overlap": False, "reduction": "mean", "scale": 1, "outer": {"outer_lr": 0.7, "outer_momentum": 0.5}},
+    "0.13.0": {
+        "overlap": False,
+        "reduction": "mean",
+        "scale": "auto",
+        "outer": {"outer_lr": 0.4, "outer_momentum": 0.7},
+    },
+}
 CLASSES = [getattr(lightning_gossip, name) for name in STRATEGIES.values()]
 
 
@@ -42,18 +51,18 @@ def has(strategy, **arguments):
 @pytest.mark.parametrize("version", VERSIONS)
 def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(version):
     everything = stored(version)
-    overlap, reduction, momentum = (False, "mean", 0.5) if version in SINCE_0_12 else (True, "sum", 0.9)
+    defaults = DEFAULTS.get(version, DEFAULTS["earlier"])
     for strategy in (*everything["strategies"], *everything.get("connected", ())):
         assert has(strategy, load_balancing=False, evaluate="consensus", timeout=300.0)  # not a hang guard
-        assert has(strategy, adaptive_lr_scale=1)
+        assert has(strategy, adaptive_lr_scale=defaults["scale"])
         if isinstance(strategy, DownpourStrategy):
-            assert has(strategy, reduction=reduction)
+            assert has(strategy, reduction=defaults["reduction"])
         else:
             sends_during_step = has(strategy, period="auto") or strategy.hyperparameters.get("asynchronous", False)
-            assert has(strategy, overlap=overlap or sends_during_step)
+            assert has(strategy, overlap=defaults["overlap"] or sends_during_step)
         assert pickle.loads(pickle.dumps(strategy)).hyperparameters == strategy.hyperparameters
         if isinstance(strategy, DiLoCoStrategy):
-            assert has(strategy, outer_lr=0.7, outer_momentum=momentum)
+            assert has(strategy, **defaults["outer"])
     for strategy in everything.get("connected", ()):
         assert has(strategy, period=2)
         assert (strategy.num_processes, strategy.launcher is None) == (2, False)
@@ -125,7 +134,7 @@ def test_a_pickle_of_a_later_release_is_refused(make, tmp_path, as_process):
 # -- LightningCLI ---------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["b0994f0f", "0.12.0"])
+@pytest.fixture(params=["b0994f0f", "0.12.0", "0.13.0"])
 def configs(request, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", sys.argv[:1])
     shutil.unpack_archive(STORED / f"configs_{request.param}.zip", tmp_path)

@@ -14,11 +14,12 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 | ``0.1.0`` | a851ebe |
 | ``0.2.0`` | 1683b8c |
 | ``0.3.0`` | 8244676, the release |
-| ``0.4.0``, ``0.5.0``, ``0.6.0``, ``0.7.0``, ``0.8.0``, ``0.9.0``, ``0.11.0``, ``0.12.0`` | that release |
+| ``0.4.0`` to ``0.9.0``, and from ``0.11.0`` on | that release |
 | ``0.10.0`` | that release, and f797355 |
 | ``<version>+<commit>`` | that commit |
 
-``0.4.0``, ``0.5.0``, ``0.6.0`` and ``0.11.0`` are also the formats of fc192f1, d54d805, a7c8162 and b0994f0f.
+``0.4.0``, ``0.5.0``, ``0.6.0``, ``0.11.0`` and ``0.12.0`` are also the formats of fc192f1, d54d805, a7c8162, b0994f0f
+and 6cb311fb.
 """
 
 import json

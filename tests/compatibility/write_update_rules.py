@@ -1,4 +1,4 @@
-"""Store runs with ``orthogonalize`` or ``reduction="mean"``: ``python tests/compatibility/write_update_rules.py NAME``.
+"""Store runs with further update rules: ``python tests/compatibility/write_update_rules.py NAME``.
 
 Their numbers are rounded, unlike those of ``write_examples.py``. For each case, ``stored/update_rules_<NAME>.zip`` gets
 the checkpoint of the first epoch, and in ``ranks.pt`` what each rank held then and at the end.
@@ -29,6 +29,8 @@ CASES = {
     "mean_bfloat16": MEAN,
     "mean_int4": partial(MEAN, wire_dtype="int4"),
     "mean_orthogonalize": partial(MEAN, orthogonalize=True),
+    "mean_outer": partial(MEAN, outer_lr=0.8, outer_momentum=0.5),
+    "local_sgd_adamw": partial(LocalSGDStrategy, period=4),
 }
 DATA = forked_fit.regression(2 * 4 * 37)  # an epoch ends between two applications of the rule
 
@@ -36,8 +38,9 @@ DATA = forked_fit.regression(2 * 4 * 37)  # an epoch ends between two applicatio
 class Layers(forked_fit.Linear):
     """Has a long matrix, and two square ones of one shape."""
 
-    def __init__(self):
+    def __init__(self, adamw=False):
         super().__init__()
+        self.adamw = adamw
         torch.manual_seed(0)
         hidden = [layer for sizes in pairwise((3, 32, 16, 16, 16)) for layer in (nn.Linear(*sizes), nn.Tanh())]
         self.layer = nn.Sequential(*hidden, nn.Linear(16, 1)).double()
@@ -53,6 +56,8 @@ class Layers(forked_fit.Linear):
             self.trainer.strategy.barrier()
 
     def configure_optimizers(self):
+        if self.adamw:
+            return torch.optim.AdamW(self.parameters(), 0.001)
         return torch.optim.SGD(self.parameters(), 0.002, momentum=0.5)
 
 
@@ -63,9 +68,8 @@ def loss(state):
 
 def fit(folder, case, **options):
     options |= {"train": DataLoader(DATA, 4), "precision": "bf16-true" if "bfloat16" in case else "64-true"}
-    return forked_fit.fit(
-        folder, Layers(), CASES[case](start_method="fork"), max_epochs=2, limit_val_batches=0, **options
-    )
+    module, strategy = Layers(adamw="adamw" in case), CASES[case](start_method="fork")
+    return forked_fit.fit(folder, module, strategy, max_epochs=2, limit_val_batches=0, **options)
 
 
 if __name__ == "__main__":
