@@ -85,11 +85,10 @@ def test_dataloader_workers_that_die_with_sigterm_do_not_prevent_the_checkpoint(
 
 @pytest.mark.long
 @pytest.mark.launches
-def test_sigterm_to_torchrun_saves_with_dataloader_workers(tmp_path):
-    (tmp_path / "tmp").mkdir()
+def test_sigterm_to_torchrun_saves_with_dataloader_workers(tmp_path, tmp_path_factory):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     command = [*torchrun, f"--master-port={free_port()}", PROGRAMS / "preempted.py"]
-    environment = LEAN | {"TMPDIR": str(tmp_path / "tmp")}
+    environment = LEAN | {"TMPDIR": str(tmp_path_factory.mktemp("t"))}  # short enough for the fork server's socket
     with (tmp_path / "printed").open("w") as printed:
         agent = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=printed, stderr=printed)
     try:
