@@ -1,13 +1,13 @@
 """How a run learns of changes of its parameters: by a hook of all optimizers, and by the context of each move."""
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
-from weakref import WeakMethod
+from weakref import WeakKeyDictionary, WeakMethod
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -43,6 +43,27 @@ class UpdateHook:
                 register_optimizer_step_pre_hook(_before)
             others = tuple(other for other in _called or () if other is not self and other.method() is not None)
             _called = (*others, self) if on else others
+
+
+class OwnOptimizers:
+    """The optimizers that train a module, as opposed to those of other replicas in this process.
+
+    Args:
+        known: returns those that the front end knows, which may update copies of the parameters.
+    """
+
+    def __init__(self, module: nn.Module, known: Callable[[], Iterable[Optimizer]]) -> None:
+        self._module = module
+        self._known = known
+        self._seen: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+
+    def __contains__(self, optimizer: Optimizer) -> bool:
+        """Whether ``optimizer`` trained the module when it was first asked for."""
+        if optimizer not in self._seen:
+            updated = {id(p) for group in optimizer.param_groups for p in group["params"]}
+            has_parameter = not updated.isdisjoint(map(id, self._module.parameters()))
+            self._seen[optimizer] = has_parameter or optimizer in self._known()
+        return self._seen[optimizer]
 
 
 def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:

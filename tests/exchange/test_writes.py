@@ -1,5 +1,7 @@
 """The outer step, `orthogonalize` and Downpour's server agree on what the script has written, and what is frozen."""
 
+import operator
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -30,7 +32,7 @@ def in_threads_of(kind, body):
         return list(pool.map(lambda rank: body(rank, partial(kind, rank=rank, **options)), range(2), timeout=LIMIT))
 
 
-def train(scheme, between, lr, steps=48, toggles=False, **options):
+def train(scheme, between, lr, steps=48, toggles=False, call=operator.call, **options):
     """Train two layers on two ranks with different data; return each rank's first weight after each step.
 
     With ``toggles``, that weight requires a gradient only until the backward pass ends, as in StyleGAN2.
@@ -54,7 +56,7 @@ def train(scheme, between, lr, steps=48, toggles=False, **options):
                     (module(x) - rank).square().mean().backward()
                     if toggles:
                         module[0].requires_grad_(False)
-                    optimizer.step()
+                    call(optimizer.step)
                 between(module[0].weight, rank, step)
                 seen[step] = module[0].weight.detach().clone()
         return seen
@@ -179,3 +181,41 @@ def test_a_run_has_one_optimizer_hook_until_it_ends():
         return len(during), [hook for hook in updates._called if hook in during]
 
     assert in_threads_of(DiLoCo, body) == [(1, [])] * 2
+
+
+def in_another_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result(LIMIT)
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_the_optimizer_of_another_replicas_thread_does_not_touch_this_one(scheme):
+    """torch does not lock `grad`: reading it while its thread frees it crashes the process, then or much later."""
+    readers = set()
+
+    class Watched(nn.Parameter):
+        def __getattribute__(self, name):
+            if name in ("grad", "requires_grad"):
+                readers.add(threading.get_ident())
+            return super().__getattribute__(name)
+
+    kind, arguments = OUTER[scheme]
+    module = nn.Sequential(*(nn.ParameterList([Watched(torch.zeros(2))]) for _ in range(2)))
+    optimizer, other = torch.optim.SGD(module.parameters(), 0.1), torch.optim.SGD([torch.zeros(1)], 0.1)
+    with pytest.warns(UserWarning, match="single rank"):
+        replicas = kind(module, rank=0, world_size=1, store=HashStore(), min_replicas=1, **arguments)
+    with replicas:
+        for _ in range(12):
+            with replicas.step():
+                sum(p.sum() for p in module.requires_grad_(True).parameters()).backward()
+                module.requires_grad_(False)
+                in_another_thread(other.step)
+                optimizer.step()
+    assert readers == {threading.get_ident()}
+
+
+@pytest.mark.parametrize("scheme", OUTER)
+def test_a_replicas_own_optimizer_may_step_in_another_thread(scheme):
+    plain = train(scheme, lambda *_: None, lr=0.01, toggles=True)
+    elsewhere = train(scheme, lambda *_: None, lr=0.01, toggles=True, call=in_another_thread)
+    torch.testing.assert_close(elsewhere, plain, rtol=0, atol=0)

@@ -137,7 +137,7 @@ class Writes:
             self._finder.excuse()
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Note an update by an optimizer, which may be that of another replica in this process."""
+        """Note an update by an optimizer, which may be that of another module."""
         if self.has_updated and not self._untrained:
             return
         own = {id(p) for group in optimizer.param_groups for p in group["params"]}
@@ -282,7 +282,7 @@ class Writes:
 
 def _is_frozen(parameter: Tensor, updated: Collection[int]) -> bool:
     """An optimizer also updates a parameter that was frozen after its backward pass."""
-    return not parameter.requires_grad and (parameter.grad is None or id(parameter) not in updated)
+    return not parameter.requires_grad and (id(parameter) not in updated or parameter.grad is None)
 
 
 def _hashes(parameters: Mapping[str, Tensor]) -> dict[str, str]:
