@@ -141,7 +141,8 @@ def simulation_of(run: Run, data_dir: Path | None) -> Simulation:
         gain=recipe.gain(run.nodes),
         seed=run.seed,
     )
-    method = replace(case.as_method(), delay=recipe.delay, outer=OuterStep(momentum=recipe.outer_momentum))
+    outer = OuterStep(momentum=recipe.outer_momentum)
+    method = replace(case.as_method(), delay=recipe.delay, overlap=None, outer=outer)  # the strategies' default order
     simulation = Simulation(task, case, data_dir, method)
     if run.split == "classes":
         simulation.batches = batches_by_class(simulation.train_set.labels, simulation.batches.shape)
