@@ -259,10 +259,8 @@ class Training:
 
 
 @contextmanager
-def training(run: TimedRun, data: Labelled, task: Task = TASK, method: TimedMethod | None = None) -> Iterator[Training]:
+def training(run: TimedRun, data: Labelled, task: Task = TASK) -> Iterator[Training]:
     """Start a run, in network namespaces if its link is limited, and end it afterwards.
-
-    ``method`` is needed for one that is not in ``METHODS``.
 
     Raises:
         NetworkUnavailable: if namespaces cannot be created.
@@ -274,6 +272,6 @@ def training(run: TimedRun, data: Labelled, task: Task = TASK, method: TimedMeth
             network = stack.enter_context(Network(2))
             network.set_rate(float(run.link))
         ranks = stack.enter_context(Ranks(run.nodes, run.nodes, network, {"TORCHELASTIC_RUN_ID": "two-nodes"}))
-        started = Training(run, task, method or METHODS[run.method], ranks)
+        started = Training(run, task, METHODS[run.method], ranks)
         started.start(data, folder)
         yield started
