@@ -2,7 +2,7 @@
 
 If all ranks have the same number of batches, four modules are enough. ``decisions`` wraps Lightning's epoch loop,
 ``context`` and ``schedule_state`` hold what lasts for the ``fit``, and ``intervals`` triggers actions by time.
-``start`` runs the hooks that start an epoch, and ``loaded_state`` lets a resumed one run them again.
+``start`` runs the hooks that start an epoch. ``loaded_state`` and ``script_attributes`` let a resumed one repeat them.
 
 Otherwise, one of the ``modes`` adapts the loop, and ``progress`` tells the ``lr_schedules`` how far the run is.
 ``throttle`` keeps fast ranks from running ahead. The other modules handle the script's own logs, checkpoints and

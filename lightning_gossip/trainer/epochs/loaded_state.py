@@ -13,16 +13,18 @@ import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
+from torchmetrics import Metric
 
 from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
 from lightning_gossip.replica.sharding import local
 from lightning_gossip.replica.tensors import digests, elements, elements_of
+from lightning_gossip.trainer.epochs.script_attributes import Assigned
 from lightning_gossip.trainer.internals import epoch_hooks
 from lightning_gossip.trainer.internals.names import pl
 
 
 @contextmanager
-def keeping_loaded_state(trainer: pl.Trainer, attributes: list[tuple[object, set[str]]]) -> Iterator[None]:
+def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[None]:
     """Restore everything that a checkpoint contains after the block, also the ``attributes`` that hooks have loaded."""
     module = trainer.lightning_module
     schedulers = _schedulers_of(trainer)
@@ -35,15 +37,22 @@ def keeping_loaded_state(trainer: pl.Trainer, attributes: list[tuple[object, set
         for layer in module.modules():
             if type(layer).set_extra_state is not nn.Module.set_extra_state:
                 keeping.callback(layer.set_extra_state, deepcopy(layer.get_extra_state()))
+            if isinstance(layer, Metric):  # its `state_dict` has copies
+                state = {name: value for name, value in layer.state_dict().items() if name in layer.metric_state}
+                keeping.callback(layer.load_state_dict, state, strict=False)
         for optimizer in trainer.optimizers:
             _keep_optimizer(optimizer, keeping)
         for owner in owners:
             if owner is not None and (state := owner.state_dict()):
                 keeping.callback(owner.load_state_dict, deepcopy(state))
-        for holder, names in attributes:
-            loaded = {name: value for name, value in vars(holder).items() if name in names}
-            keeping.callback(vars(holder).update, tree_map_only((Tensor, np.ndarray), _copied, loaded))
+        keep_attributes(attributes, keeping, partial(tree_map_only, (Tensor, np.ndarray), _copied))
         yield
+
+
+def keep_attributes(attributes: Assigned, keeping: ExitStack, copy: Callable[[Any], Any] = dict) -> None:
+    """Assign the current values of ``attributes`` again when ``keeping`` closes, from a ``copy`` of their dict."""
+    for namespace, keys in attributes:
+        keeping.callback(namespace.update, copy({key: value for key, value in namespace.items() if key in keys}))
 
 
 def _schedulers_of(trainer: pl.Trainer) -> list[Any]:

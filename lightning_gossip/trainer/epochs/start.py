@@ -3,7 +3,8 @@
 **These hooks see the consensus model**, so that all ranks derive the same labels or choose the same samples from it.
 
 **A resumed or joined epoch runs** ``on_train_epoch_start`` **again**, which Lightning skips. The hook may set what no
-checkpoint contains, such as a temperature or the number of accumulated batches.
+checkpoint contains, such as a temperature or the number of accumulated batches. What the script has assigned
+while it resumed stays, as under DDP: the hook would derive the next epoch's values from a counter that it has advanced.
 """
 
 import logging
@@ -14,7 +15,8 @@ from typing import Any
 from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
+from lightning_gossip.trainer.epochs.loaded_state import keep_attributes, keeping_loaded_state
+from lightning_gossip.trainer.epochs.script_attributes import Assigned, ScriptAttributes
 from lightning_gossip.trainer.internals import epoch_hooks, interruptions, methods
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.schedule_free import postponing_modes
@@ -41,9 +43,15 @@ class EpochStart:
         self._is_starting = False
         self._replicas_differ = False
         self._random: dict[str, Any] | None = None
-        self._loaded: list[tuple[object, set[str]]] = []  # the attributes that `on_load_checkpoint` has set
+        self._loaded: Assigned = []  # by `on_load_checkpoint`
+        self._resuming: ScriptAttributes | None = None  # from the start of a resumed fit to that of its first epoch
         self._while_loading = run.closing.enter_context(ExitStack())
-        epoch_hooks.note_loaded_attributes(trainer, self._while_loading, lambda *found: self._loaded.append(found))
+        epoch_hooks.around_loading(trainer, self._while_loading, self._load)
+
+    def _load(self, owner: object, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        attributes = ScriptAttributes([owner])
+        hook(*args, **kwargs)
+        self._loaded += attributes.assigned()
 
     def begin_fit(self, has_hook: bool, has_own_state: bool) -> None:
         """Wrap Lightning's method.
@@ -57,6 +65,8 @@ class EpochStart:
         self._replicas_differ = has_own_state
         if has_own_state:
             self._random = interruptions.loaded_entry(self._trainer, _KEY)
+        if has_hook and self._trainer.ckpt_path is not None and not self._membership.joining:
+            self._resuming = ScriptAttributes(epoch_hooks.script_objects(self._trainer))
         methods.wrap_epoch_start(self._trainer, self._run.closing, self._start)
 
     def loop_state(self) -> dict[str, Any]:
@@ -73,6 +83,8 @@ class EpochStart:
             self._random = rng_state(with_gpus=False)
 
     def _start(self, start: Callable[[], None]) -> None:
+        if self._run.context is not None:
+            self._run.context.end()  # a hook may run a loop of its own, as the learning-rate finder does
         epoch_hooks.start_next_epoch_as_usual(self._trainer)
         if epoch_hooks.is_skipped(self._trainer):
             start()
@@ -83,6 +95,7 @@ class EpochStart:
             with self._membership.starting_epoch(), showing, changed(self, _is_starting=True):
                 start()
         self._replicas_differ = True
+        self._resuming = None
 
     def _continue_epoch(self) -> None:
         membership = self._membership
@@ -104,6 +117,8 @@ class EpochStart:
                 stack.enter_context(self._showing_consensus())
             if self._has_hook or epoch_hooks.callbacks(self._trainer):
                 stack.enter_context(keeping_loaded_state(self._trainer, self._loaded))
+            if self._resuming is not None:
+                keep_attributes(self._resuming.assigned(), stack)
             if self._random is not None:
                 restore_rng_state(self._random)
             epoch_hooks.call_hook(self._trainer, self._try_hook)

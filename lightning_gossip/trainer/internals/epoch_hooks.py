@@ -5,8 +5,6 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from torch import nn
-
 from lightning_gossip.trainer.internals import hooks, loaders
 from lightning_gossip.trainer.internals.names import call, is_overridden, pl
 from lightning_gossip.trainer.internals.patches import around, assign
@@ -61,25 +59,16 @@ def end_restart(trainer: pl.Trainer) -> None:
     assign(trainer.fit_loop, _restarting=False)
 
 
-def note_loaded_attributes(trainer: pl.Trainer, closing: ExitStack, note: Callable[[object, set[str]], None]) -> None:
-    """Call ``note`` with each object whose attributes an ``on_load_checkpoint`` assigns, and their names."""
-
-    def load(owner: object, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        before = [(holder, dict(vars(holder))) for holder in _holders(owner)]
-        hook(*args, **kwargs)
-        for holder, values in before:
-            if names := {name for name, now in vars(holder).items() if name not in values or values[name] is not now}:
-                note(holder, names)
-
+def around_loading(trainer: pl.Trainer, closing: ExitStack, wrapper: Callable[..., None]) -> None:
+    """Call each ``on_load_checkpoint`` of the module and the callbacks through ``wrapper(owner, hook, …)``."""
     owners: list[object] = [*hooks.callbacks_with(trainer, "on_load_checkpoint")]
     if is_overridden("on_load_checkpoint", trainer.lightning_module):
         owners.append(trainer.lightning_module)
     for owner in owners:
-        around(closing, owner, "on_load_checkpoint", partial(load, owner))
+        around(closing, owner, "on_load_checkpoint", partial(wrapper, owner))
 
 
-def _holders(owner: object) -> list[object]:
-    """Return a module with its layers, or a callback, and the objects that their attributes refer to."""
-    layers: list[object] = [*owner.modules()] if isinstance(owner, nn.Module) else [owner]
-    values = (value for layer in layers for value in vars(layer).values() if not isinstance(value, pl.Trainer))
-    return [*layers, *(value for value in values if type(getattr(value, "__dict__", None)) is dict)]
+def script_objects(trainer: pl.Trainer) -> list[object]:
+    """Return the module, the DataModule, and the callbacks in which the hook is the script's own."""
+    own = [each for each in callbacks(trainer) if hooks.is_of_script(each, HOOK)]
+    return [each for each in (trainer.lightning_module, vars(trainer).get("datamodule"), *own) if each is not None]

@@ -14,7 +14,8 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, Dataset, Subset
+from torchmetrics import SumMetric
 
 from lightning_gossip.replica.consensus.averaging import Averaging
 
@@ -147,16 +148,19 @@ def test_a_small_change_in_half_precision_stays(tmp_path):
     train(tmp_path, Prunes, "local sgd, delay", precision="bf16-true")
 
 
+class Steady(Linear):
+    """Has a gradient that depends only on the rank."""
+
+    def training_step(self, batch, batch_idx):
+        return (1 + self.global_rank) * parameters_to_vector(self.parameters()).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.125)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["diloco, delay", "outer step, delay", "downpour"])
 def test_weights_that_are_swapped_in_between_two_epochs_leave_no_trace(tmp_path, name):
-    class Steady(Linear):
-        def training_step(self, batch, batch_idx):
-            return weights_sum(self)
-
-        def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.125)
-
     class Swaps(Steady):
         def on_train_epoch_end(self):
             if self.current_epoch < 2:
@@ -167,10 +171,22 @@ def test_weights_that_are_swapped_in_between_two_epochs_leave_no_trace(tmp_path,
             if self.current_epoch:
                 nn.utils.vector_to_parameters(self.own, self.parameters())
 
-    def weights_sum(module):
-        return (1 + module.global_rank) * parameters_to_vector(module.parameters()).sum()
-
     torch.testing.assert_close(train(tmp_path, Swaps, name)[0]["state"], train(tmp_path, Steady, name)[0]["state"])
+
+
+@pytest.mark.cases("outer step, delay")
+@pytest.mark.parametrize("name", ["ddp", "elastic, delay", "outer step, delay", "diloco, delay"])
+def test_a_learning_rate_finder_in_the_hook_leaves_no_trace(tmp_path, name):
+    class Finds(callbacks.LearningRateFinder):
+        def on_fit_start(self, trainer, pl_module):
+            pass
+
+        def on_train_epoch_start(self, trainer, pl_module):
+            if trainer.current_epoch == 1:
+                self.lr_find(trainer, pl_module)
+
+    found = train(tmp_path, Steady, name, callbacks=[Finds(num_training_steps=7, update_attr=False)])
+    torch.testing.assert_close(found[1]["state"], train(tmp_path, Steady, name)[1]["state"])
 
 
 # -- a resumed epoch --------------------------------------------------------------------------------------------------
@@ -248,6 +264,53 @@ class Replaces(Tuned):
         self.backbone.gain, self.weights = checkpoint["own"][0], np.array(checkpoint["own"][1])
 
 
+class Counts(Tuned):
+    """Counts its batches in a metric, and halves an entry of a dict."""
+
+    def __init__(self):
+        super().__init__()
+        self.batches, self.state = SumMetric(), {"gain": 1.0}
+        self.batches.persistent(True)
+
+    def on_train_epoch_start(self):
+        self.batches.reset()
+        self.state["gain"] *= 0.5
+
+    def training_step(self, batch, batch_idx):
+        self.batches.update(1.0)
+        return super().training_step((batch[0] * self.state["gain"], batch[1]), batch_idx)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["own"] = dict(self.state)
+
+    def on_load_checkpoint(self, checkpoint):
+        self.state.update(checkpoint["own"])
+
+
+class Scaled(Tuned):
+    def training_step(self, batch, batch_idx):
+        return super().training_step((batch[0] * self.gain, batch[1]), batch_idx)
+
+
+class Halves(pl.Callback):
+    """Gives the module a value from its own state, which is right under DDP."""
+
+    gain = 1.0
+
+    def on_train_start(self, trainer, pl_module):
+        pl_module.gain = self.gain
+
+    def on_train_epoch_start(self, trainer, pl_module):
+        self.gain *= 0.5
+        pl_module.gain = self.gain
+
+    def state_dict(self):
+        return {"gain": self.gain}
+
+    def load_state_dict(self, state_dict):
+        self.gain = state_dict["gain"]
+
+
 class NeedsLastEpoch(Tuned):
     def on_train_epoch_start(self):
         if self.current_epoch:
@@ -283,6 +346,8 @@ WITH_HOOK = {
     "rich": (Tuned, callbacks.RichProgressBar, 2),
     "replacements": (Replaces, pl.Callback, 2),
     "failing hook": (NeedsLastEpoch, lambda: callbacks.GradientAccumulationScheduler({0: 2}), 2),
+    "metric and dict": (Counts, pl.Callback, 2),
+    "derived value": (Scaled, Halves, 2),
     "module": (Anneals, pl.Callback, 2),
 }
 """A module, a callback, and the epoch that is interrupted."""
@@ -352,3 +417,50 @@ def test_every_batch_after_a_regular_checkpoint_follows_the_hook_of_its_epoch(tm
     whole = train(tmp_path, Notes, "diloco, delay", callbacks=[saves], enable_checkpointing=True, **flags)
     resumed = train(tmp_path, Notes, "diloco, delay", ckpt_path=tmp_path / f"step={step}.ckpt", **flags)
     torch.testing.assert_close(resumed[1]["state"], whole[1]["state"], rtol=0, atol=0)
+
+
+class Shards(pl.LightningDataModule):
+    """Has a counter in the checkpoint, and gives it to its dataset."""
+
+    class Numbered(Dataset):
+        shard = 0
+
+        def __len__(self):
+            return 48
+
+        def __getitem__(self, index):
+            return self.shard
+
+    def __init__(self):
+        super().__init__()
+        self.shard, self.data = 0, self.Numbered()
+
+    def next_shard(self):
+        self.data.shard = self.shard = self.shard + 1
+
+    def train_dataloader(self):
+        self.data.shard = self.shard
+        return DataLoader(self.data, 4)
+
+    def state_dict(self):
+        return {"shard": self.shard}
+
+    def load_state_dict(self, state_dict):
+        self.shard = state_dict["shard"]
+
+
+@pytest.mark.cases("elastic")
+@pytest.mark.parametrize("name", ["ddp", "elastic", "downpour"])
+def test_a_resumed_epoch_keeps_the_shard_that_the_script_has_restored(tmp_path, name):
+    class Rotates(Linear):
+        def on_train_epoch_start(self):
+            self.trainer.datamodule.next_shard()
+
+        def training_step(self, shards, batch_idx):
+            recorded(self).setdefault("shards", set()).add((self.current_epoch, shards[0].item()))
+            return parameters_to_vector(self.parameters()).sum()
+
+    saves = callbacks.ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=8, save_top_k=-1)
+    train(tmp_path, Rotates, name, train=Shards(), callbacks=[saves], enable_checkpointing=True)
+    for rank in train(tmp_path, Rotates, name, train=Shards(), ckpt_path=tmp_path / "step=8.ckpt"):
+        assert rank["shards"] == {(1, 2), (2, 3)}
