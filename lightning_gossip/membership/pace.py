@@ -35,6 +35,8 @@ class Pace:
         self.due = 0.0
         self._stragglers = Stragglers(coordinator, replica_size, advice)
         self._seconds = 0.0
+        self._steps = 0  # those of these seconds; a barrier advances the exchange's counter too
+        self._first_step = 0  # since the clock runs
         self._since: float | None = None  # None while the clock is stopped
         self._counted_step = -1  # the last one whose wait was subtracted
 
@@ -42,6 +44,7 @@ class Pace:
         """Stop the clock until the end of the batch."""
         if self._since is not None:
             self._seconds += time.monotonic() - self._since
+            self._steps += self.exchange.step - self._first_step
             self._since = None
             if self.exchange.step != self._counted_step:
                 self._seconds -= self.exchange.stats.wait_seconds
@@ -51,7 +54,8 @@ class Pace:
     def after_batch(self) -> None:
         """Count the time since the last call, and go on."""
         self.stop()
-        self._stragglers.note(self.exchange.step, self._seconds)
+        self._stragglers.note(self._steps, self._seconds)
+        self._first_step = self.exchange.step
         self._since = time.monotonic()
         self.due = self._stragglers.due
 

@@ -99,6 +99,7 @@ def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_pat
 def test_the_step_in_which_a_partner_is_lost_stays_short(tmp_path: Path) -> None:
     """Counts functions, because the number of calls depends on how long the rank waits."""
     torch.save(None, tmp_path / "rank_1.pt")
-    found = calls(tmp_path, Fault(1, hook="on_train_batch_start", epoch=0, batch=MEASURED), min_replicas=1)
+    fault = Fault(1, hook="on_train_batch_start", epoch=0, batch=MEASURED)
+    found = calls(tmp_path, fault, min_replicas=1, adaptive_lr_scale=1)
     assert ("/transport/pairwise/link_transport.py", "_PostedOnLinks._drop_if_lost") in found
     assert len(found) <= 160, found

@@ -94,6 +94,30 @@ def test_the_wait_for_rank_zeros_buffers_makes_no_straggler(tmp_path, monkeypatc
     assert not said_by(tmp_path, module, LocalSGDStrategy(start_method="fork"), train=data, max_epochs=1)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [ElasticGossipStrategy, LocalSGDStrategy])
+def test_a_shorter_shard_makes_no_straggler_of_the_other_rank(tmp_path, monkeypatch, kind):
+    class Unequal(Linear):
+        has_own_data = True
+
+        def train_dataloader(self):
+            return DataLoader(regression(32 if self.global_rank else 12), 2)
+
+        def training_step(self, batch, batch_idx):
+            time.sleep(0.05)
+            return super().training_step(batch, batch_idx)
+
+    monkeypatch.setattr(stragglers, "WINDOW_STEPS", 16)
+    monkeypatch.setattr(stragglers, "WINDOW_SECONDS", 0)
+    said = said_by(tmp_path, Unequal(), kind(start_method="fork"), max_epochs=24, use_distributed_sampler=False)
+    assert not [line for line in said if "straggler" in line]
+
+
+def test_a_frozen_float8_parameter_does_not_prevent_the_warning_of_drift(caplog):
+    DriftCheck({}, lambda: {"frozen": torch.ones(4).to(torch.float8_e4m3fn), "weight": torch.ones(4)}).note(0.6, 62)
+    assert "drifted far apart" in caplog.text
+
+
 def test_weights_near_zero_get_no_warning_of_drift(caplog):
     DriftCheck({}, lambda: {"weight": torch.full((8,), 0.03)}).note(0.6, 62)
     assert not caplog.messages

@@ -36,7 +36,8 @@ class DriftCheck:
         """Warn if the consensus ``distance`` at ``step`` is the first that is too large."""
         if self._has_warned or not distance > LARGEST_DISTANCE:
             return
-        norm = get_total_norm([p.detach() for p in self._parameters().values() if p.is_floating_point()])
+        floats = (p.detach() for p in self._parameters().values() if p.is_floating_point())
+        norm = get_total_norm([p for p in floats if p.itemsize > 1])  # float8 is not trained, and has no norm
         of_consensus = float(norm) / math.hypot(1, distance)  # on average, a replica is that much larger
         if distance * of_consensus < LARGEST_DISTANCE * _LEAST_NORM:
             return
