@@ -25,7 +25,9 @@ def record_run(folder: str, start_time: str, entries: Mapping[str, Any]) -> None
     written = read_metadata(folder)
     record = environment_facts() | {"start_time": start_time} | dict(entries)
     earlier = written.pop("earlier", [])
-    if written and written.get("start_time") != start_time:
+    if written.get("start_time") == start_time:  # another process of this script, such as a forked `fit`, wrote it
+        record = written | record
+    elif written:
         earlier = [*earlier, written]
     if earlier:
         record["earlier"] = earlier

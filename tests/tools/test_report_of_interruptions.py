@@ -8,6 +8,7 @@ from functools import partial
 import lightning.pytorch as pl
 import pandas as pd
 import pytest
+import torch
 from helpers.forked_fit import Linear, fit, regression
 from torch.multiprocessing import ProcessExitedException
 from torch.utils.data import DataLoader
@@ -107,6 +108,31 @@ def test_ddp_and_gossip_have_equal_updates(tmp_path):
     on_two_ranks(tmp_path, 0)
     on_two_ranks(tmp_path, 0, "ddp_fork")
     assert tables(tmp_path)[0]["updates"].tolist() == [24, 24]
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("by_another_script", [False, True])
+def test_a_seed_that_was_also_evaluated_stays_in_its_group(tmp_path, monkeypatch, by_another_script):
+    def trainer(logger):
+        strategy = ElasticGossipStrategy(period=2, start_method="fork")
+        return pl.Trainer(accelerator="cpu", devices=2, strategy=strategy, logger=logger, max_epochs=1)
+
+    monkeypatch.setattr(Interrupted, "configure_optimizers", lambda self: torch.optim.SGD(self.parameters(), 0.1))
+    data = DataLoader(regression(), 24)
+    for seed in (0, 1):
+        pl.seed_everything(seed, verbose=False)
+        module = Interrupted()
+        (last := trainer(RankTensorBoardLogger(tmp_path / "logs", name=None))).fit(module, data, data)
+    if by_another_script:
+        last = trainer(RankTensorBoardLogger(tmp_path / "logs", name=None, version=1))
+    last.validate(module, data)
+    assert tables(tmp_path)[1]["runs"].tolist() == [2]
+
+
+def test_a_script_may_flush_its_logger_with_finalize(tmp_path, monkeypatch):
+    monkeypatch.setattr(Interrupted, "on_train_end", lambda self: self.logger.finalize("finished"))
+    alone(tmp_path)
+    assert tables(tmp_path)[0]["finished"].tolist() == ["yes"]
 
 
 def test_a_run_is_joined_through_several_resumes(tmp_path, capsys):

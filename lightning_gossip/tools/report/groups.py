@@ -83,7 +83,9 @@ def _recorded(run: Run) -> Settings:
     """Return the strategy's arguments, the number of ranks and the module's hyperparameters."""
     strategy = run.metadata.get("strategy")
     arguments = strategy_arguments(strategy.get("arguments", {}) if isinstance(strategy, dict) else {})
-    if run.metadata.get("adaptive_lr_scale") == 1:  # the argument has had no effect, as with SGD
+    starts = (*run.metadata.get("earlier", ()), run.metadata)  # a later script may only have evaluated
+    factors = [start["adaptive_lr_scale"] for start in starts if "adaptive_lr_scale" in start]
+    if factors[-1:] == [1]:  # the argument has had no effect, as with SGD
         arguments["adaptive_lr_scale"] = 1
     values = {"prefix": run.prefix[:-1], "ranks": run.world_size, "seed": run.metadata.get("seed")}
     values |= {f"strategy.{name}" if name in values else name: value for name, value in arguments.items()}
