@@ -25,6 +25,7 @@ from typing import Any
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.updates import followed_by
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions
+from lightning_gossip.trainer.epochs.start import EpochStart
 from lightning_gossip.trainer.evaluation import ConsensusEvaluation, SinglePass
 from lightning_gossip.trainer.internals import counters, interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import pl
@@ -57,6 +58,7 @@ class FitStages:
     Args:
         passes: runs Lightning's validation loop, once or until it is complete.
         saving: returns a context in which the module contains the consensus model for a checkpoint.
+        epoch_start: runs the hooks that start an epoch.
         finish: ends the exchange and builds the final model.
     """
 
@@ -65,8 +67,10 @@ class FitStages:
         decisions: EpochDecisions,
         passes: SinglePass,
         saving: Callable[[], AbstractContextManager[None]],
+        epoch_start: EpochStart,
         finish: Callable[[], None],
     ) -> None:
+        self._epoch_start = epoch_start
         self._decisions = decisions
         self._passes = passes
         self._finish = finish
@@ -104,6 +108,8 @@ class FitStages:
 
     def save(self, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
+        if self._epoch_start.is_repeated:  # it would replace the checkpoint that the hook saved at the epoch's start
+            return None
         return self._context.mode.save(*args, **kwargs)
 
     def _save_together(self, *args: Any, **kwargs: Any) -> Any:

@@ -46,6 +46,8 @@ class ConsensusContext:
 
     def begin(self, reason: str) -> None:
         """Replace the replica by the consensus model; a collective."""
+        if self.consensus.is_shown:  # a training hook validates
+            self.end()
         self.build(self.consensus, reason)
         self.consensus.enter()
 

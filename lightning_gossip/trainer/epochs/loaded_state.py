@@ -45,14 +45,10 @@ def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[
         for owner in owners:
             if owner is not None and (state := owner.state_dict()):
                 keeping.callback(owner.load_state_dict, deepcopy(state))
-        keep_attributes(attributes, keeping, partial(tree_map_only, (Tensor, np.ndarray), _copied))
+        for namespace, keys in attributes:
+            loaded = {key: value for key, value in namespace.items() if key in keys}
+            keeping.callback(namespace.update, tree_map_only((Tensor, np.ndarray), _copied, loaded))
         yield
-
-
-def keep_attributes(attributes: Assigned, keeping: ExitStack, copy: Callable[[Any], Any] = dict) -> None:
-    """Assign the current values of ``attributes`` again when ``keeping`` closes, from a ``copy`` of their dict."""
-    for namespace, keys in attributes:
-        keeping.callback(namespace.update, copy({key: value for key, value in namespace.items() if key in keys}))
 
 
 def _schedulers_of(trainer: pl.Trainer) -> list[Any]:

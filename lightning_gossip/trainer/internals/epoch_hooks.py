@@ -46,10 +46,14 @@ def has_batches_left(trainer: pl.Trainer) -> bool:
 
 
 def call_hook(trainer: pl.Trainer, wrapper: Callable[..., None]) -> None:
-    """Call the hook of the callbacks and of the module as Lightning does, each through ``wrapper(hook, …)``."""
+    """Call the hook of the callbacks and of the module as Lightning does, each through ``wrapper(hook, …)``.
+
+    The learning-rate finder is left out. Its result is in the optimizer, and its loop would end the resume.
+    """
     with ExitStack() as patches:
         for owner in (*callbacks(trainer), trainer.lightning_module):
-            around(patches, owner, HOOK, wrapper)
+            is_finder = isinstance(owner, pl.callbacks.LearningRateFinder)
+            around(patches, owner, HOOK, (lambda *_: None) if is_finder else wrapper)
         call._call_callback_hooks(trainer, HOOK)
         call._call_lightning_module_hook(trainer, HOOK)
 

@@ -177,16 +177,19 @@ def test_weights_that_are_swapped_in_between_two_epochs_leave_no_trace(tmp_path,
 @pytest.mark.cases("outer step, delay")
 @pytest.mark.parametrize("name", ["ddp", "elastic, delay", "outer step, delay", "diloco, delay"])
 def test_a_learning_rate_finder_in_the_hook_leaves_no_trace(tmp_path, name):
-    class Finds(callbacks.LearningRateFinder):
-        def on_fit_start(self, trainer, pl_module):
-            pass
-
-        def on_train_epoch_start(self, trainer, pl_module):
-            if trainer.current_epoch == 1:
-                self.lr_find(trainer, pl_module)
-
-    found = train(tmp_path, Steady, name, callbacks=[Finds(num_training_steps=7, update_attr=False)])
+    found = train(tmp_path, Steady, name, callbacks=[Finds()])
     torch.testing.assert_close(found[1]["state"], train(tmp_path, Steady, name)[1]["state"])
+
+
+@pytest.mark.long
+def test_a_validation_in_the_hook_changes_no_bit(tmp_path):
+    class Validates(Linear):
+        def on_train_epoch_start(self):
+            self.trainer.fit_loop.epoch_loop.val_loop.run()
+
+    flags = {"val": DataLoader(regression(8), 4), "limit_val_batches": 1}
+    validated, plain = (train(tmp_path, each, "local sgd, delay", **flags)[1] for each in (Validates, Linear))
+    torch.testing.assert_close(validated["state"], plain["state"], rtol=0, atol=0)
 
 
 # -- a resumed epoch --------------------------------------------------------------------------------------------------
@@ -311,6 +314,56 @@ class Halves(pl.Callback):
         self.gain = state_dict["gain"]
 
 
+class Alternates(Tuned):
+    """Its saved number is the initial one in every other epoch, and its own are in no checkpoint."""
+
+    def __init__(self):
+        super().__init__()
+        self.turn, self.schedule = 1, {"gain": 1.0}
+
+    def on_train_epoch_start(self):
+        self.turn = 1 - self.turn
+        self.schedule["gain"] *= 0.5
+        self.gain = torch.tensor(self.schedule["gain"] + self.turn)
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step((batch[0] * self.gain, batch[1]), batch_idx)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["turn"] = self.turn
+
+    def on_load_checkpoint(self, checkpoint):
+        self.turn = checkpoint["turn"]
+
+
+class Rehooks(pl.Callback):
+    """Replaces its forward hook in each epoch, and when training starts, because DDP would resume without one."""
+
+    handle = None
+
+    def on_train_epoch_start(self, trainer, pl_module):
+        if self.handle:
+            self.handle.remove()
+        gain = 1 - 0.1 * trainer.current_epoch
+        self.handle = pl_module.backbone.register_forward_hook(lambda layer, x, y: gain * y)
+
+    on_train_start = on_train_epoch_start
+
+
+class Finds(callbacks.LearningRateFinder):
+    """Runs in epoch 1, as the finder for finetuning in Lightning's documentation does."""
+
+    def __init__(self):
+        super().__init__(num_training_steps=7, update_attr=False)
+
+    def on_fit_start(self, trainer, pl_module):
+        pass
+
+    def on_train_epoch_start(self, trainer, pl_module):
+        if trainer.current_epoch == 1:
+            self.lr_find(trainer, pl_module)
+
+
 class NeedsLastEpoch(Tuned):
     def on_train_epoch_start(self):
         if self.current_epoch:
@@ -348,6 +401,9 @@ WITH_HOOK = {
     "failing hook": (NeedsLastEpoch, lambda: callbacks.GradientAccumulationScheduler({0: 2}), 2),
     "metric and dict": (Counts, pl.Callback, 2),
     "derived value": (Scaled, Halves, 2),
+    "derived value, first epoch": (Scaled, Halves, 0),
+    "counters": (Alternates, pl.Callback, 1),
+    "resource": (Tuned, Rehooks, 1),
     "module": (Anneals, pl.Callback, 2),
 }
 """A module, a callback, and the epoch that is interrupted."""
@@ -464,3 +520,20 @@ def test_a_resumed_epoch_keeps_the_shard_that_the_script_has_restored(tmp_path, 
     train(tmp_path, Rotates, name, train=Shards(), callbacks=[saves], enable_checkpointing=True)
     for rank in train(tmp_path, Rotates, name, train=Shards(), ckpt_path=tmp_path / "step=8.ckpt"):
         assert rank["shards"] == {(1, 2), (2, 3)}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["ddp", "elastic"])
+def test_a_resumed_epoch_repeats_neither_the_hooks_checkpoint_nor_its_finder(tmp_path, name):
+    class Saves(Steady):
+        def on_train_epoch_start(self):
+            self.trainer.save_checkpoint(tmp_path / f"start of {self.current_epoch}.ckpt")
+
+        def on_train_batch_start(self, batch, batch_idx):
+            recorded(self).setdefault("batches", []).append((self.current_epoch, batch_idx))
+
+    saves = callbacks.ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)
+    train(tmp_path, Saves, name, callbacks=[saves], enable_checkpointing=True, max_epochs=2)
+    resumed = train(tmp_path, Saves, name, callbacks=[Finds()], ckpt_path=tmp_path / "step=8.ckpt", max_epochs=2)
+    assert resumed[0]["batches"] == [(1, batch_idx) for batch_idx in range(2, 6)]
+    assert torch.load(tmp_path / "start of 1.ckpt")["global_step"] == 6
