@@ -22,6 +22,8 @@ from lightning_gossip.trainer.epochs.script_attributes import Assigned
 from lightning_gossip.trainer.internals import epoch_hooks
 from lightning_gossip.trainer.internals.names import pl
 
+_VALUES = (int, float, np.generic, np.ndarray, Tensor)
+
 
 @contextmanager
 def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[None]:
@@ -46,8 +48,21 @@ def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[
             if owner is not None and (state := owner.state_dict()):
                 keeping.callback(owner.load_state_dict, deepcopy(state))
         for namespace, keys in attributes:
-            loaded = {key: value for key, value in namespace.items() if key in keys}
+            loaded = {key: namespace[key] for key in keys if key in namespace}
             keeping.callback(namespace.update, tree_map_only((Tensor, np.ndarray), _copied, loaded))
+        yield
+
+
+@contextmanager
+def keeping_restored_values(attributes: Assigned) -> Iterator[None]:
+    """Assign the numbers, tensors and arrays among ``attributes`` again after the block.
+
+    Any other object may be a resource, such as a file or a hook's handle, that the block closes and replaces.
+    """
+    with ExitStack() as keeping:
+        for namespace, keys in attributes:
+            values = {key: namespace[key] for key in keys if isinstance(namespace.get(key), _VALUES)}
+            keeping.callback(namespace.update, values)
         yield
 
 

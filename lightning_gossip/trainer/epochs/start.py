@@ -3,8 +3,8 @@
 **These hooks see the consensus model**, so that all ranks derive the same labels or choose the same samples from it.
 
 **A resumed or joined epoch runs** ``on_train_epoch_start`` **again**, which Lightning skips. The hook may set what no
-checkpoint contains, such as a temperature or the number of accumulated batches. It starts from the same random
-states and counters as the first time, or it would derive the next epoch's values.
+checkpoint contains, such as a temperature or the number of accumulated batches. The values that the script has
+restored itself stay, as under DDP: the hook would derive the next epoch's from a counter that it has advanced already.
 """
 
 import logging
@@ -15,8 +15,8 @@ from typing import Any
 from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
-from lightning_gossip.trainer.epochs.script_attributes import Assigned, Numbers, ScriptAttributes, rewound
+from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state, keeping_restored_values
+from lightning_gossip.trainer.epochs.script_attributes import Assigned, ScriptAttributes
 from lightning_gossip.trainer.internals import epoch_hooks, interruptions, methods
 from lightning_gossip.trainer.internals.names import pl
 from lightning_gossip.trainer.internals.schedule_free import postponing_modes
@@ -25,9 +25,6 @@ log = logging.getLogger(__name__)
 
 _KEY = "rng_at_epoch_start"
 """Key, in the state of Lightning's epoch loop, of the random states with which the hook has run."""
-
-_NUMBERS_KEY = "numbers_at_epoch_start"
-"""Likewise of the earlier values of the numbers that it has changed."""
 
 
 class EpochStart:
@@ -47,14 +44,15 @@ class EpochStart:
         self._replicas_differ = False
         self._random: dict[str, Any] | None = None
         self._loaded: Assigned = []  # by `on_load_checkpoint`
-        self._numbers: Numbers = {}
-        self._before_hook: ScriptAttributes | None = None  # while it runs
+        self._resuming: ScriptAttributes | None = None  # from the start of a resumed fit to that of its first epoch
+        self._while_resuming = run.closing.enter_context(ExitStack())
         self._while_loading = run.closing.enter_context(ExitStack())
         epoch_hooks.around_loading(trainer, self._while_loading, self._load)
 
     def _load(self, owner: object, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        attributes = ScriptAttributes([owner])
-        hook(*args, **kwargs)
+        with ExitStack() as watching:
+            attributes = ScriptAttributes([owner], watching)
+            hook(*args, **kwargs)
         self._loaded += attributes.assigned()
 
     def begin_fit(self, has_hook: bool, has_own_state: bool) -> None:
@@ -69,22 +67,22 @@ class EpochStart:
         self._replicas_differ = has_own_state
         if has_own_state:
             self._random = interruptions.loaded_entry(self._trainer, _KEY)
-        self._numbers = interruptions.loaded_entry(self._trainer, _NUMBERS_KEY) or {}
+        if has_hook and self._trainer.ckpt_path is not None and not self._membership.joining:
+            self._resuming = ScriptAttributes(epoch_hooks.script_objects(self._trainer), self._while_resuming)
         methods.wrap_epoch_start(self._trainer, self._run.closing, self._start)
 
     def loop_state(self) -> dict[str, Any]:
-        """Return the entries with which a resumed epoch's hook starts as it did the first time."""
-        return {key: value for key, value in ((_KEY, self._random), (_NUMBERS_KEY, self._numbers)) if value}
+        """Return the entries with which a resumed epoch's hook draws the same random numbers."""
+        return {} if self._random is None else {_KEY: self._random}
 
     def requesting_loaders(self) -> AbstractContextManager[None]:
         """Return the context in which Lightning requests the training loaders."""
         return self._showing_consensus() if epoch_hooks.reloads_by_hook(self._trainer) else nullcontext()
 
     def after_loading(self) -> None:
-        """Note the random states and the attributes; Lightning calls the hook next."""
+        """Note the random states; Lightning calls the hook next."""
         if self._has_hook and self._is_starting:
             self._random = rng_state(with_gpus=False)
-            self._before_hook = ScriptAttributes(epoch_hooks.script_objects(self._trainer))
 
     def _start(self, start: Callable[[], None]) -> None:
         if self._run.context is not None:
@@ -94,13 +92,19 @@ class EpochStart:
             start()
             with self._membership.starting_epoch():
                 self._continue_epoch()
+            self._end_resume()
         else:
+            self._end_resume()
             showing = self._showing_consensus() if self._has_hook else nullcontext()
             with self._membership.starting_epoch(), showing, changed(self, _is_starting=True):
                 start()
-            self._numbers = {} if self._before_hook is None else self._before_hook.earlier_numbers()
-            self._before_hook = None
         self._replicas_differ = True
+
+    def _end_resume(self) -> Assigned:
+        """Return the attributes that the script has assigned since the fit began, if it has resumed."""
+        resuming, self._resuming = self._resuming, None
+        self._while_resuming.close()
+        return [] if resuming is None else resuming.assigned()
 
     def _continue_epoch(self) -> None:
         membership = self._membership
@@ -122,8 +126,7 @@ class EpochStart:
                 stack.enter_context(self._showing_consensus())
             if self._has_hook or epoch_hooks.callbacks(self._trainer):
                 stack.enter_context(keeping_loaded_state(self._trainer, self._loaded))
-            if self._numbers:
-                stack.enter_context(rewound(epoch_hooks.script_objects(self._trainer), self._numbers))
+            stack.enter_context(keeping_restored_values(self._end_resume()))
             if self._random is not None:
                 restore_rng_state(self._random)
             epoch_hooks.call_hook(self._trainer, self._try_hook)

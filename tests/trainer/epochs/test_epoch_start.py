@@ -315,25 +315,30 @@ class Halves(pl.Callback):
 
 
 class Alternates(Tuned):
-    """Its saved number is the initial one in every other epoch, and its own are in no checkpoint."""
+    """Its saved number is the initial one in every other epoch, and it grows unless its counter says that it has."""
 
     def __init__(self):
         super().__init__()
-        self.turn, self.schedule = 1, {"gain": 1.0}
+        self.turn, self.stage, self.grown = 1, 0, nn.Sequential()
+
+    def grow_to(self, stage):
+        while self.stage < stage:
+            self.grown.append(nn.Tanh())
+            self.stage += 1
 
     def on_train_epoch_start(self):
         self.turn = 1 - self.turn
-        self.schedule["gain"] *= 0.5
-        self.gain = torch.tensor(self.schedule["gain"] + self.turn)
+        self.grow_to(self.current_epoch)
 
     def training_step(self, batch, batch_idx):
-        return super().training_step((batch[0] * self.gain, batch[1]), batch_idx)
+        return super().training_step((self.grown(batch[0]) + self.turn, batch[1]), batch_idx)
 
     def on_save_checkpoint(self, checkpoint):
-        checkpoint["turn"] = self.turn
+        checkpoint["own"] = self.turn, self.stage
 
     def on_load_checkpoint(self, checkpoint):
-        self.turn = checkpoint["turn"]
+        self.turn, stage = checkpoint["own"]
+        self.grow_to(stage)
 
 
 class Rehooks(pl.Callback):
