@@ -1,6 +1,6 @@
 """Finds the attributes that a script assigns while it resumes, so that a repeated hook does not change them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 from unittest import mock
@@ -15,6 +15,7 @@ Namespace = dict[Any, Any]
 Assigned = list[tuple[Namespace, set[Any]]]
 """Namespaces, each with some of its keys."""
 
+_Assign = Callable[[object, str, object], None]
 _OF_TORCH = frozenset(vars(nn.Module()))
 
 
@@ -28,8 +29,9 @@ class ScriptAttributes:
     def __init__(self, owners: Sequence[object], closing: ExitStack) -> None:
         self._before = [(namespace, dict(namespace)) for owner in owners for namespace in _namespaces(owner)]
         self._recorded: dict[int, set[str]] = {id(vars(owner)): set() for owner in owners}
-        for kind in dict.fromkeys(map(type, owners)):
-            self._record_assignments(kind, closing)
+        kinds: dict[Any, None] = dict.fromkeys(map(type, owners))
+        for kind in kinds:
+            closing.enter_context(mock.patch.object(kind, "__setattr__", _recording(kind.__setattr__, self._recorded)))
 
     def assigned(self) -> Assigned:
         """Return those that were assigned so far."""
@@ -40,14 +42,15 @@ class ScriptAttributes:
                 found.append((namespace, keys))
         return found
 
-    def _record_assignments(self, kind: Any, closing: ExitStack) -> None:
-        assign = kind.__setattr__
 
-        def recording(owner: object, name: str, value: object) -> None:
-            assign(owner, name, value)
-            self._recorded.get(id(vars(owner)), set()).add(name)
+def _recording(assign: _Assign, recorded: dict[int, set[str]]) -> _Assign:
+    """Return a ``__setattr__`` that refers to no object of the script, because cloudpickle saves it with its class."""
 
-        closing.enter_context(mock.patch.object(kind, "__setattr__", recording))
+    def record(owner: object, name: str, value: object) -> None:
+        assign(owner, name, value)
+        recorded.get(id(vars(owner)), set()).add(name)
+
+    return record
 
 
 def _namespaces(owner: object) -> Iterator[Namespace]:
