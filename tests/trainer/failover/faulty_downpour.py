@@ -128,11 +128,10 @@ def check_resume(path: Path, folder: Path, strategy: Any, ranks: tuple[int, ...]
 
 
 class Resumed(Callback):
-    """Records the state with which every rank began the last epoch."""
+    """Records the state with which every rank resumes. The hook of an epoch's start would see the consensus model."""
 
-    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        if trainer.current_epoch == trainer.max_epochs - 1:
-            trainer.strategy.barrier()
-            state = {**trainer.strategy.exchange.state_dict(), "replica": pl_module.state_dict()}
-            torch.save(state, Path(trainer.default_root_dir) / f"began_{trainer.global_rank}.pt")
-            trainer.strategy.barrier()
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.barrier()
+        state = {**trainer.strategy.exchange.state_dict(), "replica": pl_module.state_dict()}
+        torch.save(state, Path(trainer.default_root_dir) / f"began_{trainer.global_rank}.pt")
+        trainer.strategy.barrier()

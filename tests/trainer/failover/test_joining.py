@@ -4,6 +4,7 @@ import logging
 import os
 import time
 from copy import deepcopy
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -198,10 +199,10 @@ def test_a_rank_that_rejoins_repeatedly_does_not_leak_descriptors(tmp_path: Path
         train=DataLoader(regression(960), 4),
         max_epochs=40,
     )
-    first, *later = callback.descriptors()
-    assert len(later) >= 3
-    # connections to the store and of links: with a leak, eight or nine more each time
-    assert max(later) <= first + 6
+    added = [after - before for before, after in pairwise(callback.descriptors())]
+    assert len(added) >= 3
+    # a leak adds eight or nine each time; so does once a link that gloo still tries to connect
+    assert sum(added) - max(added) <= 6
 
 
 @pytest.mark.long
