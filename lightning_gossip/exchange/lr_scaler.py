@@ -130,10 +130,12 @@ class LearningRateScaler:
 
     def scale(self) -> float:
         """Return the factor for the replicas that train now."""
+        if self._membership.replica_size > 1:  # its ranks learn of a loss at different steps, but must step alike
+            return self.agreed_scale()
         return self._scale_of(1 if self._exchange.trains_alone else self._membership.replicas)
 
-    def initial_scale(self) -> float:
-        """Return the factor for the replicas with which the run begins, after any warm-up."""
+    def agreed_scale(self) -> float:
+        """Return the factor for the replicas of the start, or of the last barrier, after any warm-up."""
         return self._scale_of(len(self._membership.members) // self._membership.replica_size)
 
     def has_optimizer(self) -> bool:
@@ -181,7 +183,7 @@ class LearningRateScaler:
         return _ScaledOptimizer(optimizer, self.scale)
 
     def _announce(self, name: str) -> None:
-        scale = self.initial_scale()
+        scale = self.agreed_scale()
         if scale == 1:
             return
         is_default = self._replica.adaptive_lr_scale == "auto"
