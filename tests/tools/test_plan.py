@@ -212,7 +212,7 @@ def test_sent_bytes_are_bounded_by_the_link() -> None:
     slow = Workload(parameters=10**9, ranks=8, mbit=100, step_ms=500)
     for scheme in SCHEMES:
         assert scheme.outlook(slow).sent <= 1.02 * 100e6 / 8 * TCP_SHARE, scheme.name
-    assert Downpour(8).outlook(slow).sent <= 100e6 / 8 / 8, "the server's link is shared by all"
+    assert Downpour(8).outlook(slow).sent <= 100e6 / 8 / 7, "the other nodes share the server's link"
 
 
 @pytest.mark.parametrize(
