@@ -132,7 +132,7 @@ class LearningRateScaler:
         """Return the factor for the replicas that train now."""
         if self._membership.replica_size > 1:  # its ranks learn of a loss at different steps, but must step alike
             return self.agreed_scale()
-        return self._scale_of(1 if self._exchange.trains_alone else self._membership.replicas)
+        return self._scale_of(1 if self._exchange.trains_alone else len(self._membership.coordinator.members))
 
     def agreed_scale(self) -> float:
         """Return the factor for the replicas of the start, or of the last barrier, after any warm-up."""

@@ -75,7 +75,7 @@ class Orthogonalizer:
     @property
     def gain(self) -> float:
         """The current g: the argument, or for True one derived from the scheme and the number of replicas."""
-        replicas = self._membership.replicas
+        replicas = len(self._membership.coordinator.members) // self._membership.replica_size
         return orthogonal.default_gain(replicas, self._outer_momentum) if self._gain is True else self._gain
 
     def begin_step(self) -> None:
