@@ -37,6 +37,7 @@ LIGHTNING: dict[str, str] = {
     """,
     "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model _swap_models",
+    "pytorch.core.mixins.hparams_mixin": "_hparams",
     "pytorch.core.module": "_current_fx_name _device_mesh _trainer",
     "pytorch.loggers.comet": "_experiment_key _mode",
     "pytorch.loggers.mlflow": "_run_id",

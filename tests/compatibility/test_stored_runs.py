@@ -30,6 +30,7 @@ from lightning_gossip import LocalSGD
 from lightning_gossip.__main__ import main
 from lightning_gossip.exchange.asynchronous.exchange import AsynchronousExchange
 from lightning_gossip.tools.event_files import read_run
+from lightning_gossip.tools.report.traffic import COUNTED
 
 ARCHIVES = {
     path.stem.removeprefix("runs_"): zipfile.ZipFile(io.BytesIO(path.read_bytes()))  # a fork shares no file position
@@ -236,7 +237,8 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
             18,
         )
         assert row["val_loss"] == pytest.approx(VAL_LOSS)
-        assert row["bytes_sent_per_rank"] == 160
+        assert row["exchange_bytes_per_rank"] == 320
+        assert row["bytes_sent_per_rank"] == (2169 if row["traffic_is"] == COUNTED else 160)
     assert all(len(read_run(run / "version_0").ranks) == RANKS for run in runs)
 
 
