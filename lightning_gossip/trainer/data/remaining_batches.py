@@ -106,7 +106,6 @@ class ElasticBatches(BatchDistribution):
         if membership.elastic and decisions.context.mode.has_equal_steps:  # a rank that has joined may lack some logs
             align(trainer, membership, membership.collect(fingerprint(trainer), "the end of an epoch"))
         super()._end_epoch(decisions, call_hooks)
-        decisions.meet()
 
     @override
     def is_stale(self, training: bool = True) -> bool:

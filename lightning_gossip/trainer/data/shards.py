@@ -138,6 +138,7 @@ class BatchDistribution:
         self._membership.stop_pace()
         interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
+        decisions.between_epochs()
 
     def reduce(self, tensor: Tensor, reduce_op: Any, over_ranks: Callable[[Tensor], Tensor]) -> Tensor:
         """Reduce a value, such as one logged with ``sync_dist=True``; ``over_ranks`` does so with all ranks."""

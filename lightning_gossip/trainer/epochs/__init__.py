@@ -1,7 +1,8 @@
 """When all ranks validate, save and stop, even if they take different numbers of steps. Read ``decisions`` first.
 
-If all ranks have the same number of batches, four modules are enough. ``decisions`` wraps Lightning's epoch loop,
-``context`` and ``schedule_state`` hold what lasts for the ``fit``, and ``intervals`` triggers actions by time.
+If all ranks have the same number of batches, a few modules are enough. ``decisions`` wraps Lightning's epoch loop, and
+``context`` and ``schedule_state`` hold what lasts for the ``fit``. ``intervals`` triggers actions by time.
+``should_stop`` and ``stopping`` end all ranks at one step, if the script or a signal asks for that.
 ``start`` runs the hooks that start an epoch. ``loaded_state`` and ``script_attributes`` let a resumed one repeat them.
 
 Otherwise, one of the ``modes`` adapts the loop, and ``progress`` tells the ``lr_schedules`` how far the run is.

@@ -2,9 +2,6 @@
 
 The first rank whose clock says that something is due requests it (:mod:`~lightning_gossip.coordination.actions`), and
 all ranks run it between two batches.
-
-If ranks take the same steps without waiting for each other, ``trainer.should_stop`` is such a request too. If all set
-it in the same batch, all stop there as under DDP. If only one does, all stop after the batch of the furthest rank.
 """
 
 from lightning_gossip.trainer.epochs.context import EpochContext
@@ -13,8 +10,6 @@ from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.timers import STOP, Timers
 
 BY_CLOCK = "a stop, a checkpoint or a validation by the clock"
-
-_SHOULD_STOP = "should_stop"
 
 
 class Intervals:
@@ -31,19 +26,9 @@ class Intervals:
         self._actions = self._membership.actions
         self._timers = Timers(context.trainer)
         self.has_timers = bool(self._timers) and context.trainer.world_size > 1
-        self._stops = False
         self._actions.register(BY_CLOCK, self._act_by_clock)
         if self.has_timers:
             self._timers.install(context.run.closing)
-
-    def put_off_stop(self) -> None:
-        """Take ``trainer.should_stop`` back, and request it, until all ranks have agreed on a batch for it."""
-        if counts.is_stopping(self._trainer):
-            self._stops, self._trainer.should_stop = True, False
-        if self._stops:
-            self._actions.request(BY_CLOCK)
-            coordinator = self._membership.coordinator  # its thread must promise this batch, and not the next
-            coordinator.poll(lambda: self._actions.called, coordinator.deadline())
 
     @property
     def is_called(self) -> bool:
@@ -60,8 +45,6 @@ class Intervals:
     def _act_by_clock(self) -> None:
         trainer, mode = self._trainer, self._context.mode
         wanted = self._timers.due()
-        if self._stops:
-            wanted, self._stops = [*wanted, _SHOULD_STOP], False
         own = wanted, mode.counters(), counts.is_last_batch(trainer), self._context.is_validated, self._actions.called
         dues, places, lasts, validated, called = zip(*self._membership.collect(own, BY_CLOCK), strict=True)
         if BY_CLOCK in called:
@@ -70,6 +53,5 @@ class Intervals:
             with mode.counting_as(counts.Counts(*map(max, zip(*places, strict=True))), all(lasts)):
                 mode.act([])
                 self._timers.stop_and_save(due)
-                trainer.should_stop |= _SHOULD_STOP in due
-                stops = bool(due & {STOP, _SHOULD_STOP}) and counts.validates_at_end(trainer) and not all(validated)
+                stops = STOP in due and counts.validates_at_end(trainer) and not all(validated)
                 mode.act([VALIDATION] if stops or VALIDATION in due else [])

@@ -1,7 +1,7 @@
 """Decisions to validate, save and stop if a fast rank can run ahead of slow ones, or take more batches.
 
 Ranks are *in step* if they come to the same batches by themselves, though none waits for another. What one of them
-requests, by its clock or by ``trainer.should_stop``, then falls on the same batch of all (:mod:`..epochs.intervals`).
+requests, by its clock or by ``trainer.should_stop``, then falls on the same batch of all.
 """
 
 import math
@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, override
 
 from lightning_gossip.batches.learning_rates import LearningRateCheck
-from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.data.batch_sizes import BatchSizes
 from lightning_gossip.trainer.data.derived_settings import check_derived_settings, derived_settings
 from lightning_gossip.trainer.epochs.context import EpochContext, EpochMode
@@ -26,9 +25,6 @@ from lightning_gossip.trainer.load_balancing.monitored import monitored
 from lightning_gossip.trainer.load_balancing.steps import TrainingSteps
 from lightning_gossip.trainer.speedup import samples_in
 from lightning_gossip.trainer.timing import Meter
-
-_BEFORE_TRAINING = -2
-"""The clock of requests before the two points of :meth:`meet` that precede the first batch."""
 
 _IN_STEPS = ("reduce", "all_gather", "broadcast", "torchmetrics")
 """Collectives that a module may run in every step."""
@@ -56,7 +52,7 @@ class HeterogeneousDecisions(EpochDecisions):
         self._runs_ahead = logged_values.runs_ahead and self._trainer.world_size > 1
         self._in_step = self._is_for_one_epoch = self._has_ended_epoch = False
         self._has_collectives = False  # the balancer has a flag of its own, which it sets only once an epoch has begun
-        self._ended = 0  # the clock of requests among ranks in step: batches, after the two points of `meet`
+        self._ended = 0  # the clock of requests among ranks in step: batches
         together = context.run.scheme.synchronous
         self._steps: TrainingSteps | None = None
         if balancer is not None:
@@ -92,7 +88,7 @@ class HeterogeneousDecisions(EpochDecisions):
         # not after the loss of a rank
         keeps_schedules = synchronous or all(vote.initial_ranks in (0, len(votes)) for vote in votes)
         equal = steps is None and even and lengths[0] != math.inf and keeps_schedules and not self._is_for_one_epoch
-        self._in_step, self._ended = together and self._runs_ahead, _BEFORE_TRAINING
+        self._in_step, self._ended = together and self._runs_ahead, 0
         self._length = 1 if math.inf in lengths else trainer.num_training_batches or max(lengths)
         self._logged_values.monitored = monitored(trainer) if self._in_step else set()
         self._logged_values.equal_steps = equal
@@ -128,25 +124,18 @@ class HeterogeneousDecisions(EpochDecisions):
         self._throttle.end_shard()
 
     @override
-    def meet(self) -> None:
-        """Pass a ``should_stop`` on to the ranks in step, after the hooks that start a run, start or end an epoch.
+    def between_epochs(self, has_begun: bool = False) -> None:
+        """Let ranks in step wait for each other, so that the ``should_stop`` of one starts no further epoch on another.
 
-        Before the first epoch a barrier would end Downpour's warm-up, and a joining rank would be alone at it. So these
-        two points count as ends of batches, the numbers -1 and 0, at which a rank can request the stop.
+        Before the first epoch a barrier would end Downpour's warm-up, and a joining rank would be alone at it.
         """
         if self._in_step and self._has_ended_epoch:
             self._membership.barrier("the start or the end of an epoch")
-        elif self._in_step:
-            self._intervals.put_off_stop()
-            self._ended += 1
-            if self._intervals.is_called:
-                with changed(self.context, is_validated=True):
-                    self._membership.after_batch()
+        super().between_epochs(has_begun)
 
     @override
-    def _before_batch(self, may_stop: bool = True) -> None:
-        # a rank in step goes on to the batch of the one that asks to stop
-        super()._before_batch(may_stop and not self._in_step)
+    def _before_batch(self) -> None:
+        super()._before_batch()
         may_pause = self._runs_ahead and not (self.context.ends_first or self._has_collectives)
         if may_pause and self._balanced_steps() is None:
             self._throttle.before_batch(counts.counts_of(self._trainer).batches, self._length)
@@ -171,15 +160,8 @@ class HeterogeneousDecisions(EpochDecisions):
         return min(validation, uneven.until_end(self._trainer)) if self.context.is_even else validation
 
     @override
-    def _end_batch(self, end: Callable[[Any], None], fetcher: Any) -> None:
+    def _run_requests(self) -> None:
         trainer, intervals = self._trainer, self._intervals
-        if trainer.should_stop:
-            self.stop.take_back_should_stop()
-        if self._in_step:
-            intervals.put_off_stop()
-        self.context.mode.end_batch(partial(self._validate, end, fetcher))
-        if self._in_step:
-            intervals.put_off_stop()  # that of a validation
         if intervals.has_timers:
             # a rank that heard of a request later than others would wait for them in its next collective
             intervals.check_clock(with_all=self._has_collectives and not self._membership.actions.synchronous)
