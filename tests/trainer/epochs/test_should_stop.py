@@ -86,7 +86,7 @@ def test_all_ranks_stop_where_they_do_under_ddp(tmp_path, hook, meeting, scheme)
 
 
 class LeavesItsEpoch(Program):
-    rows, trainer_options = 8000, {"max_epochs": 1, "limit_val_batches": 0}  # noqa: RUF012
+    rows, trainer_options = 8000, {"max_epochs": 1, "limit_val_batches": 0}
 
     def on_train_batch_start(self, batch, batch_idx):
         self.trainer.should_stop |= (self.global_rank, batch_idx) == (0, 5)
