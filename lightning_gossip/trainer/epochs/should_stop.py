@@ -40,6 +40,10 @@ class ShouldStop:
         elif counts.may_stop(self._trainer):
             self._membership.coordinator.request_end()
 
+    def rewind(self) -> None:
+        """Forget the points so far, because Lightning's counters were loaded, as after the learning-rate finder."""
+        self._passed = 0
+
     def between_epochs(self, has_begun: bool) -> None:
         """Pass the point before the next epoch, or the one after its first hooks if it ``has_begun``."""
         self._first_of_epoch = _PER_EPOCH * (loaders.epoch_of(self._trainer) + 1)

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 from helpers.beside_ddp import Program, run
-from helpers.forked_fit import recorded
+from helpers.forked_fit import Linear, fit, recorded
 from helpers.schemes import strategy_of
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, LearningRateFinder, ModelCheckpoint
 
 pytestmark = pytest.mark.forks
 
@@ -83,6 +83,16 @@ def test_all_ranks_stop_where_they_do_under_ddp(tmp_path, hook, meeting, scheme)
     assert own == outcomes(tmp_path / "ddp", program(), "ddp_fork")
     files = [sorted(path.name for path in (tmp_path / each).glob("*.ckpt")) for each in ("own", "ddp")]
     assert files[0] == files[1]
+
+
+@pytest.mark.long
+def test_a_stop_does_not_wait_for_the_points_that_the_learning_rate_finder_has_passed(tmp_path):
+    module = Linear()
+    module.lr = 0.02
+    finder = LearningRateFinder(max_lr=0.1, num_training_steps=30, early_stop_threshold=None)
+    stop = LambdaCallback(on_train_start=lambda trainer, _: setattr(trainer, "should_stop", True))
+    ranks = fit(tmp_path, module, strategy_of("elastic, period"), callbacks=[finder, stop], max_epochs=50)
+    assert [rank["step"] for rank in ranks] == [0, 0]
 
 
 class LeavesItsEpoch(Program):
