@@ -33,7 +33,8 @@ def test_one_rank_can_stop_the_training(tmp_path, backend):
         trainer.should_stop |= trainer.global_rank == 0 and index == 2
 
     first, second = gossip(tmp_path, backend, callbacks=[LambdaCallback(on_train_batch_end=stop)], val=None)
-    assert first["batches"] == 3
+    assert first["batches"] == second["batches"]
+    assert first["batches"] in (3, 4), "rank 1 may have begun its next batch"
     torch.testing.assert_close(first["state"], second["state"], rtol=0, atol=0)
 
 
