@@ -147,7 +147,7 @@ def homes_of(count, folder):
 def test_the_lines_of_the_guide(tmp_path):
     block = next(FENCE.finditer((ROOT / "docs/howto/many_machines.md").read_text()))["body"]
     first, other = (shlex.split(line) for line in block.splitlines() if not line.startswith("#"))
-    small = f"--model {tiny_model(tmp_path / 'model')} --data-dir {texts(tmp_path / 'texts')} --context 16 --lr 0.03"
+    small = f"--model {tiny_model(tmp_path / 'model')} --data-dir {texts(tmp_path / 'texts')} --context 16 --lr 0.01"
     with homes_of(2, tmp_path) as homes:
         for k in range(2):
             (tmp_path / f"home{k}").mkdir()
@@ -159,7 +159,7 @@ def test_the_lines_of_the_guide(tmp_path):
         member = homes.start(1, *words[2:], join=join, environment=ENVIRONMENT)
         assert [member.wait(2 * LIMIT), leader.wait()] == [0, 0]
     before, after = map(float, re.findall(r"\d\.\d{4}", leader.output())[-2:])
-    assert after < before - 0.2
+    assert after < before - 0.35
 
 
 def test_a_cut_and_a_pause_lose_nothing_and_the_line_shows_no_weights(tmp_path):
