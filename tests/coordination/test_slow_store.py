@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed import HashStore
 
 from lightning_gossip.batches import queue_client
-from lightning_gossip.coordination import actions, heartbeat, poller
+from lightning_gossip.coordination import heartbeat, poller, step_requests
 from lightning_gossip.coordination.elastic import member_log
 from lightning_gossip.exchange.asynchronous import peers
 from lightning_gossip.rules.mixing import ElasticMixing
@@ -74,7 +74,7 @@ class RecordingStore(HashStore):
 @pytest.fixture(autouse=True)
 def _watch(monkeypatch: pytest.MonkeyPatch) -> None:
     requests_with_a_lock.clear()
-    for module in (actions, queue_client, listener, member_log, peers, heartbeat, poller):
+    for module in (step_requests, queue_client, listener, member_log, peers, heartbeat, poller):
         watching = {**vars(threading), "Lock": Watched, "RLock": Watched, "Condition": Watched}
         monkeypatch.setattr(module, "threading", SimpleNamespace(**watching))
     for helper in (threaded_ranks, gossip_failures):

@@ -140,7 +140,7 @@ def test_a_rank_that_lost_its_donor_keeps_its_actions_and_hears_requests(monkeyp
         Place(lambda: store, 1, 2), fault_tolerance, TIMEOUT, FrontEnd(lambda: 0), OwnGroup(1)
     )
     membership.actions.register("save", lambda: ran.append("save"))
-    position = {"barriers": 0, "committed": 0, "actions": 3, "synchronous": False}
+    position = {"barriers": 0, "committed": 0, "actions": 3, "ends": 0, "synchronous": False}
     states = iter([None, {"donor": 0, "members": [0], "position": position, "agreed": {}, "epoch_start": ({}, {})}])
     monkeypatch.setattr(membership, "_ask_donor", lambda held: next(states))
     with closing(membership):
