@@ -2,6 +2,7 @@
 
 import operator
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -9,7 +10,7 @@ import pytest
 import torch
 from helpers.forked_fit import Linear, fit, regression
 from helpers.schemes import strategy_of
-from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.distributed import HashStore
@@ -147,17 +148,21 @@ def test_only_the_first_of_rare_writes_that_no_sample_shows_costs_an_outer_step(
     torch.testing.assert_close(often, once, rtol=0, atol=0)
 
 
+class WithTemperature(Linear):
+    def __init__(self):
+        super().__init__()
+        self.temperature = nn.Parameter(torch.ones((), dtype=torch.float64))
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.layer.parameters(), 0.01)
+
+
 @pytest.mark.forks
 @pytest.mark.cases("on_validation_epoch_end")
 @pytest.mark.parametrize("hook", ["on_validation_start", "on_validation_epoch_end", "on_train_epoch_start"])
 def test_downpour_keeps_what_a_hook_gives_a_parameter_without_an_optimizer(tmp_path, hook):
-    class Calibrated(Linear):
-        def __init__(self):
-            super().__init__()
-            self.temperature = nn.Parameter(torch.ones((), dtype=torch.float64))
-
-        def configure_optimizers(self):
-            return torch.optim.Adam(self.layer.parameters(), 0.01)
+    class Calibrated(WithTemperature):
+        pass
 
     setattr(Calibrated, hook, lambda self: self.temperature.data.fill_(2.64 + self.current_epoch))
     saves = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1, save_on_train_epoch_end=True)
@@ -167,6 +172,27 @@ def test_downpour_keeps_what_a_hook_gives_a_parameter_without_an_optimizer(tmp_p
     fit(tmp_path, module, strategy, train=DataLoader(regression(104), 4), val=DataLoader(regression(8), 4), **flags)
     saved = [torch.load(tmp_path / f"epoch={epoch}.ckpt")["state_dict"]["temperature"].item() for epoch in range(3)]
     assert [*saved, module.temperature.item()] == pytest.approx([2.64, 3.64, 4.64, 4.64], abs=1e-12)
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("late", [0, 1])
+def test_downpour_keeps_a_value_from_before_the_first_step_if_a_worker_is_late(tmp_path, late):
+    class Calibrated(WithTemperature):
+        def on_train_epoch_start(self):
+            self.temperature.data.fill_(2.64)
+
+        def on_train_batch_start(self, batch, batch_idx):
+            if self.global_rank == late:
+                until((tmp_path / "pushed").exists)
+            elif self.trainer.strategy.exchange.stats.pushes > 1:
+                (tmp_path / "pushed").touch()
+            else:
+                time.sleep(0.02)  # the answers to its pushes arrive before its batches end
+
+    module = Calibrated()
+    strategy = strategy_of("downpour", reduction="mean", n_push=2)
+    fit(tmp_path, module, strategy, train=DataLoader(regression(400), 4), max_epochs=1)
+    assert module.temperature.item() == pytest.approx(2.64, abs=1e-12)
 
 
 def test_a_run_has_one_optimizer_hook_until_it_ends():
