@@ -6,6 +6,7 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import pytest
@@ -47,6 +48,30 @@ def test_plain_libraries_load_the_fine_tuned_model(tmp_path: Path, lora: int, pe
     pretrained = AutoModelForCausalLM.from_pretrained(model)
     loaded = PeftModel.from_pretrained(pretrained, saved) if lora else AutoModelForCausalLM.from_pretrained(saved)
     assert loss_of(loaded, AutoTokenizer.from_pretrained(saved), (data / "0.txt").read_text(), 16) < before - 0.2
+
+
+def mean_fall_of_the_loss(folder: Path, options: str) -> float:
+    """How much two ranks lower the tiny model's held-out loss, over three seeds."""
+    folder.mkdir()
+    words = (
+        f"--model {tiny_model(folder / 'model')} --data-dir {texts(folder / 'texts')} --context 16 {options}".split()
+    )
+    falls = []
+    for seed in range(3):
+        printed = "\n".join(run_program(folder, PROGRAM, [*words, "--seed", seed], 2, HOME=str(folder)))
+        before, after = map(float, re.findall(r"\d\.\d{4}", printed)[-2:])
+        falls.append(before - after)
+    return fmean(falls)
+
+
+OVERSHOOTS = pytest.mark.xfail(strict=True, reason="the default factor on Adam's steps overshoots at this rate")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("factor", [pytest.param("", marks=OVERSHOOTS, id="default"), "--adaptive-lr-scale=1"])
+def test_replicas_learn_as_much_as_ddp_at_a_high_learning_rate(tmp_path: Path, factor: str) -> None:
+    control = mean_fall_of_the_loss(tmp_path / "ddp", "--lr 0.03 --strategy all-reduce")
+    assert mean_fall_of_the_loss(tmp_path / "replicas", f"--lr 0.03 {factor}") > 0.85 * control
 
 
 @pytest.mark.soak
