@@ -5,10 +5,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import dropwhile
 
 import pytest
 import torch
-from helpers.forked_fit import Linear, fit, regression
+from helpers.forked_fit import Linear, fit, recorded, regression
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -174,25 +175,56 @@ def test_downpour_keeps_what_a_hook_gives_a_parameter_without_an_optimizer(tmp_p
     assert [*saved, module.temperature.item()] == pytest.approx([2.64, 3.64, 4.64, 4.64], abs=1e-12)
 
 
+class OneLateWorker(WithTemperature):
+    """Calls ``write`` at the start of an epoch. Rank ``late`` makes no step until the other one has trained a while."""
+
+    def __init__(self, folder, late, write):
+        super().__init__()
+        self.trained, self.late, self.write = folder / "trained", late, write
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.layer.parameters(), 0.05, momentum=0.5)
+
+    def on_train_epoch_start(self):
+        with torch.no_grad():
+            self.write(self)
+
+    def on_train_batch_start(self, batch, batch_idx):
+        if self.global_rank == self.late:
+            until(self.trained.exists)
+        elif self.trainer.strategy.exchange.stats.pushes > 20:
+            self.trained.touch()
+        else:
+            time.sleep(0.02)  # the answers to its pushes arrive before its batches end
+
+    def train_once(self, folder, **options):
+        strategy = strategy_of("downpour", reduction="mean", n_push=1, n_pull=1, **options)
+        return fit(folder, self, strategy, train=DataLoader(regression(1600), 4), max_epochs=1)
+
+
 @pytest.mark.forks
-@pytest.mark.parametrize("late", [0, 1])
-def test_downpour_keeps_a_value_from_before_the_first_step_if_a_worker_is_late(tmp_path, late):
-    class Calibrated(WithTemperature):
-        def on_train_epoch_start(self):
-            self.temperature.data.fill_(2.64)
-
-        def on_train_batch_start(self, batch, batch_idx):
-            if self.global_rank == late:
-                until((tmp_path / "pushed").exists)
-            elif self.trainer.strategy.exchange.stats.pushes > 1:
-                (tmp_path / "pushed").touch()
-            else:
-                time.sleep(0.02)  # the answers to its pushes arrive before its batches end
-
-    module = Calibrated()
-    strategy = strategy_of("downpour", reduction="mean", n_push=2)
-    fit(tmp_path, module, strategy, train=DataLoader(regression(400), 4), max_epochs=1)
+@pytest.mark.parametrize(("late", "warmup_steps"), [(0, 0), (1, 0), (1, 4)])
+@pytest.mark.parametrize("method", ["fill_", "mul_"])
+def test_downpour_applies_a_write_before_the_first_step_once(tmp_path, method, late, warmup_steps):
+    module = OneLateWorker(tmp_path, late, lambda own: getattr(own.temperature, method)(2.64))
+    module.train_once(tmp_path, warmup_steps=warmup_steps)
     assert module.temperature.item() == pytest.approx(2.64, abs=1e-12)
+
+
+@pytest.mark.forks
+def test_a_late_workers_own_initial_value_does_not_erase_the_training_of_the_other(tmp_path):
+    class Watched(OneLateWorker):
+        def on_train_batch_end(self, *_):
+            recorded(self).setdefault("biases", []).append(self.layer.bias.item())
+
+    def write(own):
+        own.layer.bias.fill_(-9)
+        own.temperature.fill_(2 + own.global_rank)
+
+    module = Watched(tmp_path, 1, write)
+    biases = module.train_once(tmp_path)[0]["biases"]
+    assert module.temperature.item() == pytest.approx(2, abs=1e-12)
+    assert min(dropwhile(lambda bias: bias < 0, biases)) > -1
 
 
 def test_a_run_has_one_optimizer_hook_until_it_ends():
