@@ -227,6 +227,19 @@ def test_a_late_workers_own_initial_value_does_not_erase_the_training_of_the_oth
     assert min(dropwhile(lambda bias: bias < 0, biases)) > -1
 
 
+@pytest.mark.forks
+def test_downpour_takes_rank_0s_initial_values_if_the_ranks_write_different_parameters(tmp_path):
+    def write(own):
+        own.temperature.mul_(2)
+        if own.global_rank == 0:
+            own.threshold.fill_(3)
+
+    module = OneLateWorker(tmp_path, 1, write)
+    module.threshold = nn.Parameter(torch.ones((), dtype=torch.float64))
+    module.train_once(tmp_path, warmup_steps=4)
+    assert [module.temperature.item(), module.threshold.item()] == pytest.approx([2, 3], abs=1e-12)
+
+
 def test_a_run_has_one_optimizer_hook_until_it_ends():
     def body(rank, create):
         module = nn.Linear(2, 2)
