@@ -240,6 +240,22 @@ def test_downpour_takes_rank_0s_initial_values_if_the_ranks_write_different_para
     assert [module.temperature.item(), module.threshold.item()] == pytest.approx([2, 3], abs=1e-12)
 
 
+@pytest.mark.forks
+@pytest.mark.parametrize("options", [{}, {"min_replicas": 1}], ids=str)
+def test_no_worker_trains_with_the_old_value_while_rank_0_is_in_its_first_hook(tmp_path, options):
+    class Calibrated(WithTemperature):
+        def on_train_epoch_start(self):
+            time.sleep(1 if self.global_rank == 0 else 0)
+            self.temperature.data.fill_(5)
+
+        def on_train_batch_end(self, *_):
+            recorded(self).setdefault("temperatures", set()).add(self.temperature.item())
+
+    strategy = strategy_of("downpour", reduction="mean", **options)
+    results = fit(tmp_path, Calibrated(), strategy, train=DataLoader(regression(400), 4), max_epochs=1)
+    assert [result["temperatures"] for result in results] == [{5}] * 2
+
+
 def test_a_run_has_one_optimizer_hook_until_it_ends():
     def body(rank, create):
         module = nn.Linear(2, 2)
