@@ -1,6 +1,8 @@
 """The outer step, `orthogonalize` and Downpour's server agree on what the script has written, and what is frozen."""
 
 import operator
+import os
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +11,7 @@ from itertools import dropwhile
 
 import pytest
 import torch
-from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -241,10 +243,11 @@ def test_downpour_takes_rank_0s_initial_values_if_the_ranks_write_different_para
 
 
 @pytest.mark.forks
-@pytest.mark.parametrize("options", [{}, {"min_replicas": 1}], ids=str)
+@pytest.mark.parametrize("options", [{}, {"min_replicas": 1}, {"warmup_steps": 4}], ids=str)
 def test_no_worker_trains_with_the_old_value_while_rank_0_is_in_its_first_hook(tmp_path, options):
     class Calibrated(WithTemperature):
         def on_train_epoch_start(self):
+            self.all_gather(torch.ones(1))  # this ends a warm-up
             time.sleep(1 if self.global_rank == 0 else 0)
             self.temperature.data.fill_(5)
 
@@ -254,6 +257,22 @@ def test_no_worker_trains_with_the_old_value_while_rank_0_is_in_its_first_hook(t
     strategy = strategy_of("downpour", reduction="mean", **options)
     results = fit(tmp_path, Calibrated(), strategy, train=DataLoader(regression(400), 4), max_epochs=1)
     assert [result["temperatures"] for result in results] == [{5}] * 2
+
+
+@pytest.mark.forks
+@pytest.mark.faults
+@pytest.mark.parametrize("warmup_steps", [0, 4])
+def test_the_next_worker_gives_the_initial_values_if_rank_0_is_lost_in_its_first_hook(tmp_path, warmup_steps):
+    class Calibrated(WithTemperature):
+        def on_train_epoch_start(self):
+            if self.global_rank == 0:
+                Recorder(tmp_path).on_fit_end(self.trainer, self)
+                os.kill(os.getpid(), signal.SIGKILL)
+            self.temperature.data.fill_(5)
+
+    strategy = strategy_of("downpour", reduction="mean", min_replicas=1, warmup_steps=warmup_steps)
+    survivor = fit(tmp_path, Calibrated(), strategy, train=DataLoader(regression(400), 4), max_epochs=1)[1]
+    assert survivor["state"]["temperature"] == 5
 
 
 def test_a_run_has_one_optimizer_hook_until_it_ends():
