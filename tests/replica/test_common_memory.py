@@ -76,9 +76,12 @@ class Aliased(Network):
     ],
 )
 def test_two_parameters_in_one_memory_train_like_one(tmp_path: Path, strategy: str, view: str, first: bool) -> None:
-    """Downpour is asynchronous, so only the optimum that both reach is equal."""
-    epochs, tolerance = (30, 0.2) if strategy == "downpour, every step" else (2, 1e-9)
-    options = {"max_epochs": epochs, "check_val_every_n_epoch": epochs // 2, "val": DataLoader(regression(), 8)}
+    """Downpour is asynchronous, so only the optimum that both reach is equal. Small batches would scatter around it."""
+    epochs, tolerance, train = 2, 1e-9, None
+    if strategy == "downpour, every step":
+        epochs, tolerance, train = 30, 0.01, DataLoader([regression().tensors] * 12, batch_size=None)
+    val = DataLoader(regression(), 8)
+    options = {"max_epochs": epochs, "check_val_every_n_epoch": epochs // 2, "train": train, "val": val}
     expected, actual = (
         fit(tmp_path, module, strategy_of(strategy), **options)
         for module in (Network(VIEWS[view]), Aliased(VIEWS[view], first))
