@@ -14,7 +14,7 @@ import torch
 from helpers.forked_fit import Linear, Recorder, fit, recorded, regression
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT, until
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, ModelCheckpoint
 from torch import nn
 from torch.distributed import HashStore
 from torch.utils.data import DataLoader
@@ -273,6 +273,22 @@ def test_the_next_worker_gives_the_initial_values_if_rank_0_is_lost_in_its_first
     strategy = strategy_of("downpour", reduction="mean", min_replicas=1, warmup_steps=warmup_steps)
     survivor = fit(tmp_path, Calibrated(), strategy, train=DataLoader(regression(400), 4), max_epochs=1)[1]
     assert survivor["state"]["temperature"] == 5
+
+
+@pytest.mark.forks
+@pytest.mark.parametrize("evaluate", ["consensus", "replica"])
+def test_only_rank_0_needs_the_hook_that_gives_initial_values(tmp_path, evaluate):
+    class Calibrate(Callback):
+        def on_train_epoch_start(self, trainer, pl_module):
+            pl_module.temperature.data.fill_(5)
+
+    class Calibrated(WithTemperature):
+        def setup(self, stage):
+            if self.global_rank == 0:
+                self.trainer.callbacks.append(Calibrate())
+
+    strategy = strategy_of("downpour", reduction="mean", evaluate=evaluate)
+    assert fit(tmp_path, Calibrated(), strategy, max_epochs=1)[0]["state"]["temperature"] == 5
 
 
 def test_a_run_has_one_optimizer_hook_until_it_ends():

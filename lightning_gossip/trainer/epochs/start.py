@@ -98,7 +98,7 @@ class EpochStart:
             showing = self._showing_consensus() if self._has_hook else nullcontext()
             with self._membership.starting_epoch(), showing, changed(self, _is_starting=True):
                 start()
-            if self._has_hook and not self._replicas_differ and not self._membership.joining:
+            if not self._replicas_differ and not self._membership.joining:
                 self._run.exchange.after_first_hooks()
         self._replicas_differ = True
 
