@@ -78,7 +78,11 @@ def test_a_living_process_is_not_declared_dead(tmp_path, fault):
             rule = "add chain ip wall in { type filter hook input priority 0; }; add rule ip wall in tcp flags syn"
             machines.run(1, f"nft 'add table ip wall; {rule} reject with tcp reset'")
         else:
+            # Only rank 0 gets resets. Rank 1's sockets are destroyed, which gloo survives only if no message waits.
+            os.kill(ranks[0].pid, signal.SIGSTOP)
+            time.sleep(0.5)
             machines.run(1, "ss -Kt state established not dport 29500")
+            os.kill(ranks[0].pid, signal.SIGCONT)
         time.sleep(2)
         os.kill(ranks[1].pid, signal.SIGCONT)
         machines.set_link(1, up=True)
