@@ -22,7 +22,8 @@ Behaviour of gloo in torch 2.14, on Linux:
 * A send completes only after the receive is posted, which cannot be withdrawn: receives are posted first.
 * A broken connection does not end the wait for a partly transferred payload: links wait for a message that follows it.
 * A payload larger than the buffer aborts the process, and a smaller one is accepted: a header with the size goes first.
-* Its thread survives a reset by the network, but aborts the process if it writes to a socket that ``ss -K`` destroyed.
+* Its thread survives a reset by the network, but aborts the process if it writes to a socket that ``ss -K`` destroyed
+  (seen once; the cause is read from its source, not reproduced).
 
 In NCCL (read, not run), ``wait()`` does not raise by default, and one call per partner can deadlock: there is one
 ``batch_isend_irecv`` for all partners.
