@@ -244,10 +244,12 @@ def test_downpour_takes_rank_0s_initial_values_if_the_ranks_write_different_para
 
 @pytest.mark.forks
 @pytest.mark.parametrize("options", [{}, {"min_replicas": 1}, {"warmup_steps": 4}], ids=str)
-def test_no_worker_trains_with_the_old_value_while_rank_0_is_in_its_first_hook(tmp_path, options):
+@pytest.mark.parametrize("gathers", [False, True])
+def test_no_worker_trains_with_the_old_value_while_rank_0_is_in_its_first_hook(tmp_path, gathers, options):
     class Calibrated(WithTemperature):
         def on_train_epoch_start(self):
-            self.all_gather(torch.ones(1))  # this ends a warm-up
+            if gathers:
+                self.all_gather(torch.ones(1))  # this ends a warm-up
             time.sleep(1 if self.global_rank == 0 else 0)
             self.temperature.data.fill_(5)
 
