@@ -1,1 +1,1 @@
-"""Checks on one GPU: exactness, streams and speed; they can be rehearsed on a CPU."""
+"""What an exchange costs on GPUs: step times on real ones, and counts on the mock GPU."""

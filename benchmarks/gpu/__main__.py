@@ -1,75 +1,109 @@
-"""Measure the step times of gossip on one GPU. ``make test-gpu`` checks the results.
+"""Step times of every default and recipe on GPUs, beside replicas that never exchange, DDP and post-local SGD.
 
-    python -m benchmarks.gpu --results-dir logs/results  # exits with status 2 if there is no GPU
-    # the same on the CPU with small models, as in the tests
-    python -m benchmarks.gpu --rehearse --results-dir logs/results
+    python -m benchmarks.gpu --results-dir logs/results  # up to ten minutes; exits with status 2 if there is no GPU
+    python -m benchmarks.gpu --rehearse --results-dir logs/results  # the same on the CPU, with a tiny model
+    python -m benchmarks.gpu --table  # print the stored results
 
-Two ranks share the first GPU. Rows are printed, and appended to ``gpu_speed.csv`` in the results.
+There is one rank for each GPU, and two ranks share a single one. They then use gloo under DDP, because NCCL needs a GPU
+for each rank. `make test-gpu` checks the results, and `python -m benchmarks.gpu.counts` needs no GPU.
 """
 
 import argparse
-import os
+import json
 import subprocess
 import sys
-import tempfile
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-
-import torch
+from typing import Any
 
 from benchmarks import RESULTS
-from benchmarks.gpu import rows, speed
-from benchmarks.shared.options import make_parser
+from benchmarks.gpu import speed
+from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import run_ranks
-from benchmarks.shared.results_dir import add_results_dir
+from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
+from benchmarks.shared.rows import Row, append, find, read, rounds_missing
+from benchmarks.shared.side_by_side import Values
+from benchmarks.shared.tables import median_and_range, show
 
-_SECONDS = 150.0
-"""Time limit of one model."""
+SETUPS = [*speed.LINES, *speed.OVER_NCCL, *speed.BUS]
+_KEY = ("device", "gpus", "ranks", "model")
+_LAST_ROUND = 600.0
+"""Time limit of the round that is running when ``--seconds`` are over."""
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = make_parser(__spec__, __doc__)
     add = parser.add_argument
-    add("--rehearse", action="store_true", help="run on the CPU, with small models")
-    add("--rounds", type=int, default=5, help="maximum number of rounds")
-    add("--seconds", type=float, default=45.0, help="time for each model")
-    add("--results", type=Path, default=RESULTS)
-    add_results_dir(parser)
-    add("--table", action="store_true", help="print existing results without measuring")
+    add("--rehearse", action="store_true", help="run on the CPU, with the tiny model")
+    add("--models", type=listed(one_of(speed.MODELS)), default=["resnet", "gpt"], help="the models")
+    add("--setups", type=listed(one_of(SETUPS)), default=SETUPS, help="the set-ups, as far as the GPUs allow them")
+    add("--ranks", type=at_least(2), help="None: one for each GPU, and at least 2")
+    add("--rounds", type=at_least(1), default=3, help="blocks of each set-up")
+    add("--seconds", type=float, default=240.0, help="time for each model, after which no round of blocks begins")
+    add_results_options(parser, RESULTS / "gpu_speed.csv")
     return parser.parse_args(argv)
 
 
+def names_of_gpus() -> list[str]:
+    """Ask a new process, because this one must not use CUDA before it forks."""
+    code = "import json, torch.cuda as c; print(json.dumps([c.get_device_name(i) for i in range(c.device_count())]))"
+    found = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=_LAST_ROUND, check=True)
+    return json.loads(found.stdout)
+
+
+def measure(args: argparse.Namespace, gpus: list[str]) -> None:
+    """Append the blocks that the results lack."""
+    ranks = args.ranks or max(2, len(gpus))
+    impossible = {*(() if gpus else speed.BUS), *(() if len(gpus) >= ranks else speed.OVER_NCCL)}
+    setups = [name for name in dict.fromkeys(["none", *args.setups]) if name not in impossible]
+    for model in args.models if gpus else ["tiny"]:
+        key = dict(zip(_KEY, (gpus[0] if gpus else "CPU", len(gpus), ranks, model), strict=True))
+        if rounds := rounds_missing(find(read(args.out), key), setups, args.rounds):
+            job = partial(speed.measure, model, setups, rounds, args.seconds, len(gpus), partial(report, args.out, key))
+            run_ranks(ranks, job, args.seconds + _LAST_ROUND)
+
+
+def report(out: Path, key: dict[str, Any], setup: str, round_: int, values: Values) -> None:
+    block = key | {"setup": setup, "round": round_}
+    if not find(read(out), block):
+        append(out, [block | {name: values[name] for name in ("step_ms", "steps", "rounds")}])
+    print(f"{key['model']}, block {round_ + 1} of {setup}: {values['step_ms']:.1f} ms a step", flush=True)
+
+
+def to_none(rows: list[Row], setup: str) -> list[float]:
+    """Return each block's step time over that without exchanges in the same round, for the rows of one model."""
+    alone = {row["round"]: float(row["step_ms"]) for row in find(rows, {"setup": "none"})}
+    blocks = find(rows, {"setup": setup})
+    return [float(row["step_ms"]) / alone[row["round"]] for row in blocks if row["round"] in alone]
+
+
+def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:
+    """Yield the figures of each set-up, with the median and the range over its blocks."""
+    for setup in SETUPS:
+        if blocks := find(rows, {"setup": setup}):
+            times = [float(block["step_ms"]) for block in blocks]
+            ratios = [] if setup in speed.BUS else to_none(rows, setup)
+            periods = [float(block["steps"]) / float(block["rounds"]) for block in blocks if float(block["rounds"])]
+            yield setup, median_and_range(times, ".1f"), median_and_range(ratios), median_and_range(periods, ".1f")
+
+
 def main(argv: list[str] | None = None) -> int:
-    arguments = parse_arguments(argv)
-    if arguments.table:
-        rows.print_tables(arguments.results)
-        return 0
-    if not arguments.rehearse and not has_gpu():
-        print(
-            "There is no GPU that torch can use: nothing was measured. `--rehearse` runs on the CPU.", file=sys.stderr
-        )
-        return 2
-    device = torch.device("cpu") if arguments.rehearse else torch.device("cuda", 0)
-    with tempfile.TemporaryDirectory(prefix="lightning-gossip-gpu-") as tempfile.tempdir:  # of all ranks, which fork
-        for model in speed.tasks(arguments.rehearse):
-            run_ranks(speed.RANKS, partial(_measure, model, arguments, device), _SECONDS)
-    rows.print_tables(arguments.results)
+    args = parse_arguments(argv)
+    if not args.table:
+        gpus = [] if args.rehearse else names_of_gpus()
+        if not (gpus or args.rehearse):
+            print("torch finds no GPU, so nothing was measured. `--rehearse` runs on the CPU.", file=sys.stderr)
+            return 2
+        measure(args, gpus)
+    rows = read(args.out)
+    for values in dict.fromkeys(tuple(row[name] for name in _KEY) for row in rows):
+        key = dict(zip(_KEY, values, strict=True))
+        title = "{model}: {ranks} ranks, {gpus} GPU(s), {device}".format(**key)
+        show(title, ("set-up", "ms per step", "÷ none", "steps per round"), lines(find(rows, key)))
+    if not args.table:
+        report_if_all_skipped(args.out)
     return 0
-
-
-def has_gpu() -> bool:
-    """Check for a GPU in a new process, because this one must not use CUDA before it forks."""
-    code = "import torch, sys; sys.exit(not torch.cuda.is_available())"
-    return subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-
-
-def _measure(model: str, arguments: argparse.Namespace, device: torch.device) -> None:
-    torch.set_num_threads(1)
-    torch.set_float32_matmul_precision("high")
-    file = speed.temporary_file()
-    speed.measure(device, model, arguments.rehearse, arguments.rounds, arguments.seconds, file)
-    if int(os.environ["RANK"]) == 0:
-        speed.summarize(file, rows.machine(device), model, speed.RANKS, arguments.results)
 
 
 if __name__ == "__main__":

@@ -1,151 +1,152 @@
-"""Cost of an exchange per step on the device, compared with no communication in alternating blocks."""
+"""The models and the set-ups whose step times are compared on GPUs, in alternating blocks."""
 
+import logging
 import os
-import tempfile
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
+from typing import Any
 
 import lightning.pytorch as pl
-import numpy as np
 import torch
 from common.command_line import Nobody
 from common.models import preact_resnet18
+from lightning.pytorch.accelerators import CUDAAccelerator
+from lightning.pytorch.strategies import DDPStrategy, Strategy
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 
-from benchmarks.gpu.rows import SPEED
-from benchmarks.shared import rows
+from benchmarks.gpu.setups import DEFAULTS_AND_RECIPES, Line
 from benchmarks.shared.models import Transformer
-from benchmarks.shared.quartiles import ratios
-from benchmarks.shared.side_by_side import (
-    LightningSetup,
-    Meter,
-    Plan,
-    Setup,
-    Values,
-    run_rank,
-)
-from benchmarks.shared.workloads import Task, nesterov
-from lightning_gossip import ElasticGossipStrategy, GossipStrategy
+from benchmarks.shared.side_by_side import Block, LightningSetup, Meter, Plan, Report, Setup, Values, run_rank
+from benchmarks.shared.workloads import Batch, Model, Task
+from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip.strategies.base import ReplicaStrategy
 
-RANKS = 2
-PERIOD = 8
 TIMEOUT = timedelta(minutes=2)
-_TIMES = ("step_ms", "wait_ms", "mix_ms")
 
 
-def tasks(rehearse: bool) -> dict[str, Task]:
-    """Return the models and their data, by name; with ``rehearse``, they are small enough for a CPU."""
-    if rehearse:
-        small = partial(Transformer, vocabulary=64, context=16, width=32, depth=2, heads=2)
-        return {"GPT, small": Task(small, _adamw, partial(_text, 64, 2, 16))}
-    gpt = partial(Transformer, vocabulary=8192, context=512, width=768, depth=12, heads=12)
-    return {
-        "ResNet-18 (11 M)": Task(preact_resnet18, nesterov, _images),
-        "GPT (98 M)": Task(gpt, _adamw, partial(_text, 8192, 16, 512)),
-    }
+def _adamw(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(parameters, lr=1e-4, fused=True)
 
 
-def _adamw(parameters: object) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(parameters, lr=1e-4)  # type: ignore[arg-type]
+def _sgd(parameters: Iterator[nn.Parameter]) -> torch.optim.Optimizer:
+    return torch.optim.SGD(parameters, lr=1e-3, momentum=0.9, fused=True)
 
 
-def _images() -> tuple[torch.Tensor, torch.Tensor]:
-    return torch.randint(256, (256, 3, 32, 32), dtype=torch.uint8), torch.randint(10, (256,))
+def _images() -> Batch:
+    return torch.randint(256, (512, 3, 32, 32), dtype=torch.uint8), torch.randint(10, (512,))
 
 
-def _text(vocabulary: int, batch: int, length: int) -> tuple[torch.Tensor, torch.Tensor]:
+def _text(vocabulary: int, batch: int, length: int) -> Batch:
     tokens = torch.randint(vocabulary, (batch, length + 1))
     return tokens[:, :-1], tokens[:, 1:]
 
 
-def setups() -> list[Setup]:
-    """Return the compared set-ups."""
-
-    def elastic(**kwargs: object) -> Callable[[int], ElasticGossipStrategy]:
-        arguments = {"replicas_per_node": RANKS, "timeout": TIMEOUT} | kwargs
-        return lambda round_: ElasticGossipStrategy(**(arguments | {"seed": round_}))  # type: ignore[arg-type]
-
-    return [
-        LightningSetup("none", elastic(peers=Nobody())),
-        LightningSetup("none again", elastic(peers=Nobody())),
-        LightningSetup("probability 1", elastic()),
-        LightningSetup("probability 1/8", elastic(probability=1 / PERIOD)),
-        LightningSetup("period 8", elastic(period=PERIOD)),
-        LightningSetup("period 8, delay 7", elastic(period=PERIOD, delay=PERIOD - 1)),
-        LightningSetup("probability 1, over links", elastic(shared_memory=False)),
-    ]
+MODELS = {
+    "resnet": Task(preact_resnet18, _sgd, _images),
+    "gpt": Task(partial(Transformer, 16384, 1024, 768, 16, 12), _adamw, partial(_text, 16384, 8, 1024)),
+    "tiny": Task(partial(Transformer, 64, 16, 32, 2, 2), _adamw, partial(_text, 64, 2, 16)),
+}
+"""ResNet-18 (11 M parameters, 512 images a step), a GPT (139 M, 8,192 tokens), and one that suits a CPU."""
 
 
-class _StatsMeter(Meter):
-    """Host time of the training thread in snapshots, waits and mixing, ms a step; from the strategy's own counts."""
+def _post_local_sgd(period: int) -> Strategy:
+    state = PostLocalSGDState(None, None, start_localSGD_iter=0, post_local_gradient_allreduce=False)
+    return DDPStrategy(ddp_comm_state=state, ddp_comm_hook=post_localSGD_hook, model_averaging_period=period)
+
+
+_NONE = Line(partial(ElasticGossipStrategy, peers=Nobody()))
+_LOCAL = DEFAULTS_AND_RECIPES["local-sgd"].period
+
+LINES = {
+    "none": _NONE,
+    "none-again": _NONE,
+    **DEFAULTS_AND_RECIPES,
+    "ddp": Line(DDPStrategy),
+    "post-local-sgd": Line(partial(_post_local_sgd, _LOCAL), _LOCAL),
+}
+
+OVER_NCCL = {
+    "gossip-nccl": Line(partial(ElasticGossipStrategy, process_group_backend="nccl")),
+    "local-sgd-nccl": Line(partial(LocalSGDStrategy, process_group_backend="nccl"), _LOCAL),
+}
+"""The set-ups that need a GPU for each rank."""
+
+BUS = ("bus-in-turn", "bus-at-once")
+"""No training: in each step, all ranks copy the model's bytes to the host and back, in turn or at once."""
+
+
+class _Bus(Setup):
+    def train(self, model: Model, data: Iterable[Batch], block: Block) -> None:
+        nbytes = sum(p.nbytes for p in model.parameters())
+        on_gpu = torch.empty(2, nbytes, dtype=torch.uint8, device="cuda")
+        on_host = [torch.empty(nbytes, dtype=torch.uint8, pin_memory=True) for _ in on_gpu]
+        upload = torch.cuda.Stream() if self.name == "bus-at-once" else torch.cuda.current_stream()
+        block.start()
+        for _ in range(block.plan.total):
+            on_host[0].copy_(on_gpu[0], non_blocking=True)
+            with torch.cuda.stream(upload):
+                on_gpu[1].copy_(on_host[1], non_blocking=True)
+            torch.cuda.synchronize()
+            block.tick()
+
+
+class _InTurn(CUDAAccelerator):
+    """Lets the ranks take the GPUs in turn, also under DDP."""
+
+    @staticmethod
+    def parse_devices(devices: Any) -> Any:
+        return devices
+
+    @staticmethod
+    def get_parallel_devices(devices: Any) -> list[torch.device]:
+        return [torch.device("cuda", rank % torch.cuda.device_count()) for rank in range(devices)]
+
+
+class _Rounds(Meter):
+    """Counts the completed rounds. Downpour's workers train on while their server is busy, and then push less often."""
+
+    def prepare(self) -> None:
+        self._exchange = None
+        self._rounds = 0
 
     def start(self, trainer: pl.Trainer | None) -> None:
-        """See :meth:`Meter.start`."""
-        self._waited = self._mixed = 0.0
-        if trainer is not None and isinstance(trainer.strategy, (ElasticGossipStrategy, GossipStrategy)):
-            exchange = trainer.strategy.running.exchange
-            end_step = exchange.end_step
-
-            def end_and_count() -> None:
-                end_step()
-                self._waited += exchange.stats.wait_seconds
-                self._mixed += exchange.stats.mix_seconds
-
-            exchange.end_step = end_and_count  # type: ignore[method-assign]
+        if trainer is not None and isinstance(trainer.strategy, ReplicaStrategy):
+            self._exchange = trainer.strategy.exchange
 
     def begin(self) -> None:
-        """See :meth:`Meter.begin`."""
-        self._waited = self._mixed = 0.0
+        self._rounds = 0 if self._exchange is None else -self._exchange.completed
 
     def end(self) -> None:
-        """See :meth:`Meter.end`."""
-        self._seen = self._waited, self._mixed
+        self._rounds += 0 if self._exchange is None else self._exchange.completed
+        self._exchange = None
 
     def read(self, steps: int) -> Values:
-        """See :meth:`Meter.read`."""
-        return {"wait_ms": 1e3 * self._seen[0] / steps, "mix_ms": 1e3 * self._seen[1] / steps}
+        return {"steps": steps, "rounds": self._rounds}
 
 
-def measure(device: torch.device, name: str, rehearse: bool, rounds: int, seconds: float, file: Path) -> None:
-    """Measure on this rank, with the same call on all ranks; rank 0 appends one line per block to ``file``."""
-    task = tasks(rehearse)[name]
-    torch.manual_seed(int(os.environ["RANK"]))
-    steps = PERIOD if rehearse else 3 * PERIOD
-    plan = Plan(steps=steps, warm_up=PERIOD, timeout=TIMEOUT, accelerator=device.type, devices=1)
-    inputs, labels = task.batch()
+def setup_of(name: str) -> Setup:
+    """Return the set-up with a name in ``LINES``, ``OVER_NCCL`` or ``BUS``."""
+    if name in BUS:
+        return _Bus(name)
+    line = (LINES | OVER_NCCL)[name]
+    return LightningSetup(name, lambda round_: line.strategy(), whole=line.period)
+
+
+def measure(model: str, setups: list[str], rounds: list[int], seconds: float, gpus: int, report: Report) -> None:
+    """Run the blocks on this rank, on the CPU if there are no ``gpus``; no round begins after ``seconds``."""
+    rank = int(os.environ["RANK"])
+    device = torch.device("cuda", rank % gpus) if gpus else torch.device("cpu")
+    options: dict[str, Any] = {}
+    if gpus:
+        torch.cuda.set_device(device)
+        options = {"accelerator": _InTurn(), "precision": "bf16-mixed"}
+    backend = "cpu:gloo,cuda:nccl" if gpus >= int(os.environ["WORLD_SIZE"]) else "gloo"
+    plan = Plan(steps=24, warm_up=8, timeout=TIMEOUT, accelerator=device.type, backend=backend, options=options)
+    logging.getLogger("lightning_gossip").setLevel(logging.ERROR)  # the recipes' advice on the momentum
+    torch.set_float32_matmul_precision("high")
+    torch.manual_seed(rank)
+    inputs, labels = MODELS[model].batch()
     batch = inputs.to(device), labels.to(device)
-
-    def report(setup: str, round_: int, values: Values) -> None:
-        rows.append(
-            file, [{"setup": setup, "round": round_, **{key: values[key] for key in ("step_ms", "wait_ms", "mix_ms")}}]
-        )
-
-    run_rank(setups(), task.model(), batch, range(rounds), report, plan, [_StatsMeter()], seconds)
-
-
-def summarize(file: Path, where: dict[str, str], model: str, ranks: int, results: Path) -> None:
-    """Add one row per set-up to the results: medians and quartiles of the ratios within a round."""
-    blocks = rows.read(file)
-    complete = {row["round"] for row in rows.find(blocks, {"setup": setups()[-1].name})}
-    complete &= {row["round"] for row in rows.find(blocks, {"setup": "none"})}
-
-    def column(setup: str, name: str) -> list[float]:
-        return [float(row[name]) for row in rows.find(blocks, {"setup": setup}) if row["round"] in complete]
-
-    for setup in setups():
-        low, median, high = ratios(column(setup.name, "step_ms"), column("none", "step_ms"))
-        figures = {key: float(np.median(column(setup.name, key))) for key in ("step_ms", "wait_ms", "mix_ms")}
-        ratio = {"to_none": median, "lower_quartile": low, "upper_quartile": high, "rounds": len(complete)}
-        rows.append(
-            results / SPEED, [{**where, "model": model, "setup": setup.name, "ranks": ranks, **figures, **ratio}]
-        )
-        print(
-            f"{model}, {setup.name}: {figures['step_ms']:.1f} ms, to none {median:.3f} ({low:.3f}-{high:.3f})",
-            flush=True,
-        )
-
-
-def temporary_file() -> Path:
-    """Return a path for the blocks of one measurement."""
-    return Path(tempfile.mkdtemp(), "blocks.csv")
+    run_rank(list(map(setup_of, setups)), MODELS[model].model(), batch, rounds, report, plan, [_Rounds()], seconds)

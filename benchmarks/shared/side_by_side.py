@@ -17,7 +17,7 @@ import gc
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
@@ -52,7 +52,8 @@ class Plan:
         seed: the random seed of the order of set-ups in each round.
         timeout: the time limit of every wait for another rank.
         accelerator: ``"cpu"`` or ``"cuda"``; the device is synchronized before and after the measured steps.
-        devices: the Trainer's devices, for strategies with ``replicas_per_node``. None gives each rank its own.
+        backend: that of the default process group.
+        options: further arguments of each Trainer.
     """
 
     steps: int = 16
@@ -61,7 +62,8 @@ class Plan:
     seed: int = 0
     timeout: timedelta = timedelta(minutes=1)
     accelerator: str = "cpu"
-    devices: int | None = None
+    backend: str = "gloo"
+    options: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def total(self) -> int:
@@ -199,8 +201,8 @@ class LightningSetup(Setup):
     def train(self, model: Model, data: Iterable[Batch], block: Block) -> None:
         """See :meth:`Setup.train`."""
         make_trainer(
-            accelerator=block.plan.accelerator,
-            devices=block.plan.devices or int(os.environ["LOCAL_WORLD_SIZE"]),
+            **{"accelerator": block.plan.accelerator, **block.plan.options},
+            devices=int(os.environ["LOCAL_WORLD_SIZE"]),
             num_nodes=dist.get_world_size() // int(os.environ["LOCAL_WORLD_SIZE"]),
             strategy=self.strategy(block.round),
             plugins=[TorchElasticEnvironment()],
@@ -287,7 +289,7 @@ def run_rank(
     quieten()
     torch.set_num_threads(1)
     gc.freeze()  # keeps the garbage collector from checking imported modules before every block
-    dist.init_process_group("gloo", timeout=plan.timeout)
+    dist.init_process_group(plan.backend, timeout=plan.timeout)
     try:
         for round_ in rounds:
             go_on = [time.monotonic() - began < seconds]

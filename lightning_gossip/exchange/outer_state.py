@@ -3,19 +3,19 @@
 It takes the memory of two copies of the exchanged parameters, or one without momentum.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from copy import copy as shallow_copy
-from typing import Any, override
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, copies_on, copy_all, copy_one, host_empty
+from lightning_gossip.compression.codec import Codec
+from lightning_gossip.replica.snapshots.chunks import HOST, copies_on, copy_all
+from lightning_gossip.replica.snapshots.flat_state import FlatState, separate
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.tensors import wide
+from lightning_gossip.replica.tensors import is_unchanged, wide
 from lightning_gossip.rules.outer import OuterStep, Rows
 
 _copies = ContextVar("copies", default=True)
@@ -61,41 +61,67 @@ class Cut(Mapping[str, Tensor]):
         return sum(1 for _ in self)
 
 
-class BaseOuterState(ABC):
+class FlatOuterState:
     """Global parameters and momentum by the parameters' names, from the step at which each one is first exchanged.
 
-    Subclasses decide how they lie in memory. Checkpoints have the same entries for all.
+    They are views of a few flat tensors, on the host or on the replica's GPU.
 
     Args:
         step: outer step that is made in each round.
+        codec: decides the padding of the flat tensors.
+        is_wide: whether the state has float32 or a wider dtype, and not the parameters' own.
 
     Attributes:
         velocities: the momentum; empty if the step has none.
     """
 
-    global_parameters: Mapping[str, Tensor]
-    velocities: Mapping[str, Tensor]
-    _tracked: dict[str, Tensor]  # the parameters to which the global values belong
-
-    def __init__(self, step: OuterStep) -> None:
+    def __init__(self, step: OuterStep, codec: Codec | None, is_wide: bool = False) -> None:
         self.step = step
+        self.home = HOST
+        self._codec = codec
+        self._is_wide = is_wide
         self.reset()
 
-    @abstractmethod
     def reset(self) -> None:
         """Forget all parameters."""
-
-    @abstractmethod
-    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
-        """Add new parameters of ``exchanged``, with their current values and zero momentum."""
+        self.global_parameters = FlatState(self._codec, self.home)
+        self.velocities = FlatState(self._codec, self.home)
+        self._tracked: dict[str, Tensor] = {}  # the parameters to which the global values belong
+        self._complete: Mapping[str, Tensor] | None = None  # the last ones of which none was new
 
     def new_among(self, exchanged: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the parameters without a global value: new ones, and those that replace one of the same name."""
-        return {name: p for name, p in exchanged.items() if self._tracked.get(name) is not p}
+        if is_unchanged(exchanged, self._complete):
+            return {}
+        new = {name: p for name, p in exchanged.items() if self._tracked.get(name) is not p}
+        self._complete = None if new else exchanged
+        return new
+
+    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
+        """Add new parameters of ``exchanged``, with their current values and zero momentum."""
+        if not (new := self.new_among(exchanged)):
+            return
+        self._tracked |= new
+        like = {name: self._like(p) for name, p in new.items()}
+        self.global_parameters.add_zeros(like)
+        with overlapped():
+            copy_all({name: self.global_parameters[name] for name in new}, new)
+        if self.step.momentum > 0:
+            self.velocities.add_zeros(like)
+
+    def _like(self, parameter: Tensor) -> Tensor:
+        dtype = wide(parameter.dtype) if self._is_wide else parameter.dtype
+        return torch.empty(parameter.shape, dtype=dtype, device="meta")
+
+    def keep_on(self, device: torch.device) -> None:
+        """Keep the state in the memory of ``device`` from now on."""
+        self.home = device
+        self.global_parameters.keep_on(device)
+        self.velocities.keep_on(device)
 
     def saved(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the global parameters or the momentum as :func:`for_saving` does."""
-        return for_saving(tensors)
+        return for_saving(separate(tensors))
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of the global parameters and the momentum, by name."""
@@ -119,44 +145,6 @@ class BaseOuterState(ABC):
         with overlapped():
             copy_all(self.global_parameters, starts)
             copy_all({name: v for name, v in self.velocities.items() if name in velocities}, velocities)
-
-
-class OuterState(BaseOuterState):
-    """The state of LocalSGD and DiLoCo: a tensor for each parameter, in host memory and in float32 or wider."""
-
-    global_parameters: dict[str, Tensor]
-    velocities: dict[str, Tensor]
-
-    @override
-    def reset(self) -> None:
-        self.global_parameters = {}
-        self.velocities = {}
-        self._tracked = {}
-
-    @override
-    @torch.no_grad()
-    @overlapped()
-    def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
-        for name, parameter in self.new_among(exchanged).items():
-            self._tracked[name] = parameter
-            dtype = wide(parameter.dtype)
-            self.global_parameters[name] = copy_one(host_empty(parameter.shape, dtype), parameter)
-            if self.step.momentum > 0:
-                self.velocities[name] = host_empty(parameter.shape, dtype).zero_()
-
-    def of(self, parameters: Mapping[str, Tensor]) -> OuterState:
-        """Return the state that fits ``parameters``: this one, or views of it for a :class:`Cut`."""
-        if not isinstance(parameters, Cut):
-            return self
-        part = shallow_copy(self)
-        part.global_parameters = dict(Cut(self.global_parameters, parameters.rows))
-        part.velocities = dict(Cut(self.velocities, parameters.rows))
-        return part
-
-    def changed(self, chunks: Chunks, batch: Batch) -> tuple[list[Tensor], Sequence[Tensor | None]]:
-        """Return chunks of the global values and of the momentum (None without one), to change in place."""
-        starts = chunks.changed_all(self.global_parameters, batch)
-        return starts, chunks.changed_all(self.velocities, batch) if self.velocities else [None] * len(batch)
 
 
 def _check_fits(saved: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:

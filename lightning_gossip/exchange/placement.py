@@ -1,11 +1,12 @@
-"""Decides whether the state that a round touches lives on the replica's GPU, as an optimizer's does, or on the host.
+"""Decides how much of its GPU a replica's exchange takes: for the state that a round touches, and for larger chunks.
 
-That state is the outer state of gossip and Downpour, gossip's anchor, the origins of ``orthogonalize``, and Downpour's
-base. The GPU computes with it in both places, so they give the same bits. From the host, it crosses the bus in each
-round while the GPU idles.
+That state is the outer state, gossip's anchor, the origins of ``orthogonalize``, Downpour's base, and the buffers in
+which payloads arrive. The GPU computes with it wherever it lies, and in any chunks, so the decision changes no bit.
+From the host, the state crosses the bus in each round while the GPU idles.
 """
 
 from collections.abc import Callable
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -15,7 +16,7 @@ from lightning_gossip.exchange.host_memory import needed_bytes
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.sharding import whole
-from lightning_gossip.replica.snapshots.chunks import HOST
+from lightning_gossip.replica.snapshots.chunks import HOST, grow_stretches
 
 STEPS = 3
 """Updates before the decision. The second one is the first with both the optimizer's state and activations.
@@ -27,18 +28,16 @@ _STILL_TO_COME = 4
 """Copies of a parameter that its first update may add: the gradient, two moments, and a temporary one."""
 
 
-def has_state_to_place(scheme: Scheme, replica: Replica) -> bool:
-    """Whether a replica on a GPU has such state. A replica on several devices has no one place."""
-    if replica.device.type == "cpu" or any(p.device != replica.device for p in replica.parameters().values()):
-        return False
-    return bool(needed_bytes(scheme, replica).movable)
+def is_on_one_gpu(replica: Replica) -> bool:
+    """Whether a replica has a GPU. One on several devices has no one place."""
+    return replica.device.type != "cpu" and all(p.device == replica.device for p in replica.parameters().values())
 
 
-def room_on(device: torch.device, to_come: float) -> float | None:
-    """Return the bytes that the state may take: half of those that training leaves, because later steps may need more.
+def room_on(device: torch.device, to_come: float, ranks: int = 1) -> float | None:
+    """Return the bytes that an exchange may take: half of those that training leaves, as later steps may need more.
 
-    The peak so far may lack the bytes ``to_come``. What other processes hold counts twice, because they may be ranks
-    that make the same decision.
+    The peak so far may lack the bytes ``to_come``. Each of the ``ranks`` that are known to share the GPU has an equal
+    part of it. What processes hold beyond those ranks' training counts twice, because they may make the same decision.
 
     Returns:
         None if the allocator keeps no statistics, as that of RAPIDS.
@@ -51,7 +50,8 @@ def room_on(device: torch.device, to_come: float) -> float | None:
     except RuntimeError:
         return None
     of_others = total - free - reserved
-    allowed = min(total - 2 * of_others, total * runtime.get_per_process_memory_fraction(device))
+    unknown = max(0, of_others - (ranks - 1) * peak)
+    allowed = min((total - 2 * unknown) / ranks, total * runtime.get_per_process_memory_fraction(device))
     return max(0.0, float(allowed - peak - to_come) / 2)
 
 
@@ -82,9 +82,10 @@ class Placement:
 
     def before_step(self) -> None:
         """Move the state to the host if parameters were unfrozen."""
-        if any(p.requires_grad for p in self._frozen):
+        if any(map(attrgetter("requires_grad"), self._frozen)):
             self._steps = 0
             self._frozen = []
+            self.close()
             self._keep_on(HOST)
 
     def before_update(self, optimizer: Optimizer) -> None:
@@ -101,6 +102,10 @@ class Placement:
             if self._steps == STEPS:
                 self._decide()
 
+    def close(self) -> None:
+        """Return to the chunks of a full GPU."""
+        grow_stretches(self._replica.device, room=0, numel=0)
+
     def _decide(self) -> None:
         replica = self._replica
         trained = self._exchange.trained.names
@@ -108,17 +113,21 @@ class Placement:
         parameters = replica.parameters()
         waiting = [p for name, p in parameters.items() if name in trained and id(whole(p)) not in self._updated]
         to_come = needed.device + _STILL_TO_COME * sum(p.numel() * p.dtype.itemsize for p in waiting)
-        room = 0.0 if replica.shares_device else room_on(replica.device, to_come)
+        room = room_on(replica.device, to_come, replica.ranks_on_device)
         has_room = room is not None and needed.movable <= room
-        if has_room:
+        if room is not None and has_room:
+            numel = sum(p.numel() for name, p in parameters.items() if p.requires_grad or name in trained)
+            grow_stretches(replica.device, room - needed.movable, numel)
             self._keep_on(replica.device)
             self._frozen = [p for name, p in parameters.items() if not (p.requires_grad or name in trained)]
-        if self._membership.place.rank == self._membership.members[0]:
+        if needed.movable and self._membership.place.rank == self._membership.members[0]:
             where = f"on {replica.device}" if has_room else "in host memory, which slows each exchange"
-            if replica.shares_device:
-                why = "Ranks share the GPU"
-            elif room is None:
-                why = "The GPU's allocator reports no memory statistics"
-            else:
-                why = f"The GPU can spare {room / 1e6:,.0f} MB"
-            replica.announce(f"The exchange keeps {needed.movable / 1e6:,.1f} MB of state {where}. {why}.")
+            size = f"{needed.movable / 1e6:,.1f} MB"
+            replica.announce(f"The exchange keeps {size} of state {where}. {_why(room, replica.ranks_on_device)}.")
+
+
+def _why(room: float | None, ranks: int) -> str:
+    if room is None:
+        return "The GPU's allocator reports no memory statistics"
+    spare = f"The GPU can spare {room / 1e6:,.0f} MB"
+    return spare if ranks == 1 else f"{spare} for each of its {ranks} ranks"

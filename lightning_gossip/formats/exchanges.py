@@ -126,5 +126,6 @@ def _after_outer_step(saved: State, sent: FlatLayout, outer: State, step: OuterS
     if saved["finite"]:
         for name, mean in FlatBuffer(sent, saved["mean"]).views.items():
             start = outer["starts"][name]
-            step.descend(moves.views[name], start, outer["velocities"].get(name), mean.to(start.dtype, copy=True))
+            velocities = [outer["velocities"][name]] if name in outer["velocities"] else []
+            step.descend([moves.views[name]], [start], velocities, [mean.to(start.dtype, copy=True)])
     return moves.storage, outer

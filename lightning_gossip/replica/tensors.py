@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache, partial
 
@@ -11,6 +12,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_host
+from lightning_gossip.rules.mixing import is_finite
 
 _WORDS = 2**15
 """Number of 64-bit words hashed at a time; they and their weights fit into a CPU's cache."""
@@ -22,6 +24,15 @@ _FLOAT8 = {torch.float8_e4m3fn, torch.float8_e5m2, torch.float8_e4m3fnuz, torch.
 _AVERAGED = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128} | _FLOAT8
 _INTEGERS = {torch.uint8, torch.uint16, torch.uint32, torch.uint64, torch.int8, torch.int16, torch.int32, torch.int64}
 _WRITABLE = _AVERAGED | _INTEGERS | {torch.bool}
+
+
+class Listing(dict[str, Tensor]):
+    """Parameters by name. A new listing follows each change of the module, or of which parameters are frozen."""
+
+
+def is_unchanged(parameters: Mapping[str, Tensor], last: Mapping[str, Tensor] | None) -> bool:
+    """Whether ``parameters`` are known to be as they were at the ``last`` look, without reading any of them."""
+    return parameters is last and isinstance(parameters, Listing)
 
 
 def describe(tensor: Tensor) -> str:
@@ -105,11 +116,17 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, bytes]:
 
 @torch.no_grad()
 def are_finite(tensors: Iterable[Tensor]) -> bool:
-    """Whether no element is NaN or infinite; usually with one wait for the device."""
-    floats = [tensor for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
-    sums = [tensor.sum().abs().to(floats[0].device) for tensor in floats]  # in a wider dtype, the CPU would copy them
-    # a sum may also overflow
-    return not sums or bool(torch.stack(sums).isfinite().all()) or all(bool(t.isfinite().all()) for t in floats)
+    """Whether no element is NaN or infinite; a GPU needs a few kernels and one wait for all of them."""
+    floats = [tensor for tensor in tensors if (tensor.is_floating_point() or tensor.is_complex()) and tensor.numel()]
+    if not all(is_finite(tensor) for tensor in floats if tensor.is_cpu):
+        return False
+    found = list[bool]()
+    with overlapped():
+        for device in {tensor.device for tensor in floats if not tensor.is_cpu}:
+            # unlike a sum, the largest magnitude cannot overflow
+            largest = torch._foreach_norm([tensor for tensor in floats if tensor.device == device], math.inf)
+            to_host(torch.stack(largest), lambda values: found.append(bool(values.isfinite().all())))
+    return all(found)
 
 
 def sample(tensor: Tensor) -> Tensor:

@@ -2,12 +2,16 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import whole
+from lightning_gossip.replica.tensors import Listing, is_unchanged
+from lightning_gossip.replica.updates import parameter_ids
 
 
 @dataclass(eq=False)
@@ -37,6 +41,9 @@ class Trained:
         self.owned: set[str] = set()
         self._parameters: Mapping[str, Tensor] = {}
         self._others: dict[str, Tensor] = {}
+        self._listed: Mapping[str, Tensor] | None = None  # the last argument of `among`, while its result holds
+        self._exchanged = Listing()
+        self._noted: WeakKeyDictionary[Optimizer, list[int]] = WeakKeyDictionary()  # since `_parameters` were set
         self.is_watching = False
 
     def among(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -45,12 +52,17 @@ class Trained:
         Args:
             parameters: parameters of a replica by name, at the beginning of a step.
         """
+        if is_unchanged(parameters, self._listed):
+            return self._exchanged
         if not self.names:
             self.names.update(name for name, p in parameters.items() if p.requires_grad)
         self._parameters = dict(parameters)  # a copy: optimizers of other threads read it, too
         self._others = {name: parameters[name] for name in parameters.keys() - self.names}
+        self._noted = WeakKeyDictionary()
         self.is_watching = not self._knows_all()
-        return {name: p for name, p in parameters.items() if p.requires_grad or name in self.names}
+        self._exchanged = Listing({name: p for name, p in parameters.items() if p.requires_grad or name in self.names})
+        self._listed = parameters
+        return self._exchanged
 
     def without_optimizer(self, exchanged: Iterable[str]) -> frozenset[str]:
         """Return the names of the parameters that the script sets itself, such as those of a copy of a network.
@@ -70,12 +82,15 @@ class Trained:
         """Continue with the parameters that were trained in another process."""
         self.names = set(state["trained"])
         self.owned = set(state["owned"])
+        self._listed = None
+        self._noted = WeakKeyDictionary()
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Note the parameters that require a gradient at an update, and those that its optimizer owns."""
         self._note(optimizer)
-        new = {name: p for name, p in self._others.items() if p.requires_grad}
-        if new:
+        if any(map(attrgetter("requires_grad"), self._others.values())):
+            new = {name: p for name, p in self._others.items() if p.requires_grad}
+            self._listed = None
             self._others = {name: p for name, p in self._others.items() if name not in new}
             self.names.update(new)
             self.on_first_update(new)
@@ -87,7 +102,11 @@ class Trained:
 
     def _note(self, optimizer: Optimizer) -> None:
         """Note the parameters of an optimizer. If it has other tensors too, such as wider copies, it may own any."""
-        tensors = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        ids = parameter_ids(optimizer)
+        if self._noted.get(optimizer) == ids:
+            return
+        self._noted[optimizer] = ids
+        tensors = set(ids)
         found = {name for name, p in self._parameters.items() if id(whole(p)) in tensors}
         has_others = len(found) < len(tensors)
         if found and has_others:

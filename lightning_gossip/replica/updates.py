@@ -4,6 +4,8 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from itertools import chain
+from operator import itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -64,6 +66,11 @@ class OwnOptimizers:
             has_parameter = not updated.isdisjoint(map(id, self._module.parameters()))
             self._seen[optimizer] = has_parameter or optimizer in self._known()
         return self._seen[optimizer]
+
+
+def parameter_ids(optimizer: Optimizer) -> list[int]:
+    """Return the ids of an optimizer's parameters, without a call in Python for each."""
+    return list(map(id, chain.from_iterable(map(itemgetter("params"), optimizer.param_groups))))
 
 
 def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:

@@ -128,7 +128,6 @@ class Chunk(NamedTuple):
         own: the same elements of this rank's snapshot, in one tensor.
         theirs: those of each partner's snapshot, in ascending rank, so that a replay of the sum is exact.
         scratch: room for the difference, with the shape of ``own``. Differences are computed and summed in its dtype.
-        is_checked: whether the snapshots are known to be finite.
     """
 
     stretch: Stretch
@@ -136,7 +135,6 @@ class Chunk(NamedTuple):
     own: Tensor
     theirs: Iterable[Tensor]
     scratch: Tensor
-    is_checked: bool = False
 
 
 Absorb = Callable[[Stretch, Tensor, float], None]
@@ -144,16 +142,21 @@ Absorb = Callable[[Stretch, Tensor, float], None]
 
 
 @torch.no_grad()
-def subtract_differences(chunks: Iterable[Chunk], alpha: float, move: Move, absorb: Absorb | None = None) -> bool:
+def subtract_differences(
+    chunks: Iterable[Chunk], alpha: float, move: Move, absorb: Absorb | None = None, is_checked: bool = False
+) -> bool:
     """Apply the mixing formula, on any device and for any codec.
 
         θ −= α · Σ_k (own − theirs_k)
+
+    Args:
+        is_checked: whether the snapshots are known to be finite. If not, each chunk is checked in the cache.
 
     Returns:
         Whether all differences were finite. If not, the chunks before the first such difference have changed, and the
         caller must call :func:`roll_back`.
     """
-    for stretch, theta, own, theirs, scratch, is_checked in chunks:
+    for stretch, theta, own, theirs, scratch in chunks:
         own_minus_theirs = sum_of_differences(own, theirs, out=scratch)
         if not (is_checked or is_finite(own_minus_theirs)):
             return False

@@ -111,22 +111,25 @@ class OuterStep:
         )
 
     @torch.no_grad()
-    def descend(self, theta: Tensor | None, start: Tensor, velocity: Tensor | None, gradient: Tensor) -> None:
+    def descend(
+        self, theta: list[Tensor], starts: list[Tensor], velocities: list[Tensor], gradients: list[Tensor]
+    ) -> None:
         """Make DiLoCo's step, v ← γ v + Δ, a ← a − η (Δ + γ v), as ``torch.optim.SGD(nesterov=True)`` does.
 
         Args:
-            theta: changed in place by the same amount as a, unless it is None.
-            start: global parameters a, changed in place.
-            velocity: v, changed in place; None without momentum.
-            gradient: Δ, the mean over replicas of a − θ_i; overwritten.
+            theta: changed in place by the same amount as a; may be empty.
+            starts: global parameters a, changed in place.
+            velocities: v, changed in place; empty without momentum.
+            gradients: Δ, the mean over replicas of a − θ_i; overwritten.
         """
-        direction = gradient
-        if velocity is not None:
-            velocity.mul_(self.momentum).add_(gradient)
-            direction.add_(velocity, alpha=self.momentum)
-        start.add_(direction, alpha=-self.lr)
-        if theta is not None:
-            theta.add_(direction, alpha=-self.lr)
+        directions = gradients
+        if velocities:
+            torch._foreach_mul_(velocities, self.momentum)
+            torch._foreach_add_(velocities, gradients)
+            torch._foreach_add_(directions, velocities, alpha=self.momentum)
+        torch._foreach_add_(starts, directions, alpha=-self.lr)
+        if theta:
+            torch._foreach_add_(theta, directions, alpha=-self.lr)
 
     @torch.no_grad()
     def propose(

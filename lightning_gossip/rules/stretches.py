@@ -1,9 +1,9 @@
 """Cuts many tensors into chunks of a bounded size, and maps a chunk to its place in one flat tensor."""
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from math import prod
 from typing import Any, NamedTuple
 
@@ -14,28 +14,6 @@ from lightning_gossip.rules.moves import Places
 
 _MANY = 32
 """Number of pieces from which a call for each takes longer than another pass over a chunk."""
-
-
-def batches(tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = ()) -> Iterator[Places]:
-    """Yield the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once.
-
-    Small tensors stay together. Those named in ``uncut`` stay whole, so that their batch may be larger.
-    """
-    batch = list[tuple[Any, slice]]()
-    size = 0
-    for name, tensor in tensors.items():
-        numel = tensor.numel()
-        length = max(numel, 1) if name in uncut else most
-        for start in range(0, numel, length):
-            stop = min(start + length, numel)
-            if batch and size + stop - start > most:
-                yield batch
-                batch = []
-                size = 0
-            batch.append((name, slice(start, stop)))
-            size += stop - start
-    if batch:
-        yield batch
 
 
 class Piece(NamedTuple):
@@ -172,18 +150,51 @@ class Stretch:
         return [tuple(prod(shape[dim + 1 :]) for dim in range(len(shape))) for shape in self.shapes]
 
 
-def stretches(tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = ()) -> list[Stretch]:
-    """Return the :func:`batches` of tensors of one dtype, which follow each other without padding."""
-    found = []
-    start = 0
-    for batch in batches(tensors, most, uncut):
-        *offsets, numel = accumulate((elements.stop - elements.start for _, elements in batch), initial=0)
-        places = zip(batch, offsets, strict=True)
-        pieces = [Piece(name, elements, offset, tensors[name].shape) for (name, elements), offset in places]
-        dtype = tensors[pieces[0].name].dtype
-        found.append(Stretch(dtype, slice(start, start + numel), pieces))
-        start += numel
+def stretches(
+    tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = (), block: int = 1, frame: int = 1
+) -> list[Stretch]:
+    """Cut tensors that follow each other in a flat tensor into stretches of up to ``most`` elements.
+
+    Args:
+        tensors: tensors of one dtype; only their shapes are read.
+        most: a multiple of ``frame``.
+        uncut: names of tensors that stay whole, so that their stretch may be larger.
+        block: each tensor starts at a multiple of this number of elements.
+        frame: each stretch ends at a multiple of this number. Without frames, it ends before a tensor that does not
+            fit, so that small tensors stay whole.
+    """
+
+    found: list[Stretch] = []
+    pieces: list[Piece] = []
+    begin = position = 0
+
+    def end_at(end: int) -> None:
+        nonlocal begin, pieces
+        found.append(Stretch(tensors[pieces[0].name].dtype, slice(begin, end), pieces))
+        begin = end
+        pieces = []
+
+    for name, tensor in tensors.items():
+        numel = tensor.numel()
+        if frame == 1 and pieces and numel and position + numel > begin + most:
+            end_at(position)
+        start = 0
+        while start < numel:
+            if pieces and position + start >= begin + most:
+                end_at(position + start)
+            offset = position + start - begin
+            stop = numel if name in uncut else min(numel, start + most - offset)
+            pieces.append(Piece(name, slice(start, stop), offset, tensor.shape))
+            start = stop
+        position += numel + -numel % block
+    if pieces:
+        end_at(position + -position % frame)
     return found
+
+
+def batches(tensors: Mapping[Any, Tensor], most: int) -> list[Places]:
+    """Return the chunks of ``tensors`` in batches of up to ``most`` elements, each with a tensor at most once."""
+    return [stretch.batch for stretch in stretches(tensors, most)]
 
 
 def strided(tensors: Mapping[Any, Tensor]) -> frozenset[Any]:

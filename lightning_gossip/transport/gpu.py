@@ -22,6 +22,11 @@ def selected(device: torch.device) -> AbstractContextManager[Any]:
     return nullcontext() if device.type == "cpu" else torch.get_device_module(device).device(device)
 
 
+def current_stream(device: torch.device) -> Any:
+    """Return this thread's stream on a GPU; None for the CPU."""
+    return None if device.type == "cpu" else torch.get_device_module(device).current_stream(device)
+
+
 def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
     """Return the arguments of a new process group whose NCCL takes ``device``, and connects only when it is used.
 
@@ -63,7 +68,8 @@ class Stopwatch:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._began = time.perf_counter()
-        self._queued = None if device.type == "cpu" else self._mark(None)
+        stream = current_stream(device)
+        self._queued = None if stream is None or stream.query() else self._mark(stream)
 
     def seconds(self) -> float:
         """Return the time so far, without waiting for a kernel."""
@@ -76,9 +82,8 @@ class Stopwatch:
             now.synchronize()
             return max(0.0, float(self._queued.elapsed_time(now)) / 1e3)
 
-    def _mark(self, stream: torch.Stream | None) -> Any:
-        runtime = torch.get_device_module(self._device)
-        return (stream or runtime.current_stream(self._device)).record_event(runtime.Event(enable_timing=True))
+    def _mark(self, stream: torch.Stream) -> Any:
+        return stream.record_event(torch.get_device_module(self._device).Event(enable_timing=True))
 
 
 @cache

@@ -10,7 +10,7 @@ from helpers.environments import LEAN
 from helpers.waiting import LIMIT
 
 from benchmarks import ROOT
-from benchmarks.gpu.rows import SPEED
+from benchmarks.gpu.speed import LINES
 from benchmarks.shared.rows import read
 
 pytestmark = pytest.mark.processes
@@ -23,15 +23,15 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.soak
 def test_the_rehearsal_measures_every_setup(tmp_path: Path) -> None:
-    ended = run("--rehearse", "--rounds", "1", "--results", str(tmp_path))
+    ended = run("--rehearse", "--rounds", "1", "--results-dir", str(tmp_path))
     assert ended.returncode == 0, ended.stdout[-3000:] + ended.stderr[-3000:]
-    assert {row["setup"] for row in read(tmp_path / SPEED)} >= {"none", "none again", "probability 1", "period 8"}
+    assert {row["setup"] for row in read(tmp_path / "gpu_speed.csv")} == LINES.keys()
 
 
 @pytest.mark.long
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 def test_without_a_gpu_the_benchmark_exits_with_an_error(tmp_path: Path) -> None:
-    ended = run("--results", str(tmp_path))
+    ended = run("--results-dir", str(tmp_path))
     assert ended.returncode == 2
     assert "no GPU" in ended.stderr
     assert not list(tmp_path.iterdir())

@@ -13,14 +13,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from benchmarks.shared import mock_gpu
-from benchmarks.shared.mock_gpu import streams
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
 from lightning_gossip.exchange.placement import room_on
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica.snapshots import chunks
-from lightning_gossip.replica.snapshots.uploads import Uploads
 from lightning_gossip.rules import orthogonal
-from lightning_gossip.transport.pinned_memory import host_bytes
 
 pytestmark = [pytest.mark.device, needs_mock_gpu]
 
@@ -185,24 +182,6 @@ def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
 def test_a_full_device_holds_no_snapshot_of_an_asynchronous_outer_step(tmp_path):
     found = one_round(tmp_path, gossip(period=4, outer_momentum=0.8, asynchronous=True), FULL)
     assert found["peak"] <= 2 + 64e6 / SCALE / SIZE, found
-
-
-def test_a_chunk_is_copied_while_the_one_before_it_is_in_use():
-    def copy_and_use():
-        source = host_bytes(4 * 64, device()).fill_(1)
-        total = torch.zeros(64, dtype=torch.uint8, device=device())
-        computing = streams.current_stream()
-        behind = []
-        with Uploads(device()) as uploads:
-            for chunk in source.split(64):
-                there = uploads.fetch(chunk)
-                behind.append(computing.clock[computing.number] - uploads._copied.clock[computing.number])
-                total += there
-        return behind, total
-
-    behind, total = on_device(copy_and_use)
-    assert behind[2:] == [1, 1], "the copy has not waited for the last kernel"
-    assert total.tolist() == [4] * 64
 
 
 # -- results -----------------------------------------------------------------------------------------------------------

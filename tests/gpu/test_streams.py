@@ -25,6 +25,9 @@ CASES = {
     "push": ("push", {"probability": 0.5}),
     "local sgd": ("local sgd", {"period": 4}),
     "local sgd, overlap": ("local sgd", {"period": 4} | OVERLAP),
+    "local sgd, nccl": ("local sgd", {"period": 4} | NCCL),
+    "diloco, 4 bits": ("diloco", {"period": 4, "wire_dtype": "int4"}),
+    "diloco, 4 bits, nccl": ("diloco", {"period": 4, "wire_dtype": "int4"} | NCCL),
     "diloco": ("diloco, fragments", {"outer_warmup": 0}),
 }
 

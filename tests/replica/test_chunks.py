@@ -8,10 +8,10 @@ from torch import nn
 
 from lightning_gossip.checkpointing.trees import copied
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.aggregation import ReducedMean
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
 from lightning_gossip.exchange.rounds.exchange import Rounds
+from lightning_gossip.exchange.rounds.state import RoundState, new_state
 from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, alone_in_storage, copy_all, host_copy
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.reserve import Reserve
@@ -117,14 +117,14 @@ def test_the_device_counts_its_bytes_and_refuses_tensors_of_the_host():
 
 @pytest.mark.parametrize("wire_dtype", [None, torch.bfloat16])
 def test_a_weight_changes_what_is_sent_and_a_scale_the_mean(wire_dtype):
-    model, state = {"p": torch.full((3,), 8.0)}, OuterState(OuterStep())
+    model, state = {"p": torch.full((3,), 8.0)}, new_state(OuterStep())
     state.track_new(model)
     model["p"] -= 2
     buffers = RoundBuffers(layout := FlatLayout(model, wire_dtype), 1, HOST).for_weights(None, lambda: layout)
     round_ = Round(step=1, part=0, parameters=model, buffers=buffers, members=(0,), weight=3.0, scale=0.5)
     ReducedMean().encode(round_, state.global_parameters, model)
     assert buffers.rounded.views["p"].tolist() == [6, 6, 6]
-    ReducedMean().outer_step(round_, buffers.sent, state, rank=0)
+    ReducedMean().outer_step(round_, buffers.sent, RoundState.of(state, model), rank=0)
     round_.apply(state.global_parameters, unobserved)
     assert model["p"].tolist() == state.global_parameters["p"].tolist() == [5, 5, 5]
 

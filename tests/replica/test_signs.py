@@ -11,9 +11,9 @@ from helpers.signs_replay import as_signs
 
 from lightning_gossip.compression.select import SIGN_LEVELS, bits_sent
 from lightning_gossip.compression.sparse_sign import SparseSign
-from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.aggregation import BackgroundStep
 from lightning_gossip.exchange.rounds.buffers import Round, RoundBuffers
+from lightning_gossip.exchange.rounds.state import RoundState, new_state
 from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
@@ -69,7 +69,7 @@ def test_a_value_that_is_not_finite_shows_in_a_scale(m, value):
 
 def rounds(replicas, start, m, count):
     """Make rounds of replicas that do not train; return the global parameters of each."""
-    states, where = [OuterState(OuterStep()) for _ in replicas], replicas[0]["p"].device
+    states, where = [new_state(OuterStep()) for _ in replicas], replicas[0]["p"].device
     layout, members = FlatLayout(replicas[0], SparseSign(m)), tuple(range(len(replicas)))
     for state in states:
         state.track_new({"p": start})
@@ -81,8 +81,8 @@ def rounds(replicas, start, m, count):
             round_ = Round(
                 step=1, part=0, parameters=replica, buffers=buffers, members=members, weight=1.0, weights=(0.75, 0.25)
             )
-            posted.append((round_, step := BackgroundStep(round_, state, rank), state))
-            step.ready()
+            posted.append((round_, step := BackgroundStep(round_, RoundState.of(state, replica), rank), state))
+            step.prepare()
         everybody = torch.cat([round_.buffers.sent for round_, _, _ in posted])
         for round_, step, state in posted:
             step.on_received(1, step.received.copy_(everybody))

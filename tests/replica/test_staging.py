@@ -1,4 +1,4 @@
-"""Copies in the background of training, on the CPU, whose streams do nothing. For CUDA: `tests/gpu`."""
+"""Transports wait for copies in the background of training, which a thread imitates here. For CUDA: `tests/gpu`."""
 
 import threading
 import time
@@ -12,7 +12,6 @@ from torch import Tensor
 
 from lightning_gossip.exchange.gossip import pairwise
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.replica.snapshots.staging import StagedSnapshot, Staging
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport.interface import Staged
@@ -20,44 +19,6 @@ from lightning_gossip.transport.pairwise import shared_memory
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
 HOST = torch.device("cpu")
-
-
-@pytest.fixture(autouse=True)
-def events_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """torch.cpu has streams and events that do nothing, but its events take no arguments."""
-    monkeypatch.setattr(torch.cpu, "Event", lambda blocking, event=torch.cpu.Event: event())
-
-
-def staged(summed: int) -> tuple[Staging, StagedSnapshot, pairwise.FlatBuffer, Tensor]:
-    staging, snapshot = Staging(HOST), pairwise.FlatBuffer.packed({"weight": torch.full((16,), 1e8)})
-    buffer = torch.zeros_like(snapshot.storage)
-    return staging, staging.stage(snapshot, buffer, summed), snapshot, buffer
-
-
-def payload(value: float) -> Tensor:
-    return torch.full((16,), value).view(torch.uint8)
-
-
-@pytest.mark.parametrize("last", [1e8 - 8, float("nan")])
-def test_differences_replace_the_snapshot_in_the_order_of_the_partners(last: float) -> None:
-    _, copy, _, buffer = staged(summed=3)
-    for number, value in ((3, last), (1, -1e10), (2, 1e10 + 2e8)):
-        assert copy.differences(number) is None
-        copy.on_received(number, payload(value))
-    assert torch.equal(buffer, payload(1e8))
-    assert copy.differences(2) is None, "a partner was skipped after its payload had arrived"
-    if last == last:
-        own = torch.tensor(1e8)
-        assert copy.differences(3).views["weight"].eq((own + 1e10) + (own - (1e10 + 2e8)) + 8).all()
-    else:
-        assert copy.differences(3) is None
-
-
-def test_a_late_payload_does_not_overwrite_the_next_snapshot() -> None:
-    staging, copy, snapshot, _ = staged(summed=1)
-    staging.before_packing()
-    copy.on_received(1, payload(1))
-    assert torch.equal(snapshot.storage, payload(1e8))
 
 
 class SlowCopy(Staged):
@@ -77,7 +38,7 @@ class SlowCopy(Staged):
 
         threading.Thread(target=copy, daemon=True).start()
 
-    def ready(self) -> None:
+    def ready(self, end: int | None = None) -> None:
         assert self._copied.wait(LIMIT)
 
     def on_received(self, number: int, payload: Tensor) -> Tensor:
@@ -86,6 +47,9 @@ class SlowCopy(Staged):
 
     def differences(self, count: int) -> None:
         return None
+
+    def has_checked(self, count: int) -> bool:
+        return False
 
 
 @pytest.mark.parametrize("same_host", [False, pytest.param(True, marks=pytest.mark.linux)])
@@ -146,6 +110,6 @@ def test_replicas_on_the_host_are_not_staged() -> None:
         exchange.begin_step()
         exchange.end_step()
         assert weight.tolist() == [0.5, 0.5]
-        return exchange._staging is None
+        return exchange._staging._last is None
 
     assert run_ranks(2, body) == [True, True]

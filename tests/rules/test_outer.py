@@ -17,7 +17,7 @@ def test_the_step_is_torchs_nesterov_bit_for_bit(lr: float, momentum: float, dty
     for _ in range(20):
         theirs.grad = torch.randn(1003, generator=generator).to(dtype)
         replica = ours.clone()
-        OuterStep(lr, momentum).descend(replica, ours, velocity, theirs.grad.clone())
+        OuterStep(lr, momentum).descend([replica], [ours], [velocity] if momentum else [], [theirs.grad.clone()])
         optimizer.step()
         assert torch.equal(ours, theirs.detach())
         assert torch.equal(replica, ours), "it moves like the global parameters"
@@ -31,7 +31,7 @@ def test_a_single_replica_makes_the_same_step_as_diloco() -> None:
     for _ in range(10):
         movement = torch.randn(7, generator=generator, dtype=torch.float64)
         outer.propose([ours + movement], [ours], [velocity])
-        outer.descend(replica, theirs, other, -movement)
+        outer.descend([replica], [theirs], [other], [-movement])
         torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-12)
 
 

@@ -3,8 +3,7 @@
 import gc
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from types import SimpleNamespace
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -12,7 +11,6 @@ import torch
 from helpers.threaded_ranks import Rank, Script, run_ranks
 
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
-from lightning_gossip.replica.snapshots import staging
 from lightning_gossip.rules.mixing import ElasticMixing
 from lightning_gossip.rules.topologies import Schedule
 from lightning_gossip.transport import pinned_memory
@@ -119,29 +117,4 @@ def test_ranks_exchange_if_page_locking_is_refused(runtime: Runtime, limit: int)
         return weight.tolist()
 
     assert run_ranks(2, body) == [[0.375] * 2, [0.625] * 2]
-    assert runtime.contexts == {OWN.index}
-
-
-def test_copies_in_helper_threads_use_the_ranks_own_gpu_only(monkeypatch: pytest.MonkeyPatch, runtime: Runtime) -> None:
-    """Waiting for an event opens a context, too."""
-
-    class Event:
-        def __init__(self, blocking: bool) -> None:
-            self.record = self.wait = self.synchronize = runtime.call
-
-    def stream(_: Any) -> Any:
-        runtime.call()
-        return nullcontext()
-
-    module = SimpleNamespace(Stream=lambda device: None, Event=Event, stream=stream, current_stream=lambda device: None)
-    module.device = runtime.device
-    monkeypatch.setattr(torch, "get_device_module", lambda device: module)
-    with runtime.device(OWN):  # Lightning selects it in the thread that trains
-        snapshot, buffer = staging.FlatBuffer.packed({"a": torch.ones(16)}), torch.zeros(64, dtype=torch.uint8)
-        staged = staging.Staging(OWN).stage(snapshot, buffer, summed=1)
-    for work in (staged.ready, lambda: staged.on_received(1, buffer)):
-        thread = threading.Thread(target=work)
-        thread.start()
-        thread.join()
-    assert not staged.differences(1).storage.any()
     assert runtime.contexts == {OWN.index}

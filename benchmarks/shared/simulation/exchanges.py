@@ -111,7 +111,8 @@ class Rounds(Exchange):
             self.weights -= mean
             return {node: own - mean for node, own in sent.items()}  # what was not sent stays in the replica
         self.bytes_sent += self._all_reduce_bytes
-        self.method.outer.at(step).descend(None, self.weights, self._velocity, self._received(mean))
+        velocities = [] if self._velocity is None else [self._velocity]
+        self.method.outer.at(step).descend([], [self.weights], velocities, [self._received(mean)])
         return {node: self.weights - node.weights for node in self.nodes}
 
 

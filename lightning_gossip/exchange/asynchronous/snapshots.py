@@ -114,7 +114,7 @@ class Buffers:
         self._stages = stages
         self._on_host: dict[Hashable, FlatBuffer] = {}
         self._spare: deque[FlatBuffer] = deque(maxlen=_SPARE)
-        self._staging: Staging | None = None
+        self._staging = Staging()
         self._on_device: FlatBuffer | None = None
 
     def on_host(self, key: Hashable, current: CurrentParameters) -> FlatBuffer:
@@ -146,20 +146,18 @@ class Buffers:
                 write(buffer)
             return Snapshot(current, buffer)
         with selected(device), torch.get_device_module(device).stream(current.stream):
-            self._staging = staging = self._staging or Staging(device)
-            staging.before_packing()
+            self._staging.before_packing()
             if self._on_device is None or self._on_device.layout is not layout:
                 self._on_device = FlatBuffer.empty(layout, device)
             write(self._on_device)
-            return Snapshot(current, buffer, staging.stage(self._on_device, buffer.storage, int(not layout.narrows)))
+            staged = self._staging.stage(self._on_device, buffer.storage, partners=int(not layout.narrows))
+            return Snapshot(current, buffer, staged)
 
     def close(self) -> None:
         """Release the memory, once no copy uses it."""
-        if self._staging is not None:
-            self._staging.settle()
-            self._staging.close()
+        self._staging.settle()
+        self._staging.close()
         self._on_host = {}
-        self._staging = None
         self._on_device = None
         self._spare.clear()
 

@@ -8,8 +8,8 @@ from torch import Tensor
 
 from lightning_gossip.exchange.gossip.outer import Proposal
 from lightning_gossip.replica.snapshots.anchor import Anchor
-from lightning_gossip.replica.snapshots.chunks import HOST, chunk_size
-from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
+from lightning_gossip.replica.snapshots.chunks import HOST, stretch_size
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import Scratch
 from lightning_gossip.replica.snapshots.staging import StagedSnapshot
@@ -35,7 +35,7 @@ class InFlight:
         received_from: ranks of the snapshots in ``received``.
         partner_step: the latest step of the partners' snapshots, if ranks have their own step counters.
         anchor: the weights from which the snapshots encode differences (:mod:`~.snapshots.anchor`).
-        staged: the copy of the snapshot to the host, which may also sum the differences; None without one.
+        staged: the copy of the snapshot to the host, which may also sum and check the differences; None without one.
         has_arrived: whether the transfers in ``posted`` have ended.
         drawn: the partners that the topology has drawn.
     """
@@ -64,6 +64,10 @@ class InFlight:
         """Return the decoded values of ``snapshots``, which belong to this exchange."""
         return [FlatBuffer(self.layout, snapshot).opened(self.anchor.tensors, self.device) for snapshot in snapshots]
 
+    def is_finite(self, snapshot: Tensor) -> bool:
+        """Whether all values of a snapshot of this exchange are finite."""
+        return is_finite(snapshot, self.layout, self.device)
+
     @torch.no_grad()
     def mix(
         self, received: Sequence[Tensor], alpha: float, scratch: Scratch, move: Move, absorb: mixing.Absorb | None
@@ -73,15 +77,15 @@ class InFlight:
         if summed is not None:
             self._subtract(summed, alpha, move, absorb)
             return True  # the GPU has summed and checked
-        for segment in self.layout.segments:
-            is_encoded = segment.names[0] in self.layout.encoded
-            if is_encoded and not all(segment.is_finite(segment.of(each)) for each in (self.own, *received)):
-                return False  # a payload's scales tell that without decoding it
+        # Scales show it without decoding, and a GPU should be waited for once. Only the CPU gains by checking chunks.
+        checks_first = bool(self.layout.encoded) or self.device != HOST
+        is_checked = self.staged is not None and self.staged.has_checked(len(received))
+        if checks_first and not (is_checked or all(map(self.is_finite, (self.own, *received)))):
+            return False
         with overlapped():  # what `move` has changed on the host must be there before it is read again
-            is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move, absorb)
+            is_mixed = mixing.subtract_differences(self._chunks(received, scratch), alpha, move, absorb, checks_first)
         if not is_mixed:
-            with overlapped():
-                mixing.roll_back(self._chunks(received, scratch), alpha, move, absorb)
+            mixing.roll_back(self._chunks(received, scratch), alpha, move, absorb)
         return is_mixed
 
     @overlapped()
@@ -104,6 +108,5 @@ class InFlight:
 
 def new_scratch(dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a buffer of a fixed size for :meth:`InFlight.mix`."""
-    # a GPU is waited for once for each buffer full, and mixing holds few others
-    size = mixing.CHUNK if device == HOST else 3 * chunk_size(device)
+    size = mixing.CHUNK if device == HOST else stretch_size(device)
     return torch.empty(size, dtype=dtype, device=device)

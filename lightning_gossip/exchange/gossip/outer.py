@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.exchange.gossip.outer_state import FlatOuterState
-from lightning_gossip.exchange.outer_state import for_saving
-from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, borrowed, copy_all, empty_on, ranges
+from lightning_gossip.exchange.outer_state import FlatOuterState, for_saving
+from lightning_gossip.host.phases import phase
+from lightning_gossip.replica.snapshots.chunks import HOST, Chunks, borrowed, copy_all, empty_on, ranges, stretch_size
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.flat_state import FlatState, separate
 from lightning_gossip.replica.snapshots.host_copies import overlapped
@@ -88,7 +88,8 @@ class OuterGossip:
         edited = self._edits.find_for_round(parameters)
         self._edits.names -= edited
         others = self._trained.without_optimizer(parameters) | edited | self._edits.frozen_among(parameters)
-        proposal = self._step(outer, parameters, layout, frozenset(others))
+        with phase("outer_step"):
+            proposal = self._step(outer, parameters, layout, frozenset(others))
         with overlapped():
             copy_all({name: self.state.global_parameters[name] for name in others}, parameters)
         return proposal
@@ -208,8 +209,8 @@ def _stepped(
 
 
 def _add(state: Tensor, change: Tensor, alpha: float, runs: Sequence[slice]) -> None:
-    """Add ``alpha`` times ``change`` to ``state`` within ``runs``. A GPU mixes more at once than it should fetch."""
-    for where in ranges(change.numel(), change.device):
+    """Add ``alpha`` times ``change`` to ``state`` within ``runs``. A strided tensor's stretch may be large."""
+    for where in ranges(change.numel(), change.device, stretch_size(change.device)):
         overlapping = [run for run in runs if run.start < where.stop and where.start < run.stop]
         within = [slice(max(run.start - where.start, 0), run.stop - where.start) for run in overlapping]
         if within:

@@ -44,9 +44,10 @@ from lightning_gossip.exchange.rounds.timer import WHOLE, Timer
 from lightning_gossip.exchange.stats import with_range_of
 from lightning_gossip.replica.consensus.averaging import Reference
 from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.snapshots.chunks import beside_training
 from lightning_gossip.rules.fragments import rows_of
 from lightning_gossip.rules.sync_interval import FINAL_SHARE, LEAST_STEPS, PARTS, weight_of
-from lightning_gossip.transport.gpu import Stopwatch
+from lightning_gossip.transport.gpu import Stopwatch, current_stream
 from lightning_gossip.transport.interface import Blame
 
 log = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ class AdaptiveRounds(Rounds):
         self._mismatches = 0
         self._common_step = 0  # the largest step of all ranks at the last barrier
         self._adopted_at = 0  # the step at which the consensus model last replaced this replica
+        self._sized: tuple[object, object] = None, None  # the parameters and the timer that was told of them
         self._final_code: int | None = None  # from `expect_adoption` until the next step
 
     @property
@@ -109,13 +111,9 @@ class AdaptiveRounds(Rounds):
         self.stats.wait_seconds = self.stats.mix_seconds = 0.0
         is_due = bool(self._samples) and not (self._posted or self._in_flight)
         is_due = is_due and (self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()))
-        # Listing the parameters of a large model takes milliseconds. Besides a round, only these need it: the watch for
-        # newly trained parameters, the first step after a round, and a start without global parameters.
-        needs_list = is_due or self.trained.is_watching or not (self._timer.steps and self._state.global_parameters)
-        if needs_list:
-            tensors = self._tracked_parameters()
-            if tensors and is_due:
-                self._arrive(tensors)
+        tensors = self._tracked_parameters()
+        if tensors and is_due:
+            self._arrive(tensors)
 
     @override
     def end_step(self) -> None:
@@ -259,6 +257,9 @@ class AdaptiveRounds(Rounds):
     @override
     def _tracked_parameters(self) -> dict[str, Tensor]:
         tensors = super()._tracked_parameters()
+        if tensors is self._sized[0] and self._timer is self._sized[1]:
+            return tensors
+        self._sized = tensors, self._timer
         self._timer.elements = sum(map(Tensor.numel, tensors.values())) if self._state.step.is_plain else 0
         if self._timer.chooses_code and any(map(Tensor.is_complex, tensors.values())):
             log.warning("`wire_dtype='auto'` keeps 4 bits, because complex parameters have no signs.")
@@ -285,7 +286,8 @@ class AdaptiveRounds(Rounds):
         content = zlib.crc32(repr((list(tensors), list(new), round_ and sorted(round_.averaged))).encode())
         report = self._timer.report() | {"samples": samples, "at": self.step, "content": content}
         report |= {"range": [first, end], "code": code, "round_trip": self._rendezvous.round_trip}
-        self._posted = self._rendezvous.arrive(report, partial(self._begin, round_, new)), round_
+        begin = partial(self._begin, round_, new, current_stream(self._state.home))
+        self._posted = self._rendezvous.arrive(report, begin), round_
         self._entry = {"posted": self._made, "own_samples": list(self._unsent)}
         self._entry |= {} if rows is None else {"range": [first, end], "rows": rows}
         self._entry |= {"code": code} if code else {}
@@ -294,15 +296,16 @@ class AdaptiveRounds(Rounds):
         self._timer.own = seconds * self._scale
         self.stats.mix_seconds += seconds
 
-    def _begin(self, round_: Round | None, new: Mapping[str, Tensor], reports: Reports) -> None:
-        """Start the all-reduce; called in the helper thread, once all ranks have posted."""
+    def _begin(self, round_: Round | None, new: Mapping[str, Tensor], stream: Any, reports: Reports) -> None:
+        """Start the all-reduce after the work of ``stream``; called in the helper thread, once all have posted."""
         if not _agree(reports):
             return
         step = max(report["at"] for report in reports.values())
         members = dict(reports.keys())
         number, self._number = self._number, self._number + 2
         if round_ is None:
-            self._new.make_common(new, step, number, members)
+            with beside_training(self._state.home, after=stream):
+                self._new.make_common(new, step, number, members)
         else:
             round_.step = step
             # the weights are all 0 if the only ranks that had trained were lost before a blocking sync

@@ -5,7 +5,8 @@
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import override
 
 import torch
@@ -13,12 +14,12 @@ from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.generators import Key, encoding
-from lightning_gossip.exchange.outer_state import OuterState
 from lightning_gossip.exchange.rounds.buffers import Round
+from lightning_gossip.exchange.rounds.state import RoundState, cast_like, subtract_into
+from lightning_gossip.host.phases import phase
 from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, empty_bytes
-from lightning_gossip.replica.snapshots.flat import FlatLayout, is_finite
+from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.host_copies import overlapped
-from lightning_gossip.replica.snapshots.segments import Segment
 from lightning_gossip.transport import reduce_scatter
 from lightning_gossip.transport.interface import Staged
 
@@ -42,7 +43,7 @@ class Aggregation(ABC):
         """Return the number of bytes that ``rank`` sends in the round."""
 
     @abstractmethod
-    def outer_step(self, round_: Round, received: Tensor, state: OuterState, rank: int) -> None:
+    def outer_step(self, round_: Round, received: Tensor, state: RoundState, rank: int) -> None:
         """Make the outer step a → a', and leave the change of this replica for :meth:`Round.apply`.
 
         If a payload is not finite, nothing changes, and ``round_.nonfinite`` tells whether this replica is the cause.
@@ -63,18 +64,16 @@ class ReducedMean(Aggregation):
     @overlapped()
     def encode(self, round_: Round, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
         buffers, weight = round_.buffers, round_.weight
-        kept = None if buffers.rounded is buffers.pseudo_gradient else buffers.pseudo_gradient.views
+        is_only_sent = weight is None and (round_.is_blocking or buffers.rounded is buffers.pseudo_gradient)
+        kept = None if is_only_sent else buffers.pseudo_gradient.views
         for batch, sent in buffers.rounded.chunks(buffers.device, fills=True):
             with Chunks(buffers.device) as chunks:
-                starts = chunks.read_all(global_parameters, batch)
                 thetas = chunks.read_all(parameters, batch)
+                starts = cast_like(chunks.read_all(global_parameters, batch), thetas)
                 changes = sent if kept is None else chunks.changed_all(kept, batch, reads=False)
-                for start, theta, change, place in zip(starts, thetas, changes, sent, strict=True):
-                    torch.sub(start.to(theta.dtype), theta, out=change)
-                    if weight is not None:
-                        torch.mul(change, weight, out=place)
-                if kept is not None and weight is None:
-                    torch._foreach_copy_(sent, changes)
+                subtract_into(changes, starts, thetas)
+                if kept is not None:
+                    torch._foreach_copy_(sent, changes if weight is None else torch._foreach_mul(changes, weight))
 
     @override
     def collective(self, round_: Round) -> tuple[Tensor, MeanOver]:
@@ -86,14 +85,16 @@ class ReducedMean(Aggregation):
         return reduce_scatter.bytes_sent(layout.nbytes, len(round_.members), round_.members.index(rank), layout.unit)
 
     @override
-    def outer_step(self, round_: Round, received: Tensor, state: OuterState, rank: int) -> None:
-        layout = round_.buffers.layout
+    def outer_step(self, round_: Round, received: Tensor, state: RoundState, rank: int) -> None:
+        buffers = round_.buffers
+        layout = buffers.layout
         ranks = len(round_.members)
         mean = received[: layout.nbytes]
-        round_.finite = is_finite(mean, layout) if ranks == 1 else _is_finite_mean(layout, mean, ranks)
-        round_.nonfinite = not round_.finite and not is_finite(round_.buffers.sent, layout)
+        is_marked = ranks > 1 and mean.is_cpu
+        round_.finite = _is_finite_mean(layout, mean, ranks) if is_marked else is_finite(mean, layout)
+        round_.nonfinite = not round_.finite and not is_finite(buffers.sent, layout)
         if round_.finite:
-            round_.descend(mean, layout, state)
+            round_.descend(FlatBuffer(layout, mean) if buffers.upload is None else buffers.rounded, state)
 
 
 class GatheredSum(Aggregation):
@@ -114,7 +115,7 @@ class GatheredSum(Aggregation):
     def encode(self, round_: Round, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
         chunks = Chunks(round_.buffers.device)
         for batch, sent in round_.buffers.rounded.chunks(chunks.device, fills=True):
-            _subtract(chunks.read_all(global_parameters, batch), chunks.read_all(parameters, batch), sent)
+            subtract_into(sent, chunks.read_all(global_parameters, batch), chunks.read_all(parameters, batch))
 
     @override
     def collective(self, round_: Round) -> tuple[Tensor, None]:
@@ -127,7 +128,7 @@ class GatheredSum(Aggregation):
     @override
     @torch.no_grad()
     @overlapped()
-    def outer_step(self, round_: Round, received: Tensor, state: OuterState, rank: int) -> None:
+    def outer_step(self, round_: Round, received: Tensor, state: RoundState, rank: int) -> None:
         buffers = round_.buffers
         ranks = len(round_.members)
         own = round_.members.index(rank)
@@ -149,20 +150,15 @@ class GatheredSum(Aggregation):
                 with Chunks(buffers.device) as chunks:
                     torch._foreach_copy_(chunks.changed_all(moves, batch, reads=False), totals)
 
-    def _move_global(self, round_: Round, state: OuterState, batch: Batch, totals: list[Tensor]) -> None:
+    def _move_global(self, round_: Round, state: RoundState, batch: Batch, totals: list[Tensor]) -> None:
         """Make the outer step on one chunk; ``totals`` hold −Δ before, and a' − a afterwards."""
-        outer = state.step.at(round_.step)
         with Chunks(round_.buffers.device) as chunks:
-            starts, velocities = state.changed(chunks, batch)
             if state.step.is_plain:
-                torch._foreach_add_(starts, totals)
+                torch._foreach_add_(chunks.changed_all(state.global_parameters, batch), totals)
                 return
-            for (name, _), total, start, velocity in zip(batch, totals, starts, velocities, strict=True):
-                if name in round_.averaged:
-                    start.add_(total)
-                else:
-                    gradient = total.neg()
-                    outer.descend(total.zero_(), start, velocity, gradient)
+            gradients = torch._foreach_neg(totals)
+            torch._foreach_zero_(totals)
+            state.descend(round_.step, round_.averaged, chunks, batch, gradients, totals)
 
 
 def aggregation_for(codec: Codec | None) -> Aggregation:
@@ -182,36 +178,69 @@ class BackgroundStep(Staged):
         received, combine: see :meth:`Aggregation.collective`.
     """
 
-    def __init__(self, round_: Round, state: OuterState, rank: int) -> None:
+    def __init__(self, round_: Round, state: RoundState, rank: int) -> None:
         self._round = round_
+        self._buffers = round_.buffers
         self._state = state
         self._rank = rank
         self._aggregation = aggregation_for(round_.buffers.layout.codec)
-        self.received, self.combine = self._aggregation.collective(round_)
+        self.received, combine = self._aggregation.collective(round_)
+        self.combine = None if combine is None else partial(_beside_training, self._buffers.device, combine)
 
     @override
-    def ready(self) -> None:
+    def prepare(self) -> None:
         """Encode the payload, if that was left to this thread."""
-        buffers = self._round.buffers
-        if self._round.weight is not None:
-            with beside_training(buffers.device), encoding(self._round.key):
-                self._aggregation.encode(self._round, self._state.global_parameters, buffers.pseudo_gradient.views)
+        round_ = self._round
+        buffers = self._buffers
+        if round_.weight is not None:
+            with phase("snapshot"), beside_training(buffers.device, after=round_.stream), encoding(round_.key):
+                self._aggregation.encode(round_, self._state.global_parameters, buffers.pseudo_gradient.views)
+                buffers.start_download()
+
+    @override
+    def ready(self, end: int | None = None) -> None:
+        if self._buffers.download is not None:
+            self._buffers.download.wait(end)
+
+    @override
+    def on_piece(self, number: int, payload: Tensor, where: slice) -> None:
+        """Copy a piece of the mean to a GPU with room, in place of the payload."""
+        if self._buffers.upload is not None and where.start < where.stop:
+            self._buffers.upload.copy(self._buffers.rounded.storage, payload, where)
 
     @override
     def on_received(self, number: int, payload: Tensor) -> Tensor:
         """Make the outer step, now that the transfer is complete."""
-        if self._round.remarks.mark:
-            self._round.averaged = {*self._round.averaged, *self._round.frozen}
-        with beside_training(self._round.buffers.device):
+        upload = self._buffers.upload
+        self._round.note_remarks()
+        with phase("outer_step"), beside_training(self._buffers.device) if upload is None else upload.working():
             self._aggregation.outer_step(self._round, self.received, self._state, self._rank)
+        if upload is not None:
+            upload.wait()
         return payload
+
+    def run_alone(self) -> None:
+        """Make the round of a replica that has no other members, in this thread."""
+        self.prepare()
+        self.ready()
+        result = self.received[: len(self._buffers.sent)].copy_(self._buffers.sent)
+        if self.combine is not None:
+            self.on_piece(1, result, slice(0, len(result)))
+        self.on_received(1, result)
+
+
+def _beside_training(
+    device: torch.device, combine: reduce_scatter.Combine, sections: Sequence[Tensor], begin: int, out: Tensor
+) -> None:
+    with beside_training(device):
+        combine(sections, begin, out)
 
 
 class MeanOver:
     """The :data:`~lightning_gossip.transport.reduce_scatter.Combine` that averages flat buffers.
 
     Args:
-        layout: layout of the buffers, which are in host memory.
+        layout: layout of the buffers.
         device: device that decodes and encodes.
         key: seeds a random codec.
     """
@@ -223,9 +252,10 @@ class MeanOver:
 
     def __call__(self, sections: Sequence[Tensor], begin: int, out: Tensor) -> None:
         """Write the mean of ``sections`` (1-D, uint8), which start at byte ``begin`` of their buffers, to ``out``."""
-        for segment, first, last in _overlaps(self._layout, begin, begin + out.numel()):
-            mean, *terms = (each[first - begin : last - begin].view(segment.payload_dtype) for each in (out, *sections))
-            with encoding((*self._key, first)):
+        for segment, part in self._layout.overlapping(begin, begin + out.numel()):
+            within = slice(part.start - begin, part.stop - begin)
+            mean, *terms = (each[within].view(segment.payload_dtype) for each in (out, *sections))
+            with encoding((*self._key, part.start)):
                 segment.mean(terms, mean, self._device)
 
 
@@ -233,21 +263,7 @@ def _is_finite_mean(layout: FlatLayout, mean: Tensor, ranks: int) -> bool:
     """Return whether a mean (1-D, uint8) is finite, of which each of ``ranks`` ranks has computed one section."""
     for index in range(ranks):
         section = reduce_scatter.part_of(layout.nbytes, ranks, index, layout.unit)
-        for segment, first, last in _overlaps(layout, section.start, section.stop):
-            if not segment.is_finite_mean(mean[first:last].view(segment.payload_dtype)):
+        for segment, part in layout.overlapping(section.start, section.stop):
+            if not segment.is_finite_mean(mean[part].view(segment.payload_dtype)):
                 return False
     return True
-
-
-def _overlaps(layout: FlatLayout, begin: int, end: int) -> Iterator[tuple[Segment, int, int]]:
-    """Yield the segments between two bytes of a buffer, each with the start and the end of its bytes in that range."""
-    for segment in layout.segments:
-        first = max(segment.start, begin)
-        last = min(segment.start + segment.nbytes, end)
-        if first < last:
-            yield segment, first, last
-
-
-def _subtract(minuends: list[Tensor], subtrahends: list[Tensor], out: list[Tensor]) -> None:
-    for minuend, subtrahend, difference in zip(minuends, subtrahends, out, strict=True):
-        torch.sub(minuend, subtrahend, out=difference)

@@ -8,7 +8,7 @@ import torch
 
 from lightning_gossip.arguments import check_integer
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.compression.select import check_wire_dtype, name_of
+from lightning_gossip.compression.select import check_wire_dtype, codec_for, name_of
 from lightning_gossip.coordination.round_start import Rendezvous
 from lightning_gossip.exchange.interface import Replica, Scheme, check_overlap, too_rare
 from lightning_gossip.exchange.rounds.adaptive import AdaptiveRounds
@@ -18,6 +18,7 @@ from lightning_gossip.membership.rank_layout import RankLayout
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.sync_interval import LEAST_STEPS
 from lightning_gossip.transport.all_reduce import AllReduce
+from lightning_gossip.transport.nccl import NcclGroup
 
 Period = int | Literal["auto"]
 
@@ -107,8 +108,13 @@ class PeriodicAveraging(Scheme):
 
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
         """Return why replicas cannot train over ``backend``; empty if they can."""
-        if backend == "nccl" and world_size > 1:
-            return "LocalSGD and DiLoCo do not use NCCL. Remove `process_group_backend='nccl'`."
+        codec = codec_for(self.wire_dtype)
+        is_blocking = not (self.overlap or self.delay or (codec is not None and codec.error_feedback))
+        if backend == "nccl" and world_size > 1 and not is_blocking:
+            return (
+                "NCCL serves only blocking rounds of LocalSGD and DiLoCo: without `delay`, `overlap`, `period='auto'`"
+                " and error feedback. Remove `process_group_backend='nccl'`, or that argument."
+            )
         return ""
 
     def warning(self, step: int, steps: float, world_size: int) -> str:
@@ -125,6 +131,7 @@ class PeriodicAveraging(Scheme):
         rank_layout = RankLayout(membership, replica.sharded)
         if self.is_adaptive:
             make = partial(AdaptiveRounds, _rendezvous(membership, rank_layout), chooses_code=self.chooses_code)
+        uses_nccl = membership.backend == "nccl" and place.world_size > 1 and membership.replica_size == 1
         return make(
             place.rank,
             place.world_size,
@@ -142,6 +149,7 @@ class PeriodicAveraging(Scheme):
             overlap=self.overlap,
             moving=replica.moving,
             writes=replica.writes,
+            nccl=NcclGroup(coordinator, replica.device) if uses_nccl else None,
         )
 
 

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.snapshots.flat import FlatLayout
+from lightning_gossip.replica.tensors import is_unchanged
 from lightning_gossip.replica.trained import Trained
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,7 @@ class ServerParameters:
         self.trained = Trained(optimizers=optimizers)
         self.trained.load_state_dict({"trained": self.layout.shapes, "owned": ()})
         self._warned: set[str] = set()
+        self._checked: Mapping[str, Tensor] | None = None  # trained parameters, all of which are on the server
 
     def state_dict(self) -> dict[str, Any]:
         """Return the names, and a fingerprint of names, shapes and dtypes."""
@@ -68,8 +70,11 @@ class ServerParameters:
         Raises:
             RuntimeError: if the server lacks a trained parameter, or the replica lacks one of the server's.
         """
+        trained = self.trained.among(parameters)
+        if is_unchanged(trained, self._checked):
+            return
         known = self.layout.shapes
-        new = [name for name in self.trained.among(parameters) if name not in known]
+        new = [name for name in trained if name not in known]
         if gone := [name for name in known if name not in parameters]:
             raise RuntimeError(
                 f"parameter '{gone[0]}' was renamed during training, probably to '{new[0]}', which is not on the"
@@ -77,6 +82,7 @@ class ServerParameters:
                 if new
                 else f"parameter '{gone[0]}' was removed during training. Freeze it before `fit`, or use gossip."
             )
+        self._checked = None if new else trained  # an optimizer may get the new ones later
         if new:
             owned = list(filter(self._owned(parameters).__contains__, new))
             if owned:

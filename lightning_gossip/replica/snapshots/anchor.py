@@ -35,7 +35,7 @@ from lightning_gossip.replica.snapshots.chunks import HOST, copies_on
 from lightning_gossip.replica.snapshots.flat import FlatLayout
 from lightning_gossip.replica.snapshots.flat_state import FlatState, separate
 from lightning_gossip.replica.snapshots.segments import FlatValues
-from lightning_gossip.replica.tensors import are_finite, digests
+from lightning_gossip.replica.tensors import are_finite, digests, is_unchanged
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +77,7 @@ class CurrentAnchor:
         self._codec = codec_for(wire_dtype)
         self.used = self._codec is not None and self._codec.needs_anchor
         self._home = HOST
+        self._tracked: Mapping[str, Tensor] | None = None  # parameters that all have an anchor
         self._set(FlatState(self._codec))
         self._name = name_of(wire_dtype)
         self._is_known = True  # False after a resume without an anchor: the replicas have no values in common
@@ -93,12 +94,13 @@ class CurrentAnchor:
 
     def track_new(self, exchanged: Mapping[str, Tensor]) -> None:
         """Add the parameters of ``exchanged`` that are new or have a new shape, with their current values."""
-        if self.used and self._is_known:
+        if self.used and self._is_known and not is_unchanged(exchanged, self._tracked):
             new = {name: p for name, p in exchanged.items() if self._shapes.get(name) != p.shape}
             if new:
                 state = copy(self._state)  # an exchange in flight keeps its anchor
                 state.add_copies(new)
                 self._set(state)
+            self._tracked = exchanged
 
     def note_round(self, rank: int) -> None:
         """Count a round of this rank; rank 0 warns when the anchor is old."""
@@ -158,5 +160,6 @@ class CurrentAnchor:
 
     def _set(self, state: FlatState) -> None:
         self._state = state
+        self._tracked = None
         self._shapes = {name: c.shape for name, c in state.items()}
         self.value = Anchor(state)

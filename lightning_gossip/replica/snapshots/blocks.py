@@ -3,29 +3,23 @@
 Each tensor starts a new block, and its last block is padded with zeros. Tensors and payloads may be in host memory.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import override
 
 import torch
 from torch import Tensor
 
-from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, borrowed, chunk_size
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, borrowed, chunk_size, stretch_size
 from lightning_gossip.replica.snapshots.host_copies import overlapped
 from lightning_gossip.replica.snapshots.segments import AddPayload, FlatValues, Named, Scratch, Segment
-from lightning_gossip.replica.snapshots.uploads import Uploads
 from lightning_gossip.replica.tensors import wide
 from lightning_gossip.rules import mixing
-from lightning_gossip.rules.stretches import Piece, Stretch
+from lightning_gossip.rules.stretches import Stretch
 
 
 class EncodedSegment(Segment):
     """A segment whose payload must be decoded."""
-
-    def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
-        super().__init__(dtype, codec, shapes, start)
-        self._stretches: dict[torch.device, list[Stretch]] = {}
 
     @override
     def views(self, payload: Tensor) -> dict[str, Tensor]:
@@ -33,9 +27,7 @@ class EncodedSegment(Segment):
 
     @override
     def stretches(self, device: torch.device) -> Sequence[Stretch]:
-        if device not in self._stretches:
-            self._stretches[device] = self._divide(self._frames_at_once(device) * self.codec.frame_size)
-        return self._stretches[device]
+        return self.cut(self._frames_at_once(device) * self.codec.frame_size)
 
     @override
     def pack(self, values: Named | FlatValues, anchor: FlatValues | None, payload: Tensor, views: Named) -> None:
@@ -87,7 +79,7 @@ class EncodedSegment(Segment):
             yield stretch.batch, stretch.split(total.zero_()), partial(add, self._bytes_of(stretch), total, scratch)
 
     @override
-    def is_finite(self, payload: Tensor) -> bool:
+    def is_finite(self, payload: Tensor, device: torch.device = HOST) -> bool:
         return self.codec.is_finite(payload.view(-1, self.codec.nbytes()))
 
     @override
@@ -95,26 +87,20 @@ class EncodedSegment(Segment):
         self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
     ) -> Iterator[mixing.Chunk]:
         device = tensors[self.names[0]].device
-
-        def decoded(payload: Tensor, values: Tensor) -> Tensor:
-            self.codec.decode_into(uploads.fetch(payload).view(len(values), -1), values)
-            return values
-
-        with Uploads(device) as uploads:
-            for stretch, (difference, mine, other) in self._with_buffers(3, device):
-                where = self._bytes_of(stretch)
-                decoded(own[where], mine)
-                theirs = (decoded(payload[where], other) for payload in received)  # one at a time
-                with Chunks(device) as chunks:
-                    theta = chunks.pieces(tensors, stretch, changed=True)
-                    yield mixing.Chunk(stretch, theta, mine, theirs, difference, is_checked=True)
+        for stretch, (difference, mine, other) in self._with_buffers(3, device):
+            where = self._bytes_of(stretch)
+            self._decode(own, where, mine)
+            theirs = (self._decode(payload, where, other) for payload in received)  # one at a time
+            with Chunks(device) as chunks:
+                theta = chunks.pieces(tensors, stretch, changed=True)
+                yield mixing.Chunk(stretch, theta, mine, theirs, difference)
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
         nbytes = self.codec.nbytes()
         frames = len(out) // nbytes
         at_once = self._frames_at_once(device)
-        with beside_training(device), overlapped():
+        with overlapped():
             shape = 2, min(frames, at_once), self.codec.frame_size
             buffers = torch.empty(shape, dtype=wide(self.dtype), device=device)
             for first in range(0, frames, at_once):
@@ -135,7 +121,9 @@ class EncodedSegment(Segment):
         return values
 
     def _frames_at_once(self, device: torch.device) -> int:
-        return max(1, chunk_size(device) // self.codec.frame_size)
+        # a random codec has a generator for each chunk, and a resumed run must draw the same numbers
+        size = chunk_size(device) if self.codec.needs_generator else stretch_size(device)
+        return max(1, size // self.codec.frame_size)
 
     def _bytes_of(self, stretch: Stretch) -> slice:
         """Return the range of a stretch's frames in the payload."""
@@ -153,17 +141,3 @@ class EncodedSegment(Segment):
             for stretch in stretches:
                 frames = stretch.numel // frame_size
                 yield stretch, buffers if frames == most else [values[:frames] for values in buffers]
-
-    def _divide(self, most: int) -> list[Stretch]:
-        """Divide the values into stretches of ``most`` elements, a whole number of frames."""
-        starts = range(0, self.padded_numel, most)
-        pieces: list[list[Piece]] = [[] for _ in starts]
-        for (name, shape), position in zip(self.shapes.items(), self.offsets, strict=True):
-            start = 0
-            while start < shape.numel():
-                number, offset = divmod(position + start, most)
-                stop = min(shape.numel(), start + most - offset)
-                pieces[number].append(Piece(name, slice(start, stop), offset, shape))
-                start = stop
-        ranges = [slice(start, min(start + most, self.padded_numel)) for start in starts]
-        return [Stretch(self.dtype, where, its) for where, its in zip(ranges, pieces, strict=True)]

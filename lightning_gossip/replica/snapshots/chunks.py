@@ -40,10 +40,17 @@ CPU_CHUNK = 2**19
 DEVICE_CHUNK = 2**20
 """Number of elements of a chunk off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
 
+CHUNKS_HELD = 16
+"""A round needs at most the GPU memory of this many chunks of float32, beside its buffers and its state."""
+
+MOST_GROWTH = 16
+"""The largest factor by which a round's chunks grow. With 64 MB, a kernel takes longer than its launch on any GPU."""
+
 _ALIGNMENT = 2**21  # bytes of a huge page; the memory before the first one is never touched
 _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
 _idle: list[Tensor] = []  # see `borrowed`
+_growth: dict[torch.device, int] = {}  # see `grow_stretches`
 
 
 def chunk_size(device: torch.device) -> int:
@@ -51,9 +58,28 @@ def chunk_size(device: torch.device) -> int:
     return CPU_CHUNK if device.type == "cpu" else DEVICE_CHUNK
 
 
-def ranges(numel: int, device: torch.device) -> list[slice]:
-    """Divide ``numel`` elements into the chunks that ``device`` processes at a time."""
-    size = chunk_size(device)
+def stretch_size(device: torch.device) -> int:
+    """Return the number of elements that ``device`` processes at a time in a round.
+
+    It depends on this rank's free memory. So it serves only computations whose bits do not depend on the cut, and no
+    message to another rank.
+    """
+    return chunk_size(device) * _growth.get(device, 1)
+
+
+def grow_stretches(device: torch.device, room: float, numel: int) -> None:
+    """Let rounds take ``room`` bytes of a GPU for their chunks, if that is more than usual, for ``numel`` weights."""
+    growth = 1
+    while growth < MOST_GROWTH and growth * DEVICE_CHUNK < numel:
+        if 2 * growth * DEVICE_CHUNK * 4 * CHUNKS_HELD > room:
+            break
+        growth *= 2
+    _growth[device] = growth
+
+
+def ranges(numel: int, device: torch.device, size: int = 0) -> list[slice]:
+    """Divide ``numel`` elements into chunks of ``size``; by default, those that ``device`` processes at a time."""
+    size = size or chunk_size(device)
     return [slice(start, min(start + size, numel)) for start in range(0, numel, size)]
 
 
@@ -189,7 +215,7 @@ def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
         yield
         return
     with selected(device):
-        stream = _stream(device)
+        stream = helper_stream(device)
         with torch.get_device_module(device).stream(stream):
             if after is not None:
                 stream.wait_stream(after)
@@ -197,8 +223,9 @@ def beside_training(device: torch.device, after: Any = None) -> Iterator[None]:
 
 
 @cache
-def _stream(device: torch.device) -> Any:
-    return torch.get_device_module(device).Stream(device)  # only one, because the allocator keeps memory for each
+def helper_stream(device: torch.device) -> Any:
+    """Return the stream of :func:`beside_training`. There is only one, because the allocator keeps memory for each."""
+    return torch.get_device_module(device).Stream(device)
 
 
 @contextmanager

@@ -8,16 +8,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from math import inf
 from typing import override
 
 import torch
 from torch import Tensor
+from torch.linalg import vector_norm
 
 from lightning_gossip.compression.codec import Codec
-from lightning_gossip.replica.snapshots.chunks import Batch, Chunks, chunk_size, copy_all, copy_one
-from lightning_gossip.replica.tensors import wide
+from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, copy_all, copy_one, stretch_size
+from lightning_gossip.replica.tensors import are_finite, wide
 from lightning_gossip.rules import mixing
-from lightning_gossip.rules.stretches import Stretch, batches, stretches, strided
+from lightning_gossip.rules.stretches import Stretch, stretches, strided
 
 Named = Mapping[str, Tensor]
 
@@ -70,6 +72,7 @@ class Segment(ABC):
         padded = [size + -size % codec.block_size for size in self.sizes]
         *self.offsets, end = accumulate(padded, initial=0)
         self.padded_numel = end + -end % codec.frame_size
+        self._cuts: dict[tuple[int, frozenset[str]], list[Stretch]] = {}
 
     def stored_description(self) -> str:
         """Return the text whose hash identifies the layout in checkpoints. Any change to it breaks resuming."""
@@ -81,6 +84,13 @@ class Segment(ABC):
     def of(self, storage: Tensor) -> Tensor:
         """Return this segment's payload in ``storage`` (1-D, uint8), as a view of ``payload_dtype``."""
         return storage[self.start : self.start + self.nbytes].view(self.payload_dtype)
+
+    def cut(self, most: int, uncut: frozenset[str] = frozenset()) -> Sequence[Stretch]:
+        """Return stretches of up to ``most`` elements, whole frames, in which the tensors ``uncut`` stay whole."""
+        if (most, uncut) not in self._cuts:
+            like = {name: torch.empty(shape, dtype=self.dtype, device="meta") for name, shape in self.shapes.items()}
+            self._cuts[most, uncut] = stretches(like, most, uncut, self.codec.block_size, self.codec.frame_size)
+        return self._cuts[most, uncut]
 
     @abstractmethod
     def views(self, payload: Tensor) -> dict[str, Tensor]:
@@ -105,41 +115,30 @@ class Segment(ABC):
         """Yield each chunk with zeroed totals for it, float32 or wider, and a function that adds a payload to them."""
 
     @abstractmethod
-    def is_finite(self, payload: Tensor) -> bool:
-        """Return whether all values are finite in a payload, or in whole frames of it."""
+    def is_finite(self, payload: Tensor, device: torch.device = HOST) -> bool:
+        """Return whether all values are finite in a payload, or in whole frames of it; ``device`` may read it."""
 
     @abstractmethod
     def chunks_to_mix(
         self, tensors: Named, own: Tensor, received: Sequence[Tensor], scratch: Scratch
     ) -> Iterator[mixing.Chunk]:
-        """Yield chunks of ``tensors`` with the values of the payloads. The caller has checked encoded payloads."""
+        """Yield chunks of ``tensors`` with the values of the payloads."""
 
     @abstractmethod
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
-        """Encode the mean of ``terms``, summed in order in float32 or wider. All are whole frames in host memory."""
+        """Encode the mean of ``terms``, summed in order in float32 or wider. All are whole frames on one device."""
 
     def is_finite_mean(self, mean: Tensor) -> bool:
-        """Return whether the result of one call of :meth:`mean` is finite."""
+        """Return whether the result of one call of :meth:`mean` on the host is finite."""
         return self.is_finite(mean)
 
 
 class PlainSegment(Segment):
     """A segment of ordinary numbers, in the tensors' dtype or cast to a narrower one."""
 
-    def __init__(self, dtype: torch.dtype, codec: Codec, shapes: Mapping[str, torch.Size], start: int) -> None:
-        super().__init__(dtype, codec, shapes, start)
-        self._cuts: dict[tuple[int, frozenset[str]], list[Stretch]] = {}
-
-    def cut(self, most: int, uncut: frozenset[str] = frozenset()) -> Sequence[Stretch]:
-        """Return stretches of up to ``most`` elements, in which the tensors ``uncut`` stay whole."""
-        if (most, uncut) not in self._cuts:
-            like = self.views(torch.empty(self.numel, dtype=self.dtype, device="meta"))
-            self._cuts[most, uncut] = stretches(like, most, uncut)
-        return self._cuts[most, uncut]
-
     @override
     def stretches(self, device: torch.device) -> Sequence[Stretch]:
-        return self.cut(chunk_size(device))
+        return self.cut(stretch_size(device))
 
     @override
     def views(self, payload: Tensor) -> dict[str, Tensor]:
@@ -157,7 +156,8 @@ class PlainSegment(Segment):
     def chunks(
         self, payload: Tensor, views: Named, device: torch.device, fills: bool
     ) -> Iterator[tuple[Batch, list[Tensor]]]:
-        for batch in batches(views, chunk_size(device)):
+        for stretch in self.stretches(device):
+            batch = stretch.batch
             with Chunks(device) as chunks:
                 yield batch, chunks.changed_all(views, batch, reads=False) if fills else chunks.read_all(views, batch)
 
@@ -171,8 +171,11 @@ class PlainSegment(Segment):
             yield stretch.batch, stretch.split(total), add
 
     @override
-    def is_finite(self, payload: Tensor) -> bool:
-        return mixing.is_finite(payload)
+    def is_finite(self, payload: Tensor, device: torch.device = HOST) -> bool:
+        if not payload.is_cpu or device == HOST:
+            return are_finite([payload])
+        chunks = payload.split(stretch_size(device))  # one core would take ten times as long as the bus
+        return are_finite([vector_norm(chunk.to(device, non_blocking=True), inf) for chunk in chunks])
 
     @override
     def chunks_to_mix(
@@ -184,19 +187,21 @@ class PlainSegment(Segment):
 
     @override
     def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
-        """Sum on the host, which is faster than copying to ``device``.
+        """Sum where the terms are. For those on the host, that is faster than copying them to ``device``.
 
-        Each chunk is checked while it is in the cache. A non-finite mean gets NaN as its first element, so that
+        There, each chunk is checked while it is in the cache. A non-finite mean gets NaN as its first element, so that
         receivers only need to look at that one.
         """
         dtype = wide(self.dtype)
+        size = mixing.CHUNK if out.is_cpu else stretch_size(device)
         finite = True
-        for target, first, *others in zip(*[each.split(mixing.CHUNK) for each in (out, *terms)], strict=True):
+        for target, first, *others in zip(*[each.split(size) for each in (out, *terms)], strict=True):
             total = target.copy_(first) if target.dtype == dtype else first.to(dtype)
             for other in others:
                 total += other
             target.copy_(total.div_(len(terms)))
-            finite = finite and mixing.is_finite(total)
+            if out.is_cpu:
+                finite = finite and mixing.is_finite(total)
         if not finite:
             out[0] = float("nan")
 

@@ -23,7 +23,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_gossip.replica.sharding import whole
-from lightning_gossip.replica.tensors import digests
+from lightning_gossip.replica.tensors import digests, is_unchanged
+from lightning_gossip.replica.updates import parameter_ids
 from lightning_gossip.replica.writes.edits import EditFinder
 from lightning_gossip.replica.writes.samples import Samples, can_sample
 from lightning_gossip.replica.writes.versions import Versions
@@ -115,6 +116,7 @@ class Writes:
         """Release the parameters. Nothing before the next step is the script's."""
         self.has_updated = False
         self._is_listed = False  # listing the parameters of a large model takes milliseconds, so few steps do it
+        self._listed: Mapping[str, Tensor] | None = None
         self._versions = Versions({})
         self.hashes: dict[str, str] = {}
         self._untrained: set[str] = set()  # frozen at each update since they were last asked for
@@ -140,7 +142,7 @@ class Writes:
         """Note an update by an optimizer, which may be that of another module."""
         if self.has_updated and not self._untrained:
             return
-        own = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        own = set(parameter_ids(optimizer))
         self.has_updated |= any(id(whole(p)) in own for p in self._samples.parameters.values())
         parameters = self._versions.parameters
         self._untrained = {n for n in self._untrained if n in parameters and _is_frozen(whole(parameters[n]), own)}
@@ -262,8 +264,12 @@ class Writes:
         self.hashes = {}
 
     def _list(self) -> None:
+        parameters = self._parameters()
+        if is_unchanged(parameters, self._listed):
+            self._is_listed = True
+            return
         known = self._versions.parameters.keys() | self._samples.parameters.keys()
-        trained = {name: p for name, p in self._parameters().items() if p.requires_grad or name in known}
+        trained = {name: p for name, p in parameters.items() if p.requires_grad or name in known}
         self._versions = Versions(trained)
         sampled = can_sample(trained)
         device = next((p.device for p in sampled.values()), None)
@@ -272,9 +278,11 @@ class Writes:
                 self.look_for_edits(self._samples.parameters)
             self._watch(sampled)
         self._samples.parameters = sampled
+        self._listed = parameters
         self._is_listed = True
 
     def _watch(self, parameters: dict[str, Tensor]) -> None:
+        self._listed = None
         self._samples = Samples(parameters)
         self._finder = EditFinder(self._samples)
         self._trained = None

@@ -3,12 +3,13 @@
 The memory has no name. Other processes open its owner's file descriptor under ``/proc/<pid>/fd``. The kernel frees the
 memory when the last process that maps it ends, in any way, so there is nothing to clean up. Linux only.
 
-Each rank has one buffer with its snapshots. Two kinds of 64-bit integers tell the others which of them are valid:
+Each rank has one buffer with its snapshots. Three kinds of 64-bit integers tell the others which of them are valid:
 
 =========================  ============================================================================================
 integer                    written after, and read before
 =========================  ============================================================================================
 the version of the owner   the owner has written a snapshot and its header; then others read them
+the owner's progress       the owner has written a header and some pieces; then others may begin to copy those
 one for each reader        the reader has read a snapshot; then the owner overwrites it
 =========================  ============================================================================================
 
@@ -37,6 +38,7 @@ from torch import Tensor
 
 from lightning_gossip.transport.borrowed_buffer import BorrowedBuffer
 from lightning_gossip.transport.header import Header
+from lightning_gossip.transport.pieces import MOST, pieces
 from lightning_gossip.transport.pinned_memory import lock
 
 with suppress(ImportError):  # Windows has none, and no such memory either
@@ -52,7 +54,8 @@ _MFD_CLOEXEC = 1
 # indices of integers; there is a header per slot, then one integer per reader
 _TOKEN = 0
 _CLOCK = 1
-_HEADERS = 2
+_PROGRESS = 2  # the version times `MOST`, plus a number of pieces below that
+_HEADERS = 3
 _HEADER_WORDS = len(Header(0, 0, 0).words())
 _READERS = _HEADERS + SLOTS * _HEADER_WORDS
 
@@ -170,11 +173,18 @@ class LocalBuffer:
 
     def announce(self, slot: int, header: Header) -> None:
         """Publish the snapshot in ``slot`` with its ``header``."""
+        self._publish(slot, header, _CLOCK, version(header))
+
+    def announce_pieces(self, slot: int, header: Header, count: int) -> None:
+        """Publish the first ``count`` pieces of a snapshot, but not all. It counts as none until :meth:`announce`."""
+        self._publish(slot, header, _PROGRESS, version(header) * MOST + count)
+
+    def _publish(self, slot: int, header: Header, place: int, value: int) -> None:
         words = self._mapped.words
         start = _HEADERS + slot * _HEADER_WORDS
         words[start : start + _HEADER_WORDS] = header.words()
         self._mapped.synchronize()
-        words[_CLOCK] = version(header)
+        words[place] = value
 
     def acquire(self, slot: int, reader: int, when: int) -> None:
         """Record that ``reader`` reads the snapshot in ``slot``, of :func:`version` ``when``, until it has finished."""
@@ -245,8 +255,17 @@ class RemoteBuffer:
 
     def find(self, when: int) -> tuple[Header, Tensor] | None:
         """Return header and bytes (1-D, uint8, read-only) of the snapshot of a :func:`version`; None without one."""
-        if not self.has_begun(when):
-            return None
+        return self._find(when) if self.has_begun(when) else None
+
+    def preview(self, expected: Header) -> tuple[Tensor | None, int]:
+        """Return the snapshot with this header that the owner is still writing, and the bytes written so far."""
+        when, count = divmod(int(self._mapped.words[_PROGRESS]), MOST)
+        found = self._find(when) if count and when == version(expected) else None
+        if found is None or found[0] != expected:
+            return None, 0
+        return found[1], pieces(expected.nbytes)[count - 1].stop
+
+    def _find(self, when: int) -> tuple[Header, Tensor] | None:
         self._mapped.synchronize()
         for slot in range(SLOTS):
             start = _HEADERS + slot * _HEADER_WORDS
