@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gpu_fits import Counts, Network, loader, started, states, train
-from helpers.on_device import Accelerator, needs_mock_gpu, needs_nccl, on_device
+from helpers.on_device import LIKE_THE_CPU, REAL, Accelerator, needs_mock_gpu, needs_nccl, on_device
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import LambdaCallback
@@ -69,6 +69,47 @@ def test_four_ranks_gossip_over_nccl_as_on_the_cpu(tmp_path):
     found = on_device(lambda: train(tmp_path, strategy_of("elastic, uniform", process_group_backend="nccl"), devices=4))
     expected = train(tmp_path, strategy_of("elastic, uniform"), devices=4, accelerator="cpu")
     torch.testing.assert_close(states(found), states(expected))
+
+
+@pytest.mark.long
+@needs_nccl(3)
+@pytest.mark.parametrize("options", [{}, {"wire_dtype": "bfloat16", "fragments": 2}], ids=str)
+def test_rounds_of_three_ranks_over_nccl_equal_those_over_links(tmp_path, options):
+    def run(backend):
+        return train(tmp_path, strategy_of("local sgd", process_group_backend=backend, **options), devices=3)
+
+    found, expected = on_device(lambda: run("nccl")), on_device(lambda: run("gloo"))
+    torch.testing.assert_close(states(found), states(expected), **LIKE_THE_CPU)
+    assert REAL or all(rank["nccl"] >= 2 * 4 for rank in found), "two calls in each round"
+
+
+@pytest.mark.long
+@pytest.mark.faults
+@needs_nccl()
+@pytest.mark.parametrize("fault", ["error", "nan", "stall"])
+def test_a_fault_in_a_round_over_nccl_ends_all_ranks_with_its_cause(tmp_path, fault):
+    def fail(trainer, module, *_):
+        if trainer.global_rank == 1 and trainer.global_step == 3:
+            if fault == "error":
+                time.sleep(1)
+                raise MemoryError("out of memory")
+            if fault == "stall":
+                dist.batch_isend_irecv = lambda operations: time.sleep(100)
+            else:
+                module.layer[2].weight.data[0, 0] = torch.nan
+
+    said = {"error": "out of memory", "nan": "NaN|not finite", "stall": "lost rank 1 in the all-reduce of step 4"}
+    strategy = strategy_of("local sgd", process_group_backend="nccl", timeout=timedelta(seconds=8))  # not a hang guard
+    with pytest.raises(RuntimeError, match=said[fault]):
+        on_device(lambda: train(tmp_path, strategy, callbacks=[LambdaCallback(on_train_batch_start=fail)]))
+
+
+@pytest.mark.long
+@needs_nccl()
+@pytest.mark.parametrize("options", [{"delay": 1}, {"overlap": True}, {"period": "auto"}], ids=str)
+def test_nccl_refuses_rounds_in_the_background(tmp_path, options):
+    with pytest.raises(RuntimeError, match="NCCL serves only blocking rounds"):
+        on_device(lambda: train(tmp_path, strategy_of("local sgd", process_group_backend="nccl", **options)))
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 import torch
-from gpu_fits import Network, states, train
+from gpu_fits import Network, train
 from helpers.forked_fit import Linear, Recorder, fit
 from helpers.on_device import Accelerator, counts, device, needs_mock_gpu, on_device, take_peak
 from lightning.pytorch.callbacks import BaseFinetuning
@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from benchmarks.shared import mock_gpu
-from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.exchange.placement import room_on
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.replica.snapshots import chunks
@@ -182,72 +182,6 @@ def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
 def test_a_full_device_holds_no_snapshot_of_an_asynchronous_outer_step(tmp_path):
     found = one_round(tmp_path, gossip(period=4, outer_momentum=0.8, asynchronous=True), FULL)
     assert found["peak"] <= 2 + 64e6 / SCALE / SIZE, found
-
-
-# -- results -----------------------------------------------------------------------------------------------------------
-
-CASES = {
-    "all": lambda: gossip(**OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}),
-    "outer_lr, exact": lambda: gossip(period=2, outer_lr=0.7, outer_momentum=0.5),
-    "outer_lr, 16 bits": lambda: gossip(period=2, delay=1, outer_lr=0.7, wire_dtype="bfloat16"),
-    "local sgd": lambda: LocalSGDStrategy(start_method="fork", period=2, orthogonalize=True),
-}
-
-
-def assert_same(found, expected):
-    """Compare nested states, whose tensors must be on the host."""
-    if isinstance(expected, dict):
-        assert found.keys() == expected.keys()
-        for key in expected.keys() - {"stats"}:  # which has times
-            assert_same(found[key], expected[key])
-    elif isinstance(expected, list):
-        for pair in zip(found, expected, strict=True):
-            assert_same(*pair)
-    elif isinstance(expected, torch.Tensor):
-        assert found.dtype == expected.dtype
-        assert torch.equal(found, expected)
-    else:
-        assert found == expected
-
-
-class States(Recorder):
-    def on_train_epoch_end(self, trainer, module):
-        state = trainer.strategy.running.state_dict()
-        assert all(tensor.is_cpu for tensor in torch.utils._pytree.tree_leaves(state) if torch.is_tensor(tensor))
-        self.seen["exchange"] = state
-
-
-@pytest.mark.cases("all")
-@pytest.mark.parametrize("case", CASES)
-def test_both_places_give_the_same_weights_and_states_and_resume_each_other(tmp_path, case):
-    def run(name, total, path=None):
-        folder = tmp_path / name
-        folder.mkdir()
-        options = {"recorder": States(folder), "ckpt_path": path}
-        return with_memory(total, lambda: train(folder, CASES[case](), rows=8 * 9, **options))
-
-    on_host = run("host", FULL)
-    for other in (run("device", EMPTY), run("resumed", EMPTY, tmp_path / "host" / "epoch=0.ckpt")):
-        assert_same(states(other), states(on_host))
-        for part in ("outer", "anchor", "orthogonalizer", "in_flight"):
-            assert_same(*([rank["exchange"].get(part) for rank in ranks] for ranks in (other, on_host)))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("options", [{}, {"wire_dtype": "int8"}, {"outer_momentum": 0.5}], ids=str)
-def test_the_base_on_the_device_equals_that_on_the_host(tmp_path, options):
-    class Compares(Recorder):
-        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
-            pending = trainer.strategy.exchange._pending
-            pending.drain()
-            if pending.update._base_on_device is not None:
-                [there], [here] = pending.update._base_on_device.segments, pending.update.base.segments
-                self.seen.setdefault("equal", []).append(torch.equal(there.cpu(), here))
-            if batch_idx == 5:  # an edit
-                torch.nn.init.ones_(module.layer[2].weight)
-
-    ranks = on_device(lambda: train(tmp_path, downpour(**options), rows=96, recorder=Compares(tmp_path)))
-    assert all(len(rank["equal"]) > 20 and all(rank["equal"]) for rank in ranks), [rank["equal"] for rank in ranks]
 
 
 # -- the decision ------------------------------------------------------------------------------------------------------

@@ -58,6 +58,14 @@ def device():
     return chosen
 
 
+def fill_the_device():
+    """Let this process find no room on the device."""
+    if REAL:
+        torch.cuda.mem_get_info = lambda device=None: (0, 0)
+    else:
+        mock_gpu.set_memory(0)
+
+
 def take_peak():
     """Return the most bytes that this process had on the device since the last call."""
     if not REAL:
