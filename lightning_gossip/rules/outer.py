@@ -124,7 +124,8 @@ class OuterStep:
         """
         directions = gradients
         if velocities:
-            torch._foreach_mul_(velocities, self.momentum)
+            # the CPU would round a plain number to the dtype of the tensors
+            torch._foreach_mul_(velocities, torch.tensor(self.momentum, dtype=torch.float64, device="cpu"))
             torch._foreach_add_(velocities, gradients)
             torch._foreach_add_(directions, velocities, alpha=self.momentum)
         torch._foreach_add_(starts, directions, alpha=-self.lr)

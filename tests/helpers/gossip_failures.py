@@ -331,11 +331,11 @@ def break_link(monkeypatch: Any, mortals: Mapping[int, tuple[int, str]]) -> None
     """Break links of the killed rank after the header of that step, before the payload."""
     swap = Link.swap
 
-    def breaking(link: Link, outgoing: Any, incoming: Any) -> None:
+    def breaking(link: Link, outgoing: Any, incoming: Any, *pipeline) -> None:
         doom = mortals.get(int(link.own.removeprefix("rank")), (0, ""))
         if doom[1] == "after its header" and link.last_step == doom[0]:  # type: ignore[attr-defined]
             raise RuntimeError("killed")
-        swap(link, outgoing, incoming)
+        swap(link, outgoing, incoming, *pipeline)
 
     send = Link.send
 

@@ -142,7 +142,7 @@ class MortalLinks(Links):
         if made:
             swap = link.swap
 
-            def swapping(outgoing: Tensor | None, incoming: Tensor | None) -> None:
+            def swapping(outgoing: Tensor | None, incoming: Tensor | None, *pipeline) -> None:
                 me = self.me
                 with me.lock:
                     me.swaps += 1
@@ -151,7 +151,7 @@ class MortalLinks(Links):
                     time.sleep(0.02)
                     me.dying = True
                     raise RuntimeError("killed")
-                swap(outgoing, incoming)
+                swap(outgoing, incoming, *pipeline)
 
             vars(link)["swap"] = swapping
         return link

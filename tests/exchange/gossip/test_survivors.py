@@ -50,8 +50,8 @@ def test_a_complete_payload_is_mixed_although_sending_to_its_killed_sender_faile
     run = Run(2, {1: (1, "before applying")}, ElasticMixing(0.5), lambda: Schedule("matching"), shared_memory=False)
     swap = Link.swap
 
-    def failing(link, outgoing, incoming):
-        swap(link, outgoing, incoming)
+    def failing(link, outgoing, incoming, *pipeline):
+        swap(link, outgoing, incoming, *pipeline)
         if link.own == "rank0":
             until(lambda: run.gone)
             raise SendFailed("Connection closed by peer", incoming)
