@@ -171,8 +171,8 @@ def test_the_reference_lists_the_environment_variables_of_the_package() -> None:
     assert set(listed) == set(variable.findall(" ".join(strings())))
 
 
-@pytest.mark.parametrize("method", ["begin_step", "_before_update", "end_step"])
+@pytest.mark.parametrize("method", ["begin", "_before_update", "end"])
 def test_the_tour_has_the_text_of_a_step(method: str) -> None:
-    source = (ROOT / "lightning_gossip/exchange/run.py").read_text()
+    source = (ROOT / "lightning_gossip/exchange/steps.py").read_text()
     [node] = [node for node in ast.walk(ast.parse(source)) if getattr(node, "name", None) == method]
     assert dedent(ast.get_source_segment(source, node, padded=True)) in (ROOT / "docs/design.md").read_text()

@@ -46,7 +46,8 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "load_balancing": False}),
     "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "load_balancing": False}),
 }
-WITH_ROOM = {f"{name}_with_room": SETUPS[name] for name in ("gossip_int4", "gossip_outer", "downpour")}
+_MOVED = ("local_sgd", "diloco_int4", "diloco_streaming", "gossip_int4", "gossip_outer", "downpour")
+WITH_ROOM = {f"{name}_with_room": SETUPS[name] for name in _MOVED}
 """On a device with room for the state of a round, which is in host memory in all other setups."""
 
 SETUPS |= WITH_ROOM

@@ -125,7 +125,7 @@ Naming them saves ``orthogonalize`` two passes over the model.
 """
 
 Moving = Callable[[Moved], AbstractContextManager[Move]]
-"""Returns the context in which an exchange changes a replica for good: ``Run.moving``. It must not be nested."""
+"""Returns the context in which an exchange changes a replica for good: ``Steps.moving``. It must not be nested."""
 
 
 def unobserved(moved: Moved) -> AbstractContextManager[Move]:

@@ -12,7 +12,7 @@ from benchmarks import ROOT
 from benchmarks.shared import mock_gpu
 
 COPIES = "replica/snapshots/host_copies.py"
-STAGING, PAIRWISE = "replica/snapshots/staging.py", "transport/pairwise"
+PIPELINE, PAIRWISE = "replica/snapshots/pipeline.py", "transport/pairwise"
 LIKE_THE_CPU = "tests/gpu/test_streams.py::test_a_training_has_no_race_and_equals_that_on_the_cpu[{}]".format
 DOWNPOUR = "tests/gpu/test_streams.py::test_a_training_at_each_ranks_pace_has_no_race[downpour-options1]"
 ASYNCHRONOUS = (
@@ -21,24 +21,32 @@ ASYNCHRONOUS = (
 
 ERRORS = {
     "the copy does not wait for the packing": (
-        (STAGING, "packed.wait(self._stream)", "pass"),
+        (PIPELINE, "stream.wait_stream(current_stream(self._device))", "pass"),
         (LIKE_THE_CPU("shared memory"), "race: "),
     ),
     "a link sends before the copy is complete": (
-        (f"{PAIRWISE}/channels.py", "staged.ready()", "pass"),
+        ("transport/link.py", "pipeline.before_send(where.stop)", "pass"),
         (LIKE_THE_CPU("links"), "race: "),
     ),
     "a snapshot is announced too early": (
-        (f"{PAIRWISE}/link_transport.py", "    staged.ready()\n", ""),
+        (f"{PAIRWISE}/link_transport.py", "        staged.ready(where.stop)\n", ""),
         (LIKE_THE_CPU("shared memory"), "are not"),
     ),
     "packing does not wait for the last copy": (
-        (STAGING, "self._last.copied.wait(self._streams.current_stream(self.device))", "pass"),
+        (PIPELINE, "self._download.follow()", "pass"),
         (LIKE_THE_CPU("outer step"), "race: "),
     ),
     "a thread waits on the first GPU": (
-        (STAGING, "with selected(self._staging.device):", "if True:"),
+        (PIPELINE, "with selected(self._device):\n                event", "if True:\n                event"),
         (LIKE_THE_CPU("links"), "context on the first GPU"),
+    ),
+    "a round is applied before the GPU has made its outer step": (
+        ("exchange/rounds/aggregation.py", "if upload is None else upload.working()", "if True else None"),
+        (LIKE_THE_CPU("local sgd"), "race: "),
+    ),
+    "a pull is mixed before it is on the GPU": (
+        ("parameter_server/worker/pull_upload.py", "self._upload.wait()", "pass"),
+        (DOWNPOUR, "race: "),
     ),
     "a push is read before it is on the host": (
         (COPIES, "        self._await(self._record(), uses)", "        [use() for use in uses]"),
@@ -49,7 +57,7 @@ ERRORS = {
         (DOWNPOUR, "race: "),
     ),
     "mixing does not wait for NCCL": (
-        (f"{PAIRWISE}/nccl.py", "dist.batch_isend_irecv(operations) if", "dist.batch_isend_irecv(operations)[:0] if"),
+        ("transport/nccl.py", "dist.batch_isend_irecv(operations) if", "dist.batch_isend_irecv(operations)[:0] if"),
         (LIKE_THE_CPU("nccl"), "race: "),
     ),
     "a collective gets a tensor of the CPU": (

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from benchmarks.shared import mock_gpu
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
 from lightning_gossip.exchange.placement import room_on
-from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.steps import Steps
 from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.rules import orthogonal
 
@@ -91,8 +91,8 @@ class OneRound(Recorder):
 
     def setup(self, trainer, module, stage):
         self.total = Counter()
-        for name in ("begin_step", "end_step"):
-            setattr(Run, name, self.counting(getattr(Run, name)))
+        for name in ("begin", "end"):
+            setattr(Steps, name, self.counting(getattr(Steps, name)))
 
     def counting(self, function):
         def counted(*args):
@@ -148,7 +148,13 @@ def test_mixing_after_the_step_moves_a_snapshot_each_way_of_which_training_sends
     found = one_round(tmp_path, gossip(period=4))
     assert found["bus"] == pytest.approx(1, abs=0.01), found
     assert found["host"] < 0.01, found
-    assert found["waits"] <= 20, found
+    assert found["waits"] <= 4, found
+
+
+@pytest.mark.long
+def test_ranks_that_share_a_device_have_room_too(tmp_path):
+    found = one_round(tmp_path, gossip(**OUTER, replicas_per_node=2))
+    assert 0 < found["bus"] <= 0.3, found
 
 
 @pytest.mark.long
@@ -168,11 +174,8 @@ def test_with_room_the_outer_step_of_downpour_moves_nothing_more(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("reason", ["full", "shared"])
-def test_a_full_or_shared_device_holds_only_the_snapshot(tmp_path, reason):
-    options = OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}
-    strategy = gossip(**options, replicas_per_node=2 if reason == "shared" else None)
-    found = one_round(tmp_path, strategy, FULL if reason == "full" else EMPTY)
+def test_a_full_device_holds_only_the_snapshot(tmp_path):
+    found = one_round(tmp_path, gossip(**OUTER | {"orthogonalize": 2, "wire_dtype": "int4"}), FULL)
     weights_and_gradients, snapshot, in_chunks = 2, 0.14, 64e6 / SCALE / SIZE
     assert found["peak"] <= weights_and_gradients + snapshot + in_chunks, found
     assert found["waits"] <= 40, found
@@ -197,6 +200,29 @@ def test_the_state_may_take_half_of_what_the_peak_the_snapshot_and_other_process
         return found
 
     assert on_device(rooms) == [1000, 500, 0]
+
+
+def test_ranks_divide_a_device_whether_or_not_the_others_have_reached_their_peak():
+    def rooms():
+        torch.empty(1000, dtype=torch.uint8, device=device())
+        found = []
+        for of_others in (0, 3000, 3400):
+            mock_gpu.set_memory(8400, of_others)
+            found.append(room_on(device(), to_come=100, ranks=4))
+        return found
+
+    assert on_device(rooms) == [500, 500, 400]
+
+
+@pytest.mark.parametrize(
+    ("room", "numel", "size"),
+    [(0, 2**30, 2**20), (2**27 - 1, 2**30, 2**20), (2**28, 2**30, 2**22), (2**40, 2**30, 2**24), (2**40, 2**21, 2**21)],
+)
+def test_chunks_grow_with_the_room_up_to_the_model(monkeypatch, room, numel, size):
+    monkeypatch.setattr(chunks, "_growth", {})
+    gpu = torch.device("cuda", 0)
+    chunks.grow_stretches(gpu, room, numel)
+    assert (chunks.stretch_size(gpu), chunks.chunk_size(gpu)) == (size, 2**20)
 
 
 def test_the_state_stays_on_the_host_if_the_allocator_has_no_statistics(tmp_path):

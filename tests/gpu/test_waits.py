@@ -12,7 +12,7 @@ from helpers.waiting import LIMIT
 from torch import nn
 from torch.utils.data import DataLoader
 
-from lightning_gossip.exchange.run import Run
+from lightning_gossip.exchange.steps import Steps
 from lightning_gossip.replica import tensors
 from lightning_gossip.replica.checks import update_sizes
 from lightning_gossip.replica.consensus import mean
@@ -67,8 +67,8 @@ class Phases(Recorder):
 
     def setup(self, trainer, module, stage):
         self.totals = {"steps": Counter(), "validation": Counter()}
-        for name in ("begin_step", "end_step"):
-            setattr(Run, name, self.counting(getattr(Run, name), "steps"))
+        for name in ("begin", "end"):
+            setattr(Steps, name, self.counting(getattr(Steps, name), "steps"))
         loop = trainer.fit_loop.epoch_loop.val_loop
         loop.run = self.counting(loop.run, "validation")
 

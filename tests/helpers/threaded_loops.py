@@ -128,7 +128,7 @@ class Loops:
         self._decided: dict[int, bool] = {}
         let_all_come_soon(monkeypatch, link_transport)
         # torch has a single hook for all threads
-        monkeypatch.setattr("lightning_gossip.exchange.run.Run._before_update", lambda *_: None)
+        monkeypatch.setattr("lightning_gossip.exchange.steps.Steps._before_update", lambda *_: None)
         monkeypatch.setattr(elastic_ranks, "FaultTolerance", self._fault_tolerance_of)
         monkeypatch.setattr("lightning_gossip.membership.elastic.StateTransfer", self._donor)
         monkeypatch.setattr(consensus, "gathered_bytes", self._dying(consensus.gathered_bytes, "within the collective"))

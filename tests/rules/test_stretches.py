@@ -3,6 +3,7 @@
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.nn.functional import pad
 
 from lightning_gossip.rules.stretches import Piece, Stretch, stretches, strided
 
@@ -42,6 +43,20 @@ def test_runs_hold_exactly_the_tensors_that_are_not_left_out(shapes, most, left_
         for view in stretch.without(left_out).views(in_pieces):
             view += 1
         assert torch.equal(in_runs, in_pieces)
+
+
+@given(shapes, st.integers(1, 4), st.integers(1, 3), st.integers(1, 3))
+def test_with_frames_all_stretches_but_the_last_are_full_and_each_tensor_starts_a_block(shapes, block, blocks, frames):
+    tensors = numbered(shapes)
+    frame = 2 * block * blocks
+    padded = torch.cat([pad(tensor.flatten() + 1, (0, -tensor.numel() % block)) for tensor in tensors.values()])
+    padded = pad(padded, (0, -len(padded) % frame))
+    cut = stretches(tensors, frame * frames, block=block, frame=frame)
+    assert [stretch.numel for stretch in cut] == [len(part) for part in padded.split(frame * frames) if len(part)]
+    for stretch in cut:
+        values = padded[stretch.where]
+        torch.testing.assert_close(stretch.views(values - 1), stretch.of(tensors))
+        assert sum(gap.stop - gap.start for gap in stretch.gaps) == values.eq(0).sum()
 
 
 def test_a_strided_tensor_stays_whole():

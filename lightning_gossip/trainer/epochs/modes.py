@@ -123,7 +123,7 @@ class UnequalSteps(EpochMode):
 
     def _wait_for_all(self, reason: str, own: Callable[[], Any] = tuple) -> list[Any] | None:
         if self._membership.joining:  # its donor had batches left that the other ranks have trained meanwhile
-            self._context.run.begin_first_step()
+            self._context.run.steps.begin_first()
         return self._membership.wait_for_all(reason, self._follow, own)
 
     def _follow(self, what: str) -> None:
