@@ -120,15 +120,14 @@ class Steps:
 
     def _add_options(self, scheme: Scheme, exchange: Exchange, replica: Replica, membership: Membership) -> None:
         """Create what this run adds to a step. A run imports only the options that its arguments select."""
-        closing = self._run.closing
+        run = self._run
+        closing = run.closing
         if membership.elastic:
             from lightning_gossip.exchange.gossip.broken_links import reconnect_partners
 
             reconnect_partners(exchange, membership)
         if replica.adaptive_lr_scale != 1:
-            self.lr_scaler = LearningRateScaler(
-                scheme, exchange, replica, membership, lambda: self._run.resumes_unscaled
-            )
+            self.lr_scaler = LearningRateScaler(scheme, exchange, replica, membership, lambda: run.resumes_unscaled)
             closing.callback(self.lr_scaler.close)
         if replica.orthogonalize and self._run.exchanges:
             from lightning_gossip.exchange.orthogonalizer import Orthogonalizer

@@ -62,7 +62,7 @@ class ModuleParameters:
         )
 
     def _is_ordinary(self, modules: Sequence[nn.Module], parameters: Sequence[nn.Parameter]) -> bool:
-        """Whether :meth:`_facts` can be read and are complete. They are not with TorchScript or FSDP2, for example."""
+        """Whether :meth:`_facts` can be read and are complete. With FSDP2 or sparse tensors, they are not."""
         kinds = set(map(attrgetter("__class__", "layout", "is_nested"), parameters))
         has_tables = all(isinstance(table, dict) for table in chain.from_iterable(map(_TABLES, modules)))
         lists_as_usual = type(self._module).named_parameters is nn.Module.named_parameters

@@ -151,7 +151,7 @@ class Stretch:
 
 
 def stretches(
-    tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = (), block: int = 1, frame: int = 1
+    tensors: Mapping[Any, Tensor], most: int, uncut: Container[Any] = (), block: int = 1, frame: int = 0
 ) -> list[Stretch]:
     """Cut tensors that follow each other in a flat tensor into stretches of up to ``most`` elements.
 
@@ -160,7 +160,7 @@ def stretches(
         most: a multiple of ``frame``.
         uncut: names of tensors that stay whole, so that their stretch may be larger.
         block: each tensor starts at a multiple of this number of elements.
-        frame: each stretch ends at a multiple of this number. Without frames, it ends before a tensor that does not
+        frame: each stretch ends at a multiple of this number. With 0, it ends before a tensor that does not
             fit, so that small tensors stay whole.
     """
 
@@ -176,7 +176,7 @@ def stretches(
 
     for name, tensor in tensors.items():
         numel = tensor.numel()
-        if frame == 1 and pieces and numel and position + numel > begin + most:
+        if not frame and pieces and numel and position + numel > begin + most:
             end_at(position)
         start = 0
         while start < numel:
@@ -188,7 +188,7 @@ def stretches(
             start = stop
         position += numel + -numel % block
     if pieces:
-        end_at(position + -position % frame)
+        end_at(position + -position % max(frame, 1))
     return found
 
 

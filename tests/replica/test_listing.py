@@ -1,5 +1,7 @@
 """The list of a replica's parameters follows every change of the module, and is otherwise not made again."""
 
+from collections import UserDict
+
 import pytest
 import torch
 from torch import nn
@@ -67,7 +69,9 @@ def test_unusual_modules_are_walked_each_time():
     module.hidden = "weight"
     assert list(parameters()) == ["bias"]
     sparse = nn.ParameterList([torch.eye(2).to_sparse()])
-    for other in (torch.jit.trace(network(), torch.ones(4)), sparse):
+    wrapped = network()
+    wrapped[0]._parameters = UserDict(wrapped[0]._parameters)
+    for other in (wrapped, sparse):
         parameters = ModuleParameters(other)
         assert parameters().keys() == parameters().keys() == shared_parameters(other).keys()
 

@@ -48,7 +48,7 @@ def test_runs_hold_exactly_the_tensors_that_are_not_left_out(shapes, most, left_
 @given(shapes, st.integers(1, 4), st.integers(1, 3), st.integers(1, 3))
 def test_with_frames_all_stretches_but_the_last_are_full_and_each_tensor_starts_a_block(shapes, block, blocks, frames):
     tensors = numbered(shapes)
-    frame = 2 * block * blocks
+    frame = block * blocks
     padded = torch.cat([pad(tensor.flatten() + 1, (0, -tensor.numel() % block)) for tensor in tensors.values()])
     padded = pad(padded, (0, -len(padded) % frame))
     cut = stretches(tensors, frame * frames, block=block, frame=frame)

@@ -45,6 +45,7 @@ from lightning_gossip.exchange.stats import with_range_of
 from lightning_gossip.replica.consensus.averaging import Reference
 from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.snapshots.chunks import beside_training
+from lightning_gossip.replica.tensors import is_unchanged
 from lightning_gossip.rules.fragments import rows_of
 from lightning_gossip.rules.sync_interval import FINAL_SHARE, LEAST_STEPS, PARTS, weight_of
 from lightning_gossip.transport.gpu import Stopwatch, current_stream
@@ -85,7 +86,7 @@ class AdaptiveRounds(Rounds):
         self._mismatches = 0
         self._common_step = 0  # the largest step of all ranks at the last barrier
         self._adopted_at = 0  # the step at which the consensus model last replaced this replica
-        self._sized: tuple[object, object] = None, None  # the parameters and the timer that was told of them
+        self._sized: Mapping[str, Tensor] | None = None  # the parameters whose size the timer has
         self._final_code: int | None = None  # from `expect_adoption` until the next step
 
     @property
@@ -111,9 +112,13 @@ class AdaptiveRounds(Rounds):
         self.stats.wait_seconds = self.stats.mix_seconds = 0.0
         is_due = bool(self._samples) and not (self._posted or self._in_flight)
         is_due = is_due and (self._timer.is_due(now) or (not self._timer.is_set and self._rendezvous.is_called()))
-        tensors = self._tracked_parameters()
-        if tensors and is_due:
-            self._arrive(tensors)
+        # Besides a round, only these need the parameters: the watch for newly trained ones, the first step after a
+        # round, and a start without global parameters.
+        needs_list = is_due or self.trained.is_watching or not (self._timer.steps and self._state.global_parameters)
+        if needs_list:
+            tensors = self._tracked_parameters()
+            if tensors and is_due:
+                self._arrive(tensors)
 
     @override
     def end_step(self) -> None:
@@ -225,6 +230,7 @@ class AdaptiveRounds(Rounds):
         super().load_state_dict(state)
         self.step = int(state["step"])
         self._timer = Timer(self.world_size, chooses_code=self._timer.chooses_code, votes=self._timer.votes)
+        self._sized = None
         if self._timer.chooses_code and state.get("code") is not None:
             self._timer.request = state["code"]
         self._entry = state.get("entry")
@@ -257,13 +263,13 @@ class AdaptiveRounds(Rounds):
     @override
     def _tracked_parameters(self) -> dict[str, Tensor]:
         tensors = super()._tracked_parameters()
-        if tensors is self._sized[0] and self._timer is self._sized[1]:
+        if is_unchanged(tensors, self._sized):
             return tensors
-        self._sized = tensors, self._timer
-        self._timer.elements = sum(map(Tensor.numel, tensors.values())) if self._state.step.is_plain else 0
         if self._timer.chooses_code and any(map(Tensor.is_complex, tensors.values())):
             log.warning("`wire_dtype='auto'` keeps 4 bits, because complex parameters have no signs.")
             self._timer = Timer(self.world_size, votes=self._timer.votes)
+        self._timer.elements = sum(map(Tensor.numel, tensors.values())) if self._state.step.is_plain else 0
+        self._sized = tensors
         return tensors
 
     def _arrive(self, tensors: dict[str, Tensor], is_blocking: bool = False) -> None:

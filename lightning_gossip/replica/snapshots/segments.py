@@ -89,7 +89,8 @@ class Segment(ABC):
         """Return stretches of up to ``most`` elements, whole frames, in which the tensors ``uncut`` stay whole."""
         if (most, uncut) not in self._cuts:
             like = {name: torch.empty(shape, dtype=self.dtype, device="meta") for name, shape in self.shapes.items()}
-            self._cuts[most, uncut] = stretches(like, most, uncut, self.codec.block_size, self.codec.frame_size)
+            frame = self.codec.frame_size if self.codec.view_dtype is None else 0
+            self._cuts[most, uncut] = stretches(like, most, uncut, self.codec.block_size, frame)
         return self._cuts[most, uncut]
 
     @abstractmethod
