@@ -7,7 +7,7 @@ import pytest
 import torch
 from gpu_fits import Network, started, states, train
 from helpers.forked_fit import Linear, recorded
-from helpers.on_device import REAL, Accelerator, busy, device, needs_mock_gpu, needs_nccl, on_device
+from helpers.on_device import REAL, Accelerator, busy, device, fill_the_device, needs_mock_gpu, needs_nccl, on_device
 from helpers.schemes import strategy_of
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins import MixedPrecision
@@ -104,18 +104,23 @@ def test_steps_in_the_queue_do_not_count_as_exchange(tmp_path, monkeypatch, name
 
 @pytest.mark.long
 @needs_mock_gpu
-def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path):
-    """Rounds become rare if they seem to take long. The first one here waits for a step of five seconds."""
+@pytest.mark.parametrize("is_full", [True, False])
+def test_steps_in_the_queue_do_not_put_off_rounds_by_the_clock(tmp_path, is_full):
+    """Rounds become rare if they seem to take long. On a full GPU, the first one waits for a step of 5 s."""
 
     def end_of_batch(trainer, module, *_):
         busy(5 if trainer.global_step == LEAST_STEPS else 0)
         recorded(module)["own"] = max(recorded(module).get("own", 0), trainer.strategy.exchange._timer.own)
 
-    options = {"callbacks": [LambdaCallback(on_train_batch_end=end_of_batch)], "val": None, "max_epochs": 1}
-    ranks = on_device(
-        lambda: train(tmp_path, strategy_of("local sgd, auto", load_balancing=False), Linear(), 160, **options)
-    )
-    assert 0 < max(rank["own"] for rank in ranks) < 4
+    def run():
+        if is_full:
+            fill_the_device()
+        options = {"callbacks": [LambdaCallback(on_train_batch_end=end_of_batch)], "val": None, "max_epochs": 1}
+        return train(tmp_path, strategy_of("local sgd, auto", load_balancing=False), Linear(), 160, **options)
+
+    own = max(rank["own"] for rank in on_device(run))
+    assert own < 4
+    assert own > 0 or not is_full, "with room, the training thread need not wait for the GPU at all"
 
 
 @pytest.mark.long

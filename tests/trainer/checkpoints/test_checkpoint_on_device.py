@@ -3,7 +3,7 @@
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit
-from helpers.on_device import Accelerator, on_device, take_peak
+from helpers.on_device import Accelerator, fill_the_device, on_device, take_peak
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from torch import nn
 
@@ -54,6 +54,7 @@ def test_a_save_adds_no_copy_of_a_parameter_to_the_device(tmp_path, monkeypatch,
     monkeypatch.setattr("lightning_gossip.replica.tensors._BLOCKS", 4)  # scaled down, as the chunks are
 
     def train():
+        fill_the_device()  # else the round in flight may use larger chunks meanwhile
         strategy = DiLoCoStrategy(period=4, delay=3, outer_warmup=0, evaluate=evaluate, start_method="fork")
         options = {"accelerator": Accelerator(), "plugins": [plugin() for plugin in plugins], "max_epochs": 1}
         return fit(tmp_path, Wide(), strategy, recorder=Measures(tmp_path), **options)
