@@ -46,7 +46,7 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "gossip_asynchronous": ("ElasticGossip", _ROUNDS | {"asynchronous": True, "load_balancing": False}),
     "downpour": ("Downpour", {"n_push": 2, "n_pull": 2, "load_balancing": False}),
 }
-_MOVED = ("local_sgd", "diloco_int4", "diloco_streaming", "gossip_int4", "gossip_outer", "downpour")
+_MOVED = ("local_sgd", "diloco_int4", "gossip_int4", "gossip_outer", "downpour")
 WITH_ROOM = {f"{name}_with_room": SETUPS[name] for name in _MOVED}
 """On a device with room for the state of a round, which is in host memory in all other setups."""
 
@@ -76,7 +76,7 @@ def main() -> None:
     add = parser.add_argument
     add("--setups", nargs="+", choices=tuple(SETUPS), default=list(SETUPS))
     add("--dtypes", nargs="+", choices=tuple(DTYPES), default=list(DTYPES), help="dtypes of the parameters")
-    add("--layers", type=at_least(1), default=32, help="layers of the smaller model, each with 65,536 parameters")
+    add("--layers", type=at_least(1), default=64, help="layers of the smaller model, each with 65,536 parameters")
     add("--out", type=Path, default=RESULTS, help="folder of the results")
     add_results_dir(parser)
     add("--table", action="store_true", help="print existing results without training")

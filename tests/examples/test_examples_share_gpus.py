@@ -7,7 +7,7 @@ import sys
 import lightning.pytorch as pl
 import pytest
 import torch
-from helpers.fake_images import EXAMPLES, idx_files
+from helpers.fake_images import EXAMPLES, idx_files, image_folders
 from helpers.forked_ranks import run_program
 from helpers.on_device import needs_mock_gpu, on_device
 from lightning.fabric.accelerators import cuda as fabric_cuda
@@ -218,7 +218,7 @@ class Trainer(pl.Trainer):
         if isinstance(options["strategy"].parallel_devices, list):
             options["strategy"].parallel_devices = [mock_gpu.device() for _ in options["strategy"].parallel_devices]
         super().__init__(accelerator=mock_gpu.Accelerator(), **options)
-        assert self.strategy.parallel_devices == [mock_gpu.device()] * 2
+        assert self.strategy.parallel_devices == [mock_gpu.device()] * int(os.environ["WORLD_SIZE"])
 
 
 pl.Trainer, torch.cuda.device_count = Trainer, lambda: 1
@@ -243,4 +243,19 @@ def test_an_example_trains_on_a_shared_mock_gpu(tmp_path, name):
     on_device(lambda: run_program(tmp_path, tmp_path / "mock.py", arguments, 2), piece=None)
     summary = json.loads((tmp_path / "run.json").read_text())
     assert (summary["ranks"], summary["updates"], summary["options"]["shared_gpus"]) == ([0, 1], 5, 1)
+    assert summary["bytes_sent_per_rank"] > 0
+
+
+@needs_mock_gpu
+@pytest.mark.long
+@pytest.mark.device
+def test_four_ranks_train_alexnet_on_a_shared_mock_gpu(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    image_folders(tmp_path / "images", size=32, train=50)
+    (tmp_path / "mock.py").write_text(ON_THE_MOCK)
+    options = "--devices 4 --epochs 1 --data-dir images --validation 10 --batch-size 8 --summary run.json"
+    arguments = [EXAMPLES / "cifar10.py", *options.split()]
+    on_device(lambda: run_program(tmp_path, tmp_path / "mock.py", arguments, 4), piece=2**18)
+    summary = json.loads((tmp_path / "run.json").read_text())
+    assert (summary["ranks"], summary["updates"], summary["options"]["shared_gpus"]) == ([0, 1, 2, 3], 5, 1)
     assert summary["bytes_sent_per_rank"] > 0

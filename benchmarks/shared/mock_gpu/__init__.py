@@ -4,7 +4,7 @@
 * :mod:`.streams`: streams, events, a clock and counters; :mod:`.memory`: pinned memory, and the check for races
 * :mod:`.tracer` follows torch's operations for these; :mod:`.nccl` has NCCL's rules
 
-It cannot show speed, the driver's limits, or whether NCCL connects. It has no convolutions, and autocast does nothing.
+It cannot show speed, the driver's limits, or whether NCCL connects. Autocast does nothing.
 It needs a C++ compiler. A process cannot unload it, so :func:`run` loads it in a fork.
 """
 

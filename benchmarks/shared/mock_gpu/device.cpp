@@ -3,6 +3,8 @@
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <ATen/ops/convolution.h>
+#include <ATen/ops/convolution_backward.h>
 #include <ATen/ops/from_blob.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
@@ -111,6 +113,32 @@ Tensor copy_from(const Tensor& from, const Tensor& to, bool) {
   return to;
 }
 
+Tensor to_device(const Tensor& result) {
+  if (!result.defined()) return result;
+  return copy_from(result,
+                   result.is_non_overlapping_and_dense()
+                       ? empty_strided(result.sizes(), result.strides(), result.scalar_type(), {}, {}, {})
+                       : empty(result.sizes(), result.scalar_type(), {}, {}, {}, {}),
+                   false);
+}
+
+// torch sends the convolutions of other devices to these two operations, which the CPU lacks.
+Tensor convolution(const Tensor& input, const Tensor& weight, const optional<Tensor>& bias, IntArrayRef stride,
+                   IntArrayRef padding, IntArrayRef dilation, bool transposed, IntArrayRef extra, int64_t groups) {
+  return to_device(at::convolution(on_host(input), on_host(weight), on_host(bias.value_or(Tensor())), stride, padding,
+                                   dilation, transposed, extra, groups));
+}
+
+std::tuple<Tensor, Tensor, Tensor> convolution_backward(const Tensor& gradient, const Tensor& input,
+                                                        const Tensor& weight, IntArrayRef stride, IntArrayRef padding,
+                                                        IntArrayRef dilation, bool transposed, IntArrayRef extra,
+                                                        int64_t groups, std::array<bool, 3> needed) {
+  auto [of_input, of_weight, of_bias] =
+      at::convolution_backward(on_host(gradient), on_host(input), on_host(weight), IntArrayRef(gradient.size(1)),
+                               stride, padding, dilation, transposed, extra, groups, needed);
+  return {to_device(of_input), to_device(of_weight), to_device(of_bias)};
+}
+
 void run_on_cpu(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
 }
@@ -148,24 +176,19 @@ void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     bool has_moved = view.numel() && view.data_ptr() != tensor.data_ptr();
     if (has_moved || tensor.sizes() != view.sizes()) on_host(resize(tensor, view.sizes(), {})).copy_(view);
   }
-  auto to_device = [&](const Tensor& result) {
-    if (!result.defined()) return result;
+  auto restored = [&](const Tensor& result) {
     for (auto& [tensor, view] : views) {
       if (view.is_same(result)) return tensor;
     }
-    return copy_from(result,
-                     result.is_non_overlapping_and_dense()
-                         ? empty_strided(result.sizes(), result.strides(), result.scalar_type(), {}, {}, {})
-                         : empty(result.sizes(), result.scalar_type(), {}, {}, {}, {}),
-                     false);
+    return to_device(result);
   };
   for (size_t index = first; index < stack->size(); index++) {
     c10::IValue& value = (*stack)[index];
     if (value.isTensor()) {
-      value = to_device(value.toTensor());
+      value = restored(value.toTensor());
     } else if (value.isTensorList()) {
       c10::List<Tensor> list;
-      for (auto& tensor : value.toTensorVector()) list.push_back(to_device(tensor));
+      for (auto& tensor : value.toTensorVector()) list.push_back(restored(tensor));
       value = list;
     }
   }
@@ -192,6 +215,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("empty_strided", empty_strided);
   library.impl("resize_", resize);
   library.impl("_copy_from", copy_from);
+  library.impl("convolution_overrideable", convolution);
+  library.impl("convolution_backward_overrideable", convolution_backward);
   for (auto name : {"view", "as_strided", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to",
                     "set_.source_Storage", "set_.source_Tensor", "set_.source_Storage_storage_offset"}) {
     library.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_on_cpu>());  // these touch no data
