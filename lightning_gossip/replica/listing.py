@@ -1,7 +1,7 @@
 """A replica's parameters by name, without a walk of the module in every step.
 
 No hook reports that a script has frozen a parameter, tied it, or changed a container's ``_modules``. So what a walk has
-read is compared again, by built-in functions that make no call in Python for a tensor. That is four times as fast.
+read is compared again, by built-in functions that make no call in Python for a tensor. That is several times as fast.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,6 +17,7 @@ from lightning_gossip.replica.sharding import sharded_layers
 from lightning_gossip.replica.tensors import Listing
 
 _TABLES = attrgetter("_parameters", "_modules")
+_WALKS = "named_modules", "named_parameters"
 
 
 class _Walk(NamedTuple):
@@ -42,8 +43,9 @@ class ModuleParameters:
             return last.listing
         self._last = None
         listing = Listing(shared_parameters(self._module))
-        modules = list(self._module.modules())
-        parameters = list(self._module.parameters())
+        # not `modules()` and `parameters()`, which a script may override without an effect on the walk
+        modules = [module for _, module in self._module.named_modules()]
+        parameters = [p for _, p in self._module.named_parameters()]
         if self._is_ordinary(modules, parameters):
             self._last = _Walk(listing, modules, parameters, self._facts(modules, parameters))
         return listing
@@ -57,7 +59,7 @@ class ModuleParameters:
             list(map(id, chain.from_iterable(map(dict.values, tables)))),
             list(map(len, tables)),
             list(map(Tensor.data_ptr, parameters)),
-            list(map(attrgetter("nbytes"), parameters)),
+            list(map(attrgetter("shape"), parameters)),
             list(map(attrgetter("requires_grad"), parameters)),
         )
 
@@ -65,6 +67,7 @@ class ModuleParameters:
         """Whether :meth:`_facts` can be read and are complete. With FSDP2 or sparse tensors, they are not."""
         kinds = set(map(attrgetter("__class__", "layout", "is_nested"), parameters))
         has_tables = all(isinstance(table, dict) for table in chain.from_iterable(map(_TABLES, modules)))
-        lists_as_usual = type(self._module).named_parameters is nn.Module.named_parameters
+        kind = type(self._module)
+        lists_as_usual = all(getattr(kind, name) is getattr(nn.Module, name) for name in _WALKS)
         is_plain = kinds == {(nn.Parameter, torch.strided, False)}
         return is_plain and has_tables and lists_as_usual and not sharded_layers(self._module)

@@ -27,12 +27,6 @@ def current_stream(device: torch.device) -> Any:
     return None if device.type == "cpu" else torch.get_device_module(device).current_stream(device)
 
 
-def bus_address(device: torch.device) -> tuple[int, int, int]:
-    """Return a GPU's place on its node's bus. Unlike its index, that is the same in all processes, and NCCL uses it."""
-    properties = torch.get_device_module(device).get_device_properties(device)
-    return properties.pci_domain_id, properties.pci_bus_id, properties.pci_device_id
-
-
 def lazy_nccl(backend: str, device: torch.device | None) -> dict[str, Any]:
     """Return the arguments of a new process group whose NCCL takes ``device``, and connects only when it is used.
 

@@ -16,7 +16,6 @@ from lightning.pytorch.accelerators import CUDAAccelerator
 from benchmarks.shared import mock_gpu
 from benchmarks.shared.mock_gpu import streams
 from helpers.waiting import LIMIT
-from lightning_gossip.exchange.gossip import scheme
 
 REAL = os.environ.get("TEST_DEVICE") == "cuda"
 GPUS = torch.cuda.device_count() if REAL else 0  # this does not initialize CUDA, so forks can use it
@@ -65,15 +64,6 @@ def fill_the_device():
         torch.cuda.mem_get_info = lambda device=None: (0, 0)
     else:
         mock_gpu.set_memory(0)
-
-
-def give_each_rank_a_gpu():
-    """Let the ranks of a test with `needs_nccl` find a GPU each, also where NCCL lets them share one."""
-    if REAL:
-        dist.Backend.default_device_backend_map["cuda"] = "nccl"
-        scheme.bus_address = lambda device: (0, os.getpid(), 0)
-    else:
-        mock_gpu.give_each_rank_a_gpu()
 
 
 def take_peak():

@@ -14,8 +14,16 @@ from lightning_gossip.replica.trained import Trained
 SPARE = nn.Linear(4, 4)
 
 
-def network():
-    layers = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 4))
+class OnlyTrainable(nn.Sequential):
+    def parameters(self, recurse=True):
+        return (p for p in super().parameters(recurse) if p.requires_grad)
+
+    def modules(self):
+        return iter([self])
+
+
+def network(kind=nn.Sequential):
+    layers = kind(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 4))
     layers[2].requires_grad_(False)
     return layers
 
@@ -33,6 +41,7 @@ CHANGES = {
     "frozen": lambda m: m[0].bias.requires_grad_(False),
     "tied": lambda m: setattr(m[1].weight, "data", m[0].weight.data),
     "shrunk": lambda m: setattr(m[1].weight, "data", m[1].weight.data[:2]),
+    "reshaped": lambda m: setattr(m[1].weight, "data", m[1].weight.data.view(2, 8)),
     "converted": lambda m: m.double(),
     "pruned": lambda m: prune.l1_unstructured(m[0], "weight", 0.5),
     "parametrized": lambda m: parametrizations.weight_norm(m[0]),
@@ -40,9 +49,10 @@ CHANGES = {
 }
 
 
+@pytest.mark.parametrize("kind", [nn.Sequential, OnlyTrainable])
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_gives_a_new_listing_and_an_update_does_not(change):
-    module = network()
+def test_a_change_gives_a_new_listing_and_an_update_does_not(change, kind):
+    module = network(kind)
     parameters = ModuleParameters(module)
     first = parameters()
     module(torch.ones(4)).sum().backward()

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -65,15 +65,6 @@ def set_memory(total: int, of_others: int = 0) -> None:
     """Set the bytes that the device reports to have, and those that other processes hold; within :func:`run`."""
     module = getattr(torch, NAME)
     module.mem_get_info = lambda device=None: (total - of_others - module.memory_reserved(), total)
-
-
-def give_each_rank_a_gpu() -> None:
-    """Let each process report its own place on the bus, and not that of one shared GPU; within :func:`run`."""
-    getattr(torch, NAME).get_device_properties = lambda device=None: _properties(os.getpid())
-
-
-def _properties(bus: int) -> SimpleNamespace:
-    return SimpleNamespace(pci_domain_id=0, pci_bus_id=bus, pci_device_id=0)
 
 
 def _counter(name: str) -> ctypes.c_int64:
@@ -182,7 +173,6 @@ def _load(built: Path) -> None:
         memory_reserved=lambda device=None: _counter("allocated_bytes").value,
         max_memory_reserved=lambda device=None: _counter("peak_bytes").value,
         get_per_process_memory_fraction=lambda device=None: 1.0,
-        get_device_properties=lambda device=None: _properties(0),
         is_available=lambda: True,
         device_count=lambda: 1,
         current_device=lambda: 0,

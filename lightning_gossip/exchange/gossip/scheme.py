@@ -10,7 +10,6 @@ import torch
 from lightning_gossip.arguments import check_choice, check_integer, check_number, describe_object
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import check_wire_dtype, codec_for, name_of
-from lightning_gossip.coordination.collectives import gathered_plain
 from lightning_gossip.exchange.gossip.mismatch import explain_loss
 from lightning_gossip.exchange.gossip.pairwise import PairwiseExchange
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme, check_overlap, too_rare
@@ -27,7 +26,6 @@ from lightning_gossip.rules.topologies import (
     has_several_neighbors,
     stability_limit,
 )
-from lightning_gossip.transport.gpu import bus_address
 from lightning_gossip.transport.interface import Transport
 from lightning_gossip.transport.link import KEPT_LINKS
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
@@ -223,22 +221,10 @@ class PairwiseGossip(Scheme):
         idle_steps = (
             KEPT_LINKS * self.schedule.period / self.schedule.probability if replicas > KEPT_LINKS else math.inf
         )
-        if self._uses_nccl(device, membership):
+        if membership.backend == "nccl" and membership.place.world_size > 1 and membership.replica_size == 1:
             return NcclTransport(links, membership.coordinator, device, idle_steps)
         gpu = None if device.type == "cpu" else device
         return LinkTransport(links, membership.coordinator, self.shared_memory, gpu, idle_steps)
-
-    def _uses_nccl(self, device: torch.device, membership: Membership) -> bool:
-        """Whether the user has asked for NCCL, or all ranks have their own GPU on one node; a collective."""
-        place = membership.place
-        if place.world_size == 1 or membership.replica_size > 1:
-            return False
-        if membership.backend == "nccl":
-            return True
-        if not (membership.offers_nccl and self.shared_memory and place.nodes == 1 and device.type != "cpu"):
-            return False
-        addresses = membership.collective("the ranks' GPUs", partial(gathered_plain, bus_address(device)))
-        return len(set(addresses)) == place.world_size
 
 
 def _rule(variant: str, alpha: float, mixing: MixingRule | None) -> MixingRule:
