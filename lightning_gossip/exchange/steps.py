@@ -129,14 +129,14 @@ class Steps:
         if replica.adaptive_lr_scale != 1:
             self.lr_scaler = LearningRateScaler(scheme, exchange, replica, membership, lambda: run.resumes_unscaled)
             closing.callback(self.lr_scaler.close)
-        if replica.orthogonalize and self._run.exchanges:
+        if replica.orthogonalize and run.exchanges:
             from lightning_gossip.exchange.orthogonalizer import Orthogonalizer
 
             self.orthogonalizer = Orthogonalizer(scheme, exchange, replica, membership, self.copies.optimizers)
-        if self._run.ranks is not None and not replica.sharded:
+        if run.ranks is not None and not replica.sharded:
             from lightning_gossip.exchange.shared_replica import SharedReplica
 
-            self.shared = SharedReplica(exchange, replica, membership, self._run.ranks)
+            self.shared = SharedReplica(exchange, replica, membership, run.ranks)
         if scheme.family == "rounds" and not scheme.is_adaptive:
             from lightning_gossip.exchange.rounds.follower import RoundFollower
 
@@ -144,9 +144,9 @@ class Steps:
                 exchange, replica, membership, self.shared, lambda: self.may_move, self._call_between_steps
             )
         if replica.follows_buffers and membership.place.world_size > 1 and any(candidates(replica.module)):
-            self.buffers = FollowedBuffers(scheme, exchange, replica, membership, self._run.untrained.note)
+            self.buffers = FollowedBuffers(scheme, exchange, replica, membership, run.untrained.note)
             closing.callback(self.buffers.close)
-        if self._run.exchanges and is_on_one_gpu(replica):
+        if run.exchanges and is_on_one_gpu(replica):
             self.placement = Placement(scheme, exchange, replica, membership, self._keep_on)
             closing.callback(self.placement.close)
         if replica.writes.is_on:  # the exchange or one of the options above asks it
@@ -245,7 +245,7 @@ class Steps:
             with self._membership.coordinator.reaching_store():
                 raise
 
-    # -- what the step and the run call ------------------------------------------------------------------------------
+    # -- what the step and the run call -------------------------------------------------------------------------------
 
     def initial_lr_scale(self) -> float:
         """Return the factor on the steps of the front end's adaptive optimizers; 1 if it has none."""

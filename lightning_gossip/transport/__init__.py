@@ -6,7 +6,8 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.socket_group`: their connection on macOS and Windows, where gloo cannot be interrupted
 * :mod:`.gloo_store`: the store through which they connect; :mod:`.listener`: links that are opened without a schedule
 * :mod:`.inbox`: how the many links of a large run connect at once
-* :mod:`.pairwise`: the transports of synchronous gossip
+* :mod:`.pairwise`: the transports of synchronous gossip; :mod:`.nccl`: transfers between GPUs
+* :mod:`.pieces`: how a large payload is cut, so that its transfer overlaps with the copies from and to a GPU
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
 * :mod:`.downloads`: large values that one rank offers to the others
 * :mod:`.borrowed_buffer`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
