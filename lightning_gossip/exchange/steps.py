@@ -28,6 +28,7 @@ from lightning_gossip.membership.replica_size import ReplicaGroup
 from lightning_gossip.replica.checks.first_step import FROM_DATA, FirstStep
 from lightning_gossip.replica.checks.unsupported import refusal, sharding_refusal
 from lightning_gossip.replica.checks.update_sizes import UpdateSizes
+from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.untrained import Untrained
 from lightning_gossip.replica.momenta import momenta_of
 from lightning_gossip.replica.updates import Move, Moved, OwnOptimizers, UpdateHook
@@ -45,14 +46,13 @@ class BetweenSteps(Protocol):
     """What the steps need of their :class:`~.run.Run`."""
 
     ranks: ReplicaGroup | None
+    averaging: Averaging
     untrained: Untrained
     closing: ExitStack
     resumes_unscaled: bool
 
     @property
     def exchanges(self) -> bool: ...  # noqa: D102
-
-    def forget_consensus(self) -> None: ...  # noqa: D102
 
     def restart_from_first(self, reason: str) -> None: ...  # noqa: D102
 
@@ -178,7 +178,7 @@ class Steps:
 
     def begin(self) -> None:
         """Begin a step, before the forward pass."""
-        self._run.forget_consensus()
+        self._run.averaging.kept = None
         self._thread = threading.get_ident()
         try:
             if not self.has_begun:
@@ -284,7 +284,7 @@ class Steps:
             self.orthogonalizer.call(method)
 
     def _call_between_steps(self, method: Callable[[], None]) -> None:
-        self._run.forget_consensus()
+        self._run.averaging.kept = None
         self.call(method)
 
     def _check_momentum(self, optimizer: Optimizer) -> None:

@@ -300,8 +300,8 @@ def test_a_run_has_one_optimizer_hook_until_it_ends():
             with replicas.step():
                 module(torch.ones(2)).sum().backward()
                 torch.optim.SGD(module.parameters(), 0.1).step()
-            run = replicas._run
-            during = [hook for hook in updates._called if getattr(hook.method(), "__self__", None) is run]
+            steps = replicas._run.steps
+            during = [hook for hook in updates._called if getattr(hook.method(), "__self__", None) is steps]
         return len(during), [hook for hook in updates._called if hook in during]
 
     assert in_threads_of(DiLoCo, body) == [(1, [])] * 2
