@@ -98,7 +98,7 @@ def test_an_error_has_one_place_in_the_package(error):
 def test_a_planted_error_is_found(tmp_path, error):
     (path, old, new), (test, said) = ERRORS[error]
     for folder in ("lightning_gossip", "benchmarks", "examples", "tests"):
-        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("stored", "results", "data"))
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("stored", "results"))
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     (tmp_path / "build").symlink_to(mock_gpu.library().parent)
     file = tmp_path / "lightning_gossip" / path
