@@ -1,6 +1,7 @@
 """A payload is copied and used piece by piece, and counts only once it is complete and finite."""
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout
 from lightning_gossip.replica.snapshots.pipeline import Download
 from lightning_gossip.replica.snapshots.staging import Staging
 from lightning_gossip.replica.tensors import are_finite
+from lightning_gossip.transport.pairwise.link_transport import _announce_staged
 from lightning_gossip.transport.pieces import pieces
 from lightning_gossip.transport.pinned_memory import host_bytes
 
@@ -58,6 +60,23 @@ def test_a_download_follows_the_queued_work_and_arrives_in_pieces():
         return found
 
     assert on_device(download) == [True] * 8
+
+
+def test_a_piece_in_shared_memory_is_announced_once_it_is_there():
+    def announce():
+        busy(0.05)
+        _, staged, snapshot, buffer = stage(1, value=7.0)
+        found = []
+
+        def read(slot, header, count=8):
+            end = pieces(header.nbytes)[count - 1].stop
+            found.append(bool(buffer[:end].view(torch.float32).eq(7).all()))
+
+        partner = SimpleNamespace(announce_pieces=read, announce=read)
+        in_a_thread(_announce_staged, staged, partner, 0, SimpleNamespace(nbytes=snapshot.layout.nbytes))
+        return found
+
+    assert on_device(announce) == [True] * 8
 
 
 @pytest.mark.parametrize("last", [1e8 - 8, float("nan")])

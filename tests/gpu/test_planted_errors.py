@@ -29,8 +29,12 @@ ERRORS = {
         (LIKE_THE_CPU("links"), "race: "),
     ),
     "a snapshot is announced too early": (
-        (f"{PAIRWISE}/link_transport.py", "        staged.ready(where.stop)\n", ""),
+        (f"{PAIRWISE}/link_transport.py", "    staged.ready()\n", ""),
         (LIKE_THE_CPU("shared memory"), "are not"),
+    ),
+    "a piece is announced too early": (
+        (f"{PAIRWISE}/link_transport.py", "        staged.ready(where.stop)\n", ""),
+        ("tests/gpu/test_pipeline.py::test_a_piece_in_shared_memory_is_announced_once_it_is_there", "race: "),
     ),
     "packing does not wait for the last copy": (
         (PIPELINE, "self._download.follow()", "pass"),
