@@ -2,7 +2,8 @@
 
 A signal to the process group also ends the server. :mod:`multiprocessing` then reports an exit code for all its
 children, although they may still be loading data or saving, and no longer kills them. It starts another server for the
-next process, but only once the first one has ended completely.
+next process, but only once the first one has ended completely. That one imports the script again, which may take longer
+than a run has after a signal. So a server that is started for these processes outlasts it (:mod:`.lasting_server`).
 """
 
 import math
@@ -18,6 +19,8 @@ import psutil
 from lightning_gossip.host.process_id import identify, is_gone
 
 _POLL = 0.01
+
+_LASTING = f"{__package__}.lasting_server"
 
 _SERVER_ENDING = 10.0
 """Seconds for a server to end after it has closed its connections."""
@@ -73,9 +76,15 @@ if sys.platform != "win32":  # which has no fork server
             time.sleep(_POLL)
         return False
 
+    def _shelter_next_server() -> None:
+        preloaded = vars(forkserver)["_forkserver"]._preload_modules
+        if _LASTING not in preloaded:
+            forkserver.set_forkserver_preload([_LASTING, *preloaded])
+
     class _Process(ForkServerProcess):
         @override
         def start(self) -> None:
+            _shelter_next_server()
             try:
                 super().start()
             except ConnectionError, EOFError:

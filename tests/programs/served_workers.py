@@ -1,9 +1,13 @@
-"""Load two epochs with workers of a fork server, which SIGTERM to the process group ends within the first."""
+"""Load two epochs with workers of a fork server, which SIGTERM to the process group ends within the first.
+
+The script has started that server itself, so it is not sheltered.
+"""
 
 import os
 import signal
 import time
 from contextlib import ExitStack
+from multiprocessing import forkserver
 
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import MP_STATUS_CHECK_INTERVAL
@@ -23,6 +27,7 @@ def collate(samples):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: None)
+    forkserver.ensure_running()
     loader = DataLoader(range(3), num_workers=1, collate_fn=collate)
     with ExitStack() as closing:
         shelter_workers(loader, 0, closing)

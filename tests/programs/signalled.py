@@ -32,6 +32,7 @@ class Settings:
 
     Attributes:
         loader: a key of `LOADERS`.
+        context: the start method of the validation's workers.
         to: "script", "group" for its process group, or "rank" for rank 0 itself.
         point, batches: where rank 0 is then, and how many batches it has trained.
         hangs: whether rank 0 stays there, so that it misses the deadline.
@@ -41,6 +42,7 @@ class Settings:
     scheme: str = "elastic"
     loader: str = "plain"
     workers: int = 0
+    context: str | None = None
     options: dict = field(default_factory=dict)
     trainer: dict = field(default_factory=dict)
     signal: str = "SIGTERM"
@@ -157,4 +159,7 @@ trainer = pl.Trainer(
 )
 if __name__ == "__main__":  # the fork server of DataLoader workers imports this file
     loader = LOADERS[SETTINGS.loader](batch_size=4, collate_fn=collate, num_workers=SETTINGS.workers)
-    trainer.fit(Module(), loader, DataLoader(range(16), 4, num_workers=SETTINGS.workers), ckpt_path="last")
+    held_out = DataLoader(range(16), 4, num_workers=SETTINGS.workers, multiprocessing_context=SETTINGS.context)
+    trainer.fit(Module(), loader, held_out, ckpt_path="last")
+else:
+    record("import", rank=None)

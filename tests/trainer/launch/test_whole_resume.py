@@ -113,6 +113,17 @@ def test_other_scripts_resume_whole_after_a_signal(tmp_path, kind):
     check_same_bits(tmp_path, **POINTS["step"] | IN_A_STEP[kind])
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("start_method", ["popen", "fork"])
+def test_the_last_validation_after_a_signal_needs_no_new_fork_server(tmp_path, start_method):
+    """A new one would import the script again, and could miss the deadline."""
+    workers = {"workers": 1, "context": "forkserver", "to": "group"}
+    code, printed = run(tmp_path, start_method=start_method, **POINTS["last step"] | workers)
+    assert code == 143, printed
+    assert [path.name[:12] for path in tmp_path.glob("saved/last*.ckpt")] == ["last-signal-"]
+    assert len(events(tmp_path, "import")) == 2, "one server for each rank"
+
+
 @pytest.mark.cases("SIGTERM-4-False")
 @pytest.mark.parametrize("load_balancing", [False, True])
 @pytest.mark.parametrize("window", [1, 4])
