@@ -147,6 +147,37 @@ def test_copies_that_cannot_be_found_end_the_run(tmp_path, scheme):
         fit(tmp_path, Halves(Hidden), strategy, train=DataLoader(regression(300), 1), max_epochs=1)
 
 
+class Offloading:
+    """Has one inner optimizer for each parameter's copy, and writes that back after the inner step."""
+
+    def __init__(self, parameters):
+        self.copies = {p: p.detach().clone() for p in parameters}
+        self.inner = {p: torch.optim.AdamW([own], 0.01) for p, own in self.copies.items()}
+
+    def step(self):
+        for p, inner in self.inner.items():
+            self.copies[p].grad, p.grad = p.grad, None
+            inner.step()
+            p.data.copy_(self.copies[p])
+
+
+@pytest.mark.cases("DiLoCo-3-1")
+@pytest.mark.parametrize(("count", "differing"), [(2, 0), (3, 1), (4, 1), (5, 1), (5, 3), (5, 4)])
+@pytest.mark.parametrize("kind", [LocalSGD, DiLoCo])
+def test_the_checks_of_several_optimizers_in_a_step_do_not_hide_each_other(tmp_path, kind, count, differing):
+    def body(rank):
+        module = nn.ParameterList(torch.zeros(2) for _ in range(count))
+        optimizer = Offloading(module.parameters())
+        with kind(module, period=8) as replicas:
+            for _ in range(100):
+                with replicas.step():
+                    (sum(p.sum() for p in module) - 2 * rank * module[differing].sum()).backward()
+                    optimizer.step()
+
+    for error in run_processes(tmp_path, 2, body, expect_errors=True):
+        assert "The optimizer AdamW overwrites exchanges" in str(error)
+
+
 class Binarized(nn.Linear):
     """Courbariaux et al. 2016, arXiv:1602.02830: the real weights are in the parameter only during the update."""
 
@@ -252,7 +283,7 @@ def test_a_hidden_copy_is_found_soon_after_it_begins_to_overwrite(begins):
 
     def train(steps):
         for step in range(steps):
-            check.before_update()
+            check.before_update(may_displace=True)
             if step > begins:
                 p.fill_(1)
             check.after_update()

@@ -124,7 +124,7 @@ class OverwriteCheck:
         self._after: list[Tensor] = []
         self._has_updated = False
         self._suspect: tuple[Tensor, float] | None = None  # a view of one element, and the size of its offset
-        self._displaced = 0.0, 0.0  # from which value, and by how much
+        self._displaced: tuple[float, float] | None = None  # from which value, and by how much
 
     def before_exchange(self, parameters: Sequence[Tensor]) -> None:
         """Note elements of the ``parameters`` that the optimizer trains, as its last update left them."""
@@ -139,9 +139,18 @@ class OverwriteCheck:
         """Note the same elements again."""
         self._after = self._samples()
 
-    def before_update(self) -> None:
-        """Displace one element, if the last update has undone an exchange."""
-        if self._suspect is not None and not self._has_updated:
+    @property
+    def has_displaced(self) -> bool:
+        """Whether an element is displaced in the current step."""
+        return self._displaced is not None
+
+    def before_update(self, may_displace: bool) -> None:
+        """Displace one element, if the last update has undone an exchange.
+
+        Args:
+            may_displace: False if another check has done so in this step. Two shifts of one element hide each other.
+        """
+        if self._suspect is not None and may_displace and not self._has_updated:
             element, size = self._suspect
             value = float(element)
             # towards zero, where limits of weights are least likely to remove it
@@ -152,7 +161,7 @@ class OverwriteCheck:
         """End a step; raise ``RuntimeError`` if the optimizer has overwritten the displaced element."""
         if not self._has_updated:
             return
-        if self._suspect is not None:
+        if self._suspect is not None and self._displaced is not None:
             (element, _), (value, shift) = self._suspect, self._displaced
             if abs(float(element) - value) < abs(float(element) - value - shift):
                 raise RuntimeError(
@@ -160,8 +169,9 @@ class OverwriteCheck:
                     " trains alone. Keep such copies in `optimizer.state[parameter]`, or use mixed precision."
                 )
             element.sub_(shift)
-            self._suspect, self._offsets = None, self._offsets + 1
-        elif self._parameters:
+            self._suspect = self._displaced = None
+            self._offsets += 1
+        elif self._suspect is None and self._parameters:
             self._compare()
         self._has_updated, self._parameters = False, ()
 
