@@ -113,14 +113,16 @@ def test_a_layer_that_is_frozen_only_between_its_backward_pass_and_the_next_keep
 
 
 @pytest.mark.parametrize("scheme", OUTER)
-def test_a_row_that_the_sample_misses_is_set_once(scheme):
+def test_each_row_that_the_sample_misses_is_set_once(scheme):
+    rows = {5: 1, 18: 3, 31: 5}
+
     def set_row(weight, rank, step):
-        if step == 5:
+        if step in rows:
             with torch.no_grad():
-                weight[1] = 1
+                weight[rows[step]] = 1
 
     for seen in train(scheme, set_row, lr=0):
-        torch.testing.assert_close(seen[48][1], torch.ones(64, dtype=torch.float64))
+        torch.testing.assert_close(seen[48][[1, 3, 5]], torch.ones(3, 64, dtype=torch.float64))
 
 
 @pytest.mark.parametrize("scheme", OUTER)

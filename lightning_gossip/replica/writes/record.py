@@ -27,6 +27,7 @@ from lightning_gossip.replica.tensors import digests, is_unchanged
 from lightning_gossip.replica.updates import parameter_ids
 from lightning_gossip.replica.writes.edits import EditFinder
 from lightning_gossip.replica.writes.samples import Samples, can_sample
+from lightning_gossip.replica.writes.sums import Sums
 from lightning_gossip.replica.writes.versions import Versions
 
 
@@ -43,7 +44,7 @@ class Edits:
         self.names: set[str] = set()
         self.writes: Counter[str] = Counter()
         self._record = record
-        self._were_written: set[str] = set()
+        self._were_written: set[str] = set()  # in their last round
 
     def find(self, names: Collection[str]) -> set[str]:
         """Add those of these parameters that were edited to :attr:`names`, and return them."""
@@ -53,16 +54,18 @@ class Edits:
     def find_for_round(self, names: Collection[str]) -> set[str]:
         """Do what :meth:`find` does in each round, and add the edits of a few elements, which the sample misses.
 
-        A version counter does not tell whether a write has changed a value. So only a parameter's first write counts,
-        and only if it is the round's only one: swapping weights in and out takes two, and a clamp recurs.
+        Such an edit is a parameter's only write in two rounds: swapping weights in and out takes two writes, and a
+        clamp recurs. Whether it has changed a value is unknown the first time; from then on, :mod:`.sums` tells.
         """
         self.find(names)
         written = self.writes.keys() & names
         single = {name for name in written - self._were_written if self.writes[name] == 1}
-        self._were_written |= written
+        self._were_written = self._were_written.difference(names) | written
         for name in written:
             del self.writes[name]
-        self.names |= self._record.beyond_sample(single)
+        unseen = self._record.beyond_sample(single)
+        self.names |= unseen - self._record.sums.unchanged
+        self._record.sums.watch(unseen, in_place_of=written)
         return self.names.intersection(names)
 
     def frozen_among(self, parameters: Mapping[str, Tensor]) -> set[str]:
@@ -92,6 +95,7 @@ class Writes:
         has_updated: whether an optimizer has updated the replica since the last step or look. A script may call it in a
             hook after the step, and nothing between those two steps is the script's.
         hashes: of the weights that the last step has left, from :meth:`before_swap` until the next step.
+        sums: tells whether the rare writes to a parameter have changed it.
     """
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]]) -> None:
@@ -118,6 +122,7 @@ class Writes:
         self._is_listed = False  # listing the parameters of a large model takes milliseconds, so few steps do it
         self._listed: Mapping[str, Tensor] | None = None
         self._versions = Versions({})
+        self.sums = Sums()
         self.hashes: dict[str, str] = {}
         self._untrained: set[str] = set()  # frozen at each update since they were last asked for
         self._watch({})
@@ -152,7 +157,7 @@ class Writes:
         self._trained = self._samples.take()
         if self._readers:
             self._finder.end_step(self._trained)
-            self._versions.note()
+            self._count_from_now()
         self._is_in_step = self.has_updated = False
 
     @contextmanager
@@ -167,7 +172,7 @@ class Writes:
             self._is_listed = False
         if self._trained is not None and not self._is_in_step:
             self._trained = self._samples.take()
-            self._versions.note()
+            self._count_from_now()
         if has_hashes:
             self._take_hashes()
 
@@ -175,7 +180,7 @@ class Writes:
         """Prepare for weights that are replaced, and restored before the next step. Versions cannot tell that."""
         if self._versions.is_counting and not self.hashes:
             self._count_writes()
-            self._versions.note()
+            self._count_from_now()
             self._take_hashes()
 
     def after_loading(self) -> None:
@@ -193,7 +198,7 @@ class Writes:
         """Tell all readers which of these parameters were edited; one wait for a device."""
         if self._versions.is_counting:
             self._count_writes()
-            self._versions.note()
+            self._count_from_now()
         if self.has_updated and not self._is_in_step:
             self._finder.excuse()
         self.by_hooks(self._finder.take(names))
@@ -229,7 +234,7 @@ class Writes:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state without reading the module. Each reader saves its own."""
-        own = {"watched": list(self._samples.parameters), "untrained": sorted(self._untrained)}
+        own = {"watched": list(self._samples.parameters), "untrained": sorted(self._untrained)} | self.sums.state_dict()
         state = self._finder.state_dict() | own
         return state | {"left": None} if self.has_updated else state
 
@@ -240,12 +245,18 @@ class Writes:
             self._watch({name: parameters[name] for name in state["watched"]})
             self._finder.load_state_dict(state)
         self._untrained = set(state.get("untrained", ()))
+        self.sums.load_state_dict(state)
 
     # -- inside -------------------------------------------------------------------------------------------------------
+
+    def _count_from_now(self) -> None:
+        self._versions.note()
+        self.sums.note(self._versions.parameters)
 
     def _count_writes(self) -> None:
         writes = self._versions.take()
         if writes and not self.has_updated:
+            self.sums.compare(self._versions.parameters, writes)
             for reader in self._readers:
                 if not (reader.compares_whole and self.hashes):
                     reader.writes.update(writes)
