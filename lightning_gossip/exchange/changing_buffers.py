@@ -50,7 +50,18 @@ class ChangingBuffers:
         self._membership = membership
         self._in_step = in_step
         self._first: dict[str, str] | None = None  # the digests before the first step
+        self._has_compared = False  # also in the run that this one continues
         self._announcements: Announcements | None = None
+
+    def compare(self) -> None:
+        """Look for changes from now on, and add the buffers that differ between ranks; a collective, once."""
+        if self._has_compared:
+            return
+        self._has_compared = True
+        own = hashes_of(self._all())
+        everybody = self._membership.gather(own, "the buffers at the start of training")
+        self.names |= {name for name in own if any(other.get(name) != own[name] for other in everybody)}
+        self._first = own
 
     def begin(self) -> None:
         """Prepare for a step. Only now is the coordinator final: a joining rank may have replaced it."""
@@ -82,6 +93,7 @@ class ChangingBuffers:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from :meth:`state_dict`; from an empty one, look for changes anew."""
         self._first = state.get("constant")
+        self._has_compared = True
         self.names = set(state.get("changing", ()))
 
     def _announced_before(self, step: int) -> set[str]:

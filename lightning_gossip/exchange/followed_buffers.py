@@ -1,6 +1,6 @@
 """Buffers that training changes follow rank 0, as under DDP, which broadcasts them before every forward pass.
 
-**A copy takes all of them from one moment of rank 0, or none.** So labels stay with their samples, and a sum with its
+**A copy takes them from one moment of rank 0.** So labels stay with their samples, and a sum with its
 count. Between two copies, each rank's steps change its own buffers.
 
 Every few steps, rank 0 posts the set (:mod:`.changing_buffers`) in the store. A large set goes over links instead, and
@@ -8,8 +8,8 @@ rarely enough to add at most the bytes of rank 0's exchanges, or those of a smal
 rank reads.
 
 In a synchronous scheme, a rank waits for the post of its own step, so results are reproducible. Otherwise it takes the
-latest post after an exchange, unless that is older than its own epoch or the last consensus model. It leaves a set
-alone that equals rank 0's after as many steps, so that a schedule which every rank computes is not set back.
+latest post after an exchange, unless that is older than its own epoch or the last consensus model. It leaves out the
+buffers that every rank computes alike (:mod:`.buffer_history`), so that a counter or a schedule does not jump.
 """
 
 import hashlib
@@ -23,7 +23,8 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.coordination.bulletin import KEPT, LARGEST, Bulletin, Post, Value
-from lightning_gossip.exchange.changing_buffers import ChangingBuffers, hashes_of
+from lightning_gossip.exchange.buffer_history import BufferHistory, Summary, layer_of
+from lightning_gossip.exchange.changing_buffers import ChangingBuffers
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.checks.health import nonfinite_among
@@ -45,7 +46,7 @@ class _Note(NamedTuple):
         names: the set, as far as rank 0 knows it.
         places: the description and the first byte of each buffer in the copy.
         nbytes: the size of the copy.
-        digests: those of the set at the last posts, by step; the last one is that of this copy.
+        history: the :class:`Summary` of the set at the last posts, of which this copy is the last.
         links: for a large set, the result of :meth:`Downloads.offer`.
     """
 
@@ -54,7 +55,7 @@ class _Note(NamedTuple):
     names: list[str]
     places: dict[str, tuple[str, int]]
     nbytes: int
-    digests: list[tuple[int, str]]
+    history: tuple[Any, ...]
     links: dict[str, str] | None = None
 
 
@@ -85,15 +86,22 @@ class FollowedBuffers:
         self._epoch = 0
         self._sent = 0  # by the exchanges, at the last interval
         self._allowed = self._allowed_before = 0  # bytes for each rank's copies so far, and until the last interval
-        self._digests: dict[int, str] = {}  # of this rank's set, by step
+        self._history = self._new_history()
         self._barriers = 0  # a copy from before this barrier is too old
         self._read_after = 0  # the number of exchanges at the last read
         self._last_read: tuple[int, float] | None = None  # the rank and the step of the last post
-        self._arriving: tuple[_Note, Future[Tensor | None]] | None = None
+        self._arriving: tuple[_Note, set[str], Future[Tensor | None]] | None = None
+
+    def _new_history(self) -> BufferHistory:
+        return BufferHistory(1 if self._waits else KEPT)
 
     @cached_property
     def _bulletin(self) -> Bulletin:
         return Bulletin(self._membership.coordinator, self._interval)  # a joining rank may have replaced it until now
+
+    def compare(self) -> None:
+        """Before the first step, let the buffers follow in which the ranks differ already; a collective."""
+        self._changing.compare()
 
     def before_step(self, epoch: int) -> None:
         """Bring the buffers up to date for a step in this ``epoch``."""
@@ -118,7 +126,7 @@ class FollowedBuffers:
         self._changing.load_state_dict(state)
         self._sent = state.get("sent", self._exchange.stats.bytes_sent)
         self._allowed = state.get("allowed", 0)
-        self._digests = {}
+        self._history = self._new_history()
         self._last_read = self._arriving = None
         self._bulletin.withdraw()
         self._downloads.withdraw(before=math.inf)
@@ -151,11 +159,6 @@ class FollowedBuffers:
         """Whether the allowance has passed a further multiple of ``nbytes`` in this interval."""
         return nbytes <= LARGEST or self._allowed // nbytes > self._allowed_before // nbytes
 
-    def _note_digest(self, step: int, buffers: Mapping[str, Tensor]) -> str:
-        found = hashlib.blake2b(repr(hashes_of(buffers)).encode(), digest_size=8).hexdigest()
-        self._digests = dict([*self._digests.items(), (step, found)][-KEPT:])
-        return found
-
     # -- rank 0 -------------------------------------------------------------------------------------------------------
 
     def _post(self, step: int, buffers: Mapping[str, Tensor]) -> None:
@@ -168,8 +171,9 @@ class FollowedBuffers:
             if self._waits:  # other ranks look only now and then, and must find the last copy
                 self._bulletin.post(step, None)
             return
-        contents = self._note_digest(step, buffers)
-        history = list(self._digests.items())[-1 if self._waits else -KEPT :]
+        self._history.note(step, buffers)
+        contents = hashlib.blake2b(self._history.contents(), digest_size=8).hexdigest()
+        history = tuple(self._history.summary())
         note = _Note(self._epoch, coordinator.barriers, sorted(self._changing.names), places, nbytes, history)
         if nbytes <= LARGEST:
             self._bulletin.post(step, note, Value(contents, lambda: _packed(buffers, note).numpy().tobytes()))
@@ -182,20 +186,20 @@ class FollowedBuffers:
     def _follow(self, leader: int, step: int, buffers: Mapping[str, Tensor], is_certain: bool) -> None:
         """Copy the leader's set, or begin to download it, if it differs from this rank's."""
         if not self._waits and _places_of(buffers)[1] <= LARGEST:
-            self._note_digest(step, buffers)
+            self._history.note(step, buffers)
         post = self._new_post(leader, step if self._waits and is_certain else None)
         if post is None:
             return
         note = _Note(*post.note)
-        if step not in self._digests:
-            self._note_digest(step, buffers)
-        if not self._is_usable(note) or self._is_like_own(note, step):
+        self._history.note(step, buffers)
+        names = self._history.to_copy(Summary(*note.history), buffers)
+        if not names or not self._is_usable(note):
             return
         if note.links is None:
             if data := self._bulletin.fetch(post):
-                self._write(note, torch.frombuffer(bytearray(data), dtype=torch.uint8))
+                self._write(note, names, torch.frombuffer(bytearray(data), dtype=torch.uint8))
         elif download := self._downloads.download(int(post.step), note.nbytes, note.links):
-            self._arriving = note, download
+            self._arriving = note, names, download
             if self._waits:
                 coordinator = self._membership.coordinator
                 writer = coordinator.process_of(leader)
@@ -218,29 +222,22 @@ class FollowedBuffers:
         is_recent = note.epoch >= self._epoch and note.barriers >= self._barriers
         return is_recent and self._changing.names.issubset(note.names)
 
-    def _is_like_own(self, note: _Note, step: int) -> bool:
-        """Whether this rank's set equals the copy now, or equalled rank 0's at the last step that both have made."""
-        theirs = dict(note.digests)
-        common = max(theirs.keys() & self._digests.keys(), default=None)
-        is_equal_now = self._digests[step] == note.digests[-1][1]
-        return is_equal_now or (common is not None and theirs[common] == self._digests[common])
-
-    def _take_download(self, note: _Note, download: Future[Tensor | None]) -> None:
+    def _take_download(self, note: _Note, names: set[str], download: Future[Tensor | None]) -> None:
         """Write a download that has arrived. One that has failed is skipped, and the next offer has a new link."""
         if not download.done():
             return
         self._arriving = None
         packed = None if download.exception() else download.result()
         if packed is not None and self._is_usable(note):
-            self._write(note, packed)
+            self._write(note, names, packed)
 
-    def _write(self, note: _Note, packed: Tensor) -> None:
-        """Write a copy, unless it would bring NaN into a buffer. A layer with another shape keeps all of its own."""
+    def _write(self, note: _Note, names: set[str], packed: Tensor) -> None:
+        """Write these buffers of a copy, unless that brings NaN. A layer with another shape keeps all of its own."""
         present = dict(self._replica.module.named_buffers())
-        named = elements_of(present, note.places.keys() & present.keys())
-        unlike = {_layer_of(name) for name, own in named.items() if describe(own) != note.places[name][0]}
-        unlike.update(map(_layer_of, note.places.keys() - named.keys()))
-        buffers = {name: own for name, own in named.items() if _layer_of(name) not in unlike}
+        named = elements_of(present, names & present.keys())
+        unlike = {layer_of(name) for name, own in named.items() if describe(own) != note.places[name][0]}
+        unlike.update(map(layer_of, names - named.keys()))
+        buffers = {name: own for name, own in named.items() if layer_of(name) not in unlike}
         values = _views(packed, buffers, note)
         with_nan = {name: buffers[name] for name in nonfinite_among(values, may_be_infinite=values)}
         if len(nonfinite_among(with_nan, may_be_infinite=with_nan)) < len(with_nan):
@@ -248,11 +245,8 @@ class FollowedBuffers:
         with torch.inference_mode():  # a validation may have assigned an inference tensor
             for name, own in buffers.items():
                 own.copy_(values[name])
+        self._history.note_copied(buffers)
         self._on_copied(buffers)
-
-
-def _layer_of(name: str) -> str:
-    return name.rpartition(".")[0]
 
 
 def _places_of(buffers: Mapping[str, Tensor]) -> tuple[dict[str, tuple[str, int]], int]:

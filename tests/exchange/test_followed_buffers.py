@@ -8,7 +8,7 @@ from threading import Barrier, Event
 import lightning.pytorch as pl
 import pytest
 import torch
-from helpers.forked_fit import fit, recorded
+from helpers.forked_fit import Linear, fit, recorded, regression
 from helpers.forked_ranks import run_processes
 from helpers.on_device import Accelerator, on_device
 from helpers.schemes import SCHEMES, strategy_of
@@ -183,6 +183,31 @@ def test_no_step_uses_what_a_hook_wrote_for_an_earlier_epoch(tmp_path, name):
     assert all(epoch == used for rank in ranks for epoch, used in rank["epochs"])
 
 
+@pytest.mark.forks
+@pytest.mark.cases("elastic-on_train_epoch_start")
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_start"])
+@pytest.mark.parametrize("name", ["ddp", "elastic", "local sgd"])
+def test_what_rank_0_alone_writes_in_a_hook_arrives_within_two_intervals(tmp_path, name, hook):
+    class Calibrated(Linear):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("epoch", torch.tensor(-1))
+
+        def write(self):
+            if self.global_rank == 0:
+                self.epoch.fill_(self.current_epoch)
+
+        def training_step(self, batch, batch_idx):
+            if self.epoch != (0 if hook == "on_train_start" else self.current_epoch):
+                recorded(self).setdefault("stale", []).append(batch_idx)
+            return super().training_step(batch, batch_idx)
+
+    setattr(Calibrated, hook, Calibrated.write)
+    strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name)
+    _, second = fit(tmp_path, Calibrated(), strategy, train=DataLoader(regression(100)), max_epochs=2)
+    assert max(second.get("stale", [0])) < 2 * INTERVAL
+
+
 class Loop:
     """A custom loop, in which ``change(module, rank, step)`` changes buffers.
 
@@ -327,6 +352,60 @@ def test_a_schedule_that_all_ranks_compute_is_not_delayed():
 
     first, second = in_threads(VALUE, anneal, lambda loop: loop.train(30))
     assert values(first) == values(second)
+
+
+class Totals(nn.Module):
+    def __init__(self):
+        super().__init__()
+        for name in ("total", "count", "steps"):
+            self.register_buffer(name, torch.tensor(0.0))
+
+
+def at_unequal_speeds(buffers, change, slow, steps=160):
+    """Rank ``slow`` makes a step for every two of the other. Return what rank 1 has seen."""
+    turns = Barrier(2, timeout=LIMIT)
+
+    def body(loop):
+        for _ in range(steps):
+            loop.train(1 if loop.rank == slow else 2)
+            turns.wait()
+            time.sleep(0.001)
+        return loop.seen
+
+    return in_threads(buffers, change, body, asynchronous=True)[1]
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+def test_what_all_ranks_compute_alike_does_not_jump_beside_what_follows_the_data(slow):
+    def change(module, rank, step):
+        module.value.fill_(rank + step / 1000)
+        module.steps += 1
+        module.samples += 16
+        module.layer.total += 16 * (0.7 + rank / 100)
+        module.layer.count += 16
+        module.layer.steps += 1
+
+    counters = {"steps": torch.tensor(0), "samples": torch.tensor(0), "layer": Totals()}
+    seen = at_unequal_speeds(VALUE | counters, change, slow)
+    for name, growth in {"steps": 1, "samples": 16, "layer.steps": 1}.items():
+        assert list(values(seen, name).values()) == [0, *range(0, growth * (len(seen) - 1), growth)], name
+    assert sum(value[0] < 1 for value in values(seen).values()) > 5, "the others are copied"
+    means = [(each["layer.total"] / each["layer.count"]).item() for each in list(seen.values())[2:]]
+    assert means == pytest.approx([0.705] * len(means), abs=0.006), "a layer's sum keeps its count of samples"
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_memory_keeps_labels_that_are_equal_after_equally_many_steps(slow):
+    def change(module, rank, step):
+        row = int(module.position) % len(module.labels)
+        module.embeddings[row] = step + rank / 2
+        module.labels[row] = step
+        module.position += 1
+
+    seen = at_unequal_speeds(memory(1), change, slow)
+    for buffers in seen.values():
+        assert torch.equal(buffers["embeddings"][:, 0].long(), buffers["labels"])
+    assert (seen[len(seen)]["embeddings"].frac() == 0).any(), "rank 0's samples are copied"
 
 
 def test_counts_of_data_are_copied():
