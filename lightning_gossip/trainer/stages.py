@@ -12,6 +12,7 @@ the end of training               :meth:`FitStages.end_training`
 validation and test data setup    :func:`setup_evaluation_data`
 training data setup               :class:`.internals.loaders.TrainingDataSetup`
 the start of an epoch             :class:`.epochs.start.EpochStart`
+the hooks that end an epoch       :class:`.epochs.window.EpochWindow`
 an epoch, a batch and their ends  :class:`.epochs.decisions.EpochDecisions`
 an optimizer step                 :func:`.internals.hooks.run_steps_between`
 ================================  ======================================================
@@ -108,7 +109,7 @@ class FitStages:
 
     def save(self, *args: Any, **kwargs: Any) -> Any:
         """Save a checkpoint. If the other ranks may not reach this step, first ask them to take part."""
-        if self._epoch_start.is_repeated:  # it would replace the checkpoint that the hook saved at the epoch's start
+        if self._epoch_start.is_catching_up:  # the other ranks saved this checkpoint when they ran the hook
             return None
         return self._context.mode.save(*args, **kwargs)
 
@@ -118,6 +119,8 @@ class FitStages:
 
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
+        if self._run.context is not None:
+            self._run.context.end()
         self._decisions.stop.end_training()
         self._decisions.end_training()
         self._finish()

@@ -76,7 +76,7 @@ class Witness(Recorder):
         self.seen["calls_in_steps"] += self.calls - self.before
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        with trainer.strategy.running.consensus.aside():
+        with trainer.strategy.running.consensus.swap.aside():
             self.seen["at_consensus"].append(self._replica(pl_module))
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:

@@ -148,7 +148,7 @@ def test_a_save_ends_with_a_barrier_after_what_a_subclass_adds(tmp_path):
 def test_a_sanity_check_copies_no_equal_replicas(tmp_path, scheme):
     class Looking(Linear):
         def on_validation_epoch_end(self):
-            recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.copies()))
+            recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.swap.copies()))
 
     for rank in fit(tmp_path, Looking(), strategy_of(scheme), val=DataLoader(regression(), 4), max_epochs=1):
         assert rank["copies"][0] == 0 < rank["copies"][1]

@@ -1,6 +1,6 @@
-"""Periods in which a module holds the consensus model: in a validation, a checkpoint, and the start of an epoch.
+"""Periods in which a module holds the consensus model: in a validation, a checkpoint, and between two epochs.
 
-**All hooks of a validation see one model, and what they write and leave stays.** Ranks may write different values, such
+**All hooks of a period see one model, and what they write and leave stays.** Ranks may write different values, such
 as their own moving averages. Those are averaged before the batches, and before a checkpoint::
 
     the consensus model replaces the replica
@@ -8,17 +8,19 @@ as their own moving averages. Those are averaged before the batches, and before 
       what they have written is averaged
       batches; what their forward passes change in parameters is undone
       hooks of on_validation_epoch_end and on_validation_end
+      if the epoch ends: hooks of on_train_epoch_end, a checkpoint, hooks of on_train_epoch_start
     the replica returns, except for the tensors that no longer have the consensus model's values
 """
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 
 import torch
 from torch import nn
 
-from lightning_gossip.replica.consensus.model import Consensus, without_max_norm
+from lightning_gossip.replica.consensus.model import Consensus
+from lightning_gossip.replica.consensus.swap import without_max_norm
 from lightning_gossip.replica.writes.record import Writes
 
 
@@ -33,6 +35,7 @@ class ConsensusContext:
         writes: learns which parameters hooks have written.
         has_start_hooks: whether the script, on any rank, has a hook before the batches of a validation.
         has_batch_hooks: whether it has a hook around each of these batches.
+        until_end: is closed whenever the replica is back.
     """
 
     module: nn.Module
@@ -41,49 +44,42 @@ class ConsensusContext:
     writes: Writes
     has_start_hooks: bool
     has_batch_hooks: bool
+    until_end: ExitStack = field(default_factory=ExitStack)
     _written: Collection[str] = ()  # the parameters that the start hooks have changed
     _may_swap_back = False  # whether the module had other weights than the replica's when training hooks began
 
     def begin(self, reason: str) -> None:
-        """Replace the replica by the consensus model; a collective."""
-        if self.consensus.is_shown:  # a training hook validates
-            self.end()
+        """Replace the replica by the consensus model, for a validation or a checkpoint; a collective."""
         self.build(self.consensus, reason)
         self.consensus.enter()
+        self.consensus.share()
 
-    @contextmanager
-    def showing(self, reason: str) -> Iterator[None]:
-        """Hold the consensus model for training hooks; a collective. If they only read, training keeps every bit."""
+    def begin_between_epochs(self, reason: str) -> None:
+        """Do the same for training hooks; a collective. If they only read, training keeps every bit."""
         may_swap_back = self.writes.is_on and bool(self.writes.changed_now())
         self.build(self.consensus, reason)
-        self.consensus.show()
+        self.consensus.enter()
+        self.consensus.swap.is_exact = True
         self._may_swap_back = may_swap_back
-        try:
-            yield
-        except BaseException:
-            with suppress(RuntimeError):  # an error of a failed device must not hide the cause
-                self.end()
-            raise
-        self.end()
 
     def before_batches(self) -> None:
         """Average what the start hooks have written; a collective."""
         if self.has_start_hooks:
             self.equalize()
-            self._written = self.consensus.changed_parameters()
+            self._written = self.consensus.swap.changed_parameters()
 
     def equalize(self) -> None:
         """Average the tensors that hooks have changed differently on the ranks; a collective."""
         mean = Consensus(self.module)
         mean.may_be_equal = True
         mean.untrained = self.consensus.untrained
-        self.build(mean, "what hooks have written in a validation")
+        self.build(mean, "what hooks have written")
         mean.load()
 
     def after_batches(self) -> None:
         """Undo what forward passes have changed in parameters, as far as no hook may have written them."""
         of_hooks = without_max_norm(self.module, dict(self.module.named_parameters())) if self.has_batch_hooks else ()
-        self.consensus.undo_forward_passes(except_for={*self._written, *of_hooks})
+        self.consensus.swap.undo_forward_passes(except_for={*self._written, *of_hooks})
 
     def end(self) -> None:
         """Restore the replica, also after an error; does nothing if the module holds it."""
@@ -91,6 +87,7 @@ class ConsensusContext:
         if not self._may_swap_back:  # else only a comparison with the last step can tell
             self.writes.by_hooks(written)
         self._may_swap_back = False
+        self.until_end.close()
 
     def before_exception_hooks(self, swap_back: Callable[[], None] = lambda: None) -> None:
         """End a failed validation, unless an ``on_exception`` hook may have to take its weights out of the module.
@@ -101,7 +98,7 @@ class ConsensusContext:
         # An error of a failed device must not hide the cause. `end` tries again, and reports it.
         with suppress(RuntimeError):
             swap_back()
-            if not self.consensus.changed_parameters():
+            if not self.consensus.swap.changed_parameters():
                 self.end()
 
 

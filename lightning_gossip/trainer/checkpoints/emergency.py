@@ -88,7 +88,7 @@ class EmergencySaver:
 
     def _start_epoch(self) -> None:
         if self._strategy.batches is not None:
-            self._strategy.batches.epoch_start.repeat()
+            self._strategy.batches.epoch_start.resume()
 
     def connect(self, stop: CommonStop) -> None:
         """Let ``stop`` save its checkpoint."""

@@ -92,6 +92,11 @@ class OrderRecorder:
         if self._current is not None and self._drawn.get("begun", {}) is None:
             self._drawn["begun"] = self._capture()
 
+    def iterate_again(self) -> None:
+        """Replace the iterator from the setup of the data by one that draws the same random numbers."""
+        self._restore(self._drawn["created"])
+        iter(loaders.fetcher_of(self._trainer))
+
     def begin_epoch(self) -> None:
         """Called after the hooks that start an epoch, before Lightning may iterate the loaders again."""
         if self._saved is None:

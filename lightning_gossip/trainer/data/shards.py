@@ -8,10 +8,12 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.data.resumed_epoch import KEY, OrderRecorder, SavedOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
 from lightning_gossip.trainer.epochs.start import EpochStart
+from lightning_gossip.trainer.epochs.window import EpochWindow
 from lightning_gossip.trainer.internals import interruptions, loaders, methods
 from lightning_gossip.trainer.internals.names import pl, sized_len
 from lightning_gossip.trainer.options import CommonOptions
@@ -59,19 +61,23 @@ class BatchDistribution:
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
         )
-        self.epoch_start = EpochStart(trainer, run)
+        self._window: EpochWindow | None = None
+        self.epoch_start = EpochStart(trainer, run, self._order.iterate_again)
         self.loading.requesting = self.epoch_start.requesting_loaders
 
-    def begin_fit(self, has_start_hook: bool) -> EpochDecisions:
+    def begin_fit(self, window: EpochWindow | None) -> EpochDecisions:
         """Wrap Lightning's epoch loop, once the optimizers and the exchange exist.
 
         Args:
-            has_start_hook: whether the script has ``on_train_epoch_start`` on any rank.
+            window: shows the consensus model to the hooks between two epochs; None if they see the replica.
         """
-        self.epoch_start.begin_fit(has_start_hook, has_own_state="rng" in (self._entry() or {}))
+        self._window = window
+        self.epoch_start.begin_fit(window, has_own_state="rng" in (self._entry() or {}))
         context = EpochContext(self._trainer, self._run, self._options.epoch_ends == "first")
         context.begin_data = self._order.begin_epoch
         context.data_state = lambda: {KEY: self._order.state()} | self.epoch_start.loop_state()
+        if window is not None:
+            window.is_at_epoch_end = lambda: context.mode.is_at_epoch_end()
         self._continue_epoch()
         self.decisions = self._install(context)
         self.decisions.stop.is_balanced = lambda: self.is_balanced
@@ -86,6 +92,8 @@ class BatchDistribution:
             self._skips_batches = True
             saved = interruptions.loaded_entry(self._trainer, KEY) or SavedOrder()
             self._order.resume(saved, is_own="rng" in entry)
+            if "rng" in entry:  # the epoch then continues with exactly its remaining batches
+                interruptions.hide_warning_of_loaders(self._trainer, self._run.closing)
             self.loading.reload()  # sets the epoch of the samplers
 
     def _install(self, context: EpochContext) -> EpochDecisions:
@@ -105,6 +113,7 @@ class BatchDistribution:
         return loader
 
     def _before_iterator(self) -> None:
+        self.epoch_start.before_iterator()
         self._order.before_iterator(self.is_balanced or self._is_positioned())
         self._follow_loaders(is_new=True)
 
@@ -125,7 +134,6 @@ class BatchDistribution:
         self._is_first_loader = True
         if self.decisions is not None:
             self.decisions.after_loading(self.may_balance)
-        self.epoch_start.after_loading()
 
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         start(fetcher)
@@ -136,7 +144,10 @@ class BatchDistribution:
     def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
         self._skips_batches = False
         self._membership.stop_pace()
-        interruptions.despite_sigterm(call_hooks)
+        if self._window is not None:
+            self._window.before_end_hooks()
+        with changed(self.epoch_start, has_ended=True):
+            interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
         decisions.between_epochs()
 

@@ -3,7 +3,8 @@
 If all ranks have the same number of batches, a few modules are enough. ``decisions`` wraps Lightning's epoch loop, and
 ``context`` and ``schedule_state`` hold what lasts for the ``fit``. ``intervals`` triggers actions by time.
 ``should_stop`` and ``stopping`` end all ranks at one step, if the script or a signal asks for that.
-``start`` runs the hooks that start an epoch. ``loaded_state`` and ``script_attributes`` let a resumed one repeat them.
+``window`` shows the consensus model to the hooks between two epochs, and ``start`` runs those that start one.
+``hook_results`` and ``script_attributes`` record what they set, for a resume. ``loaded_state`` serves a joining rank.
 
 Otherwise, one of the ``modes`` adapts the loop, and ``progress`` tells the ``lr_schedules`` how far the run is.
 ``throttle`` keeps fast ranks from running ahead. The other modules handle the script's own logs, checkpoints and

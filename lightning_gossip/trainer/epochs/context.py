@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.trainer.epochs.schedule_state import ScheduleState
 from lightning_gossip.trainer.internals import counters as counts
+from lightning_gossip.trainer.internals import interruptions
 from lightning_gossip.trainer.internals.counters import VALIDATION
 from lightning_gossip.trainer.internals.names import pl
 
@@ -98,6 +99,10 @@ class EpochMode:
     def end_batch(self, end: Callable[[], None]) -> None:
         """Call Lightning's ``on_advance_end``, which validates if that is due."""
         end()
+
+    def is_at_epoch_end(self) -> bool:
+        """Whether no rank trains a further batch in this epoch."""
+        return interruptions.ends_epoch(self._trainer)
 
     def end_epoch(self) -> None:
         """Called after this rank's last batch, before the ``on_train_epoch_end`` hooks."""

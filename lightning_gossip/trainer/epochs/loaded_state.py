@@ -1,4 +1,4 @@
-"""Undoes what a repeated ``on_train_epoch_start`` does to state that a checkpoint or a donor has brought.
+"""Keeps the state that a joining rank has copied from its donor while that rank runs ``on_train_epoch_start``.
 
 That state has the hook's changes already, such as a lower learning rate or a layer that was reset.
 """
@@ -9,25 +9,20 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-import numpy as np
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 from torchmetrics import Metric
 
 from lightning_gossip.checkpointing.random_state import restore_rng_state, rng_state
 from lightning_gossip.replica.sharding import local
 from lightning_gossip.replica.tensors import digests, elements, elements_of
-from lightning_gossip.trainer.epochs.script_attributes import Assigned
 from lightning_gossip.trainer.internals import epoch_hooks
 from lightning_gossip.trainer.internals.names import pl
 
-_VALUES = (int, float, np.generic, np.ndarray, Tensor)
-
 
 @contextmanager
-def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[None]:
-    """Restore everything that a checkpoint contains after the block, also the ``attributes`` that hooks have loaded."""
+def keeping_loaded_state(trainer: pl.Trainer) -> Iterator[None]:
+    """Restore everything that a checkpoint contains after the block."""
     module = trainer.lightning_module
     schedulers = _schedulers_of(trainer)
     owners = [*epoch_hooks.callbacks(trainer), *schedulers, vars(trainer).get("datamodule")]
@@ -47,22 +42,6 @@ def keeping_loaded_state(trainer: pl.Trainer, attributes: Assigned) -> Iterator[
         for owner in owners:
             if owner is not None and (state := owner.state_dict()):
                 keeping.callback(owner.load_state_dict, deepcopy(state))
-        for namespace, keys in attributes:
-            loaded = {key: namespace[key] for key in keys if key in namespace}
-            keeping.callback(namespace.update, tree_map_only((Tensor, np.ndarray), _copied, loaded))
-        yield
-
-
-@contextmanager
-def keeping_restored_values(attributes: Assigned) -> Iterator[None]:
-    """Assign the numbers, tensors and arrays among ``attributes`` again after the block.
-
-    Any other object may be a resource, such as a file or a hook's handle, that the block closes and replaces.
-    """
-    with ExitStack() as keeping:
-        for namespace, keys in attributes:
-            values = {key: namespace[key] for key in keys if isinstance(namespace.get(key), _VALUES)}
-            keeping.callback(namespace.update, values)
         yield
 
 
@@ -75,10 +54,6 @@ def _pass_on(loaded: Sequence[Any], current: Callable[[], Sequence[Any]]) -> Non
     for old, new in zip(loaded, current(), strict=False):
         if new is not old:
             new.load_state_dict(old.state_dict())
-
-
-def _copied(values: Any) -> Any:
-    return values.clone() if isinstance(values, Tensor) else values.copy()
 
 
 def _keep_optimizer(optimizer: Optimizer, keeping: ExitStack) -> None:

@@ -89,6 +89,10 @@ class UnequalSteps(EpochMode):
         return save(*args, **kwargs)
 
     @override
+    def is_at_epoch_end(self) -> bool:
+        return self._all_are_last
+
+    @override
     def scheduler_steps(self) -> int:
         return self._schedules.claim_due_steps()
 

@@ -1,15 +1,23 @@
-"""Access to Lightning's internals for the hooks that start an epoch. Written for, and tested with, lightning 2.6.6."""
+"""Access to Lightning's internals for the hooks between two epochs. Written for, and tested with, lightning 2.6.6."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from lightning_gossip.trainer.internals import hooks, loaders
-from lightning_gossip.trainer.internals.names import call, is_overridden, pl
-from lightning_gossip.trainer.internals.patches import around, assign
+from lightning_gossip.trainer.internals.counters import callbacks_of
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, call, is_overridden, pl
+from lightning_gossip.trainer.internals.patches import around, assign, before
 
 HOOK = "on_train_epoch_start"
+
+
+class Readers(NamedTuple):
+    """Whether a script may use the weights in ``on_train_epoch_end``, in the hook, and in ``train_dataloader``."""
+
+    at_end: bool
+    at_start: bool
+    in_reload: bool
 
 
 def callbacks(trainer: pl.Trainer) -> list[pl.Callback]:
@@ -17,10 +25,28 @@ def callbacks(trainer: pl.Trainer) -> list[pl.Callback]:
     return [each for each in hooks.callbacks_with(trainer, HOOK) if each is not trainer.progress_bar_callback]
 
 
-def script_has_hook(trainer: pl.Trainer) -> bool:
-    """Whether the script's own code runs in the hook. Lightning's callbacks derive no data from the weights."""
-    of_callbacks = any(hooks.is_of_script(each, HOOK) for each in callbacks(trainer))
-    return of_callbacks or is_overridden(HOOK, trainer.lightning_module)
+def has_hook(trainer: pl.Trainer) -> bool:
+    """Whether the module or one of the :func:`callbacks` has the hook."""
+    return bool(callbacks(trainer)) or is_overridden(HOOK, trainer.lightning_module)
+
+
+def reading_hooks(trainer: pl.Trainer) -> Readers:
+    """Return which hooks may use the weights. Of Lightning's callbacks, only pruning derives anything from them."""
+    prunes = bool(callbacks_of(trainer, pl.callbacks.ModelPruning))
+    at_end = prunes or hooks.script_has(trainer, "on_train_epoch_end")
+    return Readers(at_end, hooks.script_has(trainer, HOOK), reloads_by_hook(trainer))
+
+
+def saves_at_end(trainer: pl.Trainer) -> bool:
+    """Whether a ``ModelCheckpoint`` is due at the end of this epoch. Its monitored value may still prevent the save."""
+    return any(
+        saver.save_top_k != 0
+        and saver.every_n_epochs
+        and (trainer.current_epoch + 1) % saver.every_n_epochs == 0
+        and saver._should_save_on_train_epoch_end(trainer)
+        and not saver._should_skip_saving_checkpoint(trainer)
+        for saver in callbacks_of(trainer, ModelCheckpoint)
+    )
 
 
 def reloads_by_hook(trainer: pl.Trainer) -> bool:
@@ -40,9 +66,27 @@ def is_skipped(trainer: pl.Trainer) -> bool:
     return trainer.fit_loop.restarted_mid_epoch
 
 
+def is_in_epoch(trainer: pl.Trainer) -> bool:
+    """Whether the hooks that start an epoch have run, and those that end it have not begun."""
+    epochs: Any = trainer.fit_loop.epoch_progress.current
+    return bool(epochs.started > epochs.processed)
+
+
 def has_batches_left(trainer: pl.Trainer) -> bool:
-    """Whether this rank still trains in the epoch that it resumes."""
-    return loaders.is_in_step(trainer) or not trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
+    """Whether the checkpoint is from within an epoch in which this rank still trains."""
+    is_last = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch and not loaders.is_in_step(trainer)
+    return is_in_epoch(trainer) and not is_last
+
+
+def has_early_iterator(trainer: pl.Trainer) -> bool:
+    """Whether Lightning has created this epoch's iterator before the hook, as it does after a resume alone."""
+    return trainer.current_epoch > 0 and trainer.fit_loop.is_resuming
+
+
+def before_hooks(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], None]) -> None:
+    """Call ``function`` before the first hook, after Lightning has loaded the data and set the samplers' epoch."""
+    first, *_ = *callbacks(trainer), trainer.lightning_module
+    before(closing, first, HOOK, function)
 
 
 def call_hook(trainer: pl.Trainer, wrapper: Callable[..., None]) -> None:
@@ -58,21 +102,23 @@ def call_hook(trainer: pl.Trainer, wrapper: Callable[..., None]) -> None:
         call._call_lightning_module_hook(trainer, HOOK)
 
 
+def start_progress_bar(trainer: pl.Trainer) -> None:
+    """Give the progress bar the number and the length of a resumed epoch."""
+    if (bar := trainer.progress_bar_callback) is not None and not hooks.is_of_script(bar, HOOK):
+        bar.on_train_epoch_start(trainer, trainer.lightning_module)
+
+
+def weight_averagers(trainer: pl.Trainer) -> list[pl.Callback]:
+    """Return Lightning's SWA callbacks. They restore their scheduler only in the hook, and average once per epoch."""
+    found = callbacks_of(trainer, pl.callbacks.StochasticWeightAveraging)
+    return [each for each in found if not hooks.is_of_script(each, HOOK)]
+
+
 def end_restart(trainer: pl.Trainer) -> None:
     """Let a joined epoch end as that of the other ranks does. ``ReduceLROnPlateau`` would miss its end."""
     assign(trainer.fit_loop, _restarting=False)
 
 
-def around_loading(trainer: pl.Trainer, closing: ExitStack, wrapper: Callable[..., None]) -> None:
-    """Call each ``on_load_checkpoint`` of the module and the callbacks through ``wrapper(owner, hook, …)``."""
-    owners: list[object] = [*hooks.callbacks_with(trainer, "on_load_checkpoint")]
-    if is_overridden("on_load_checkpoint", trainer.lightning_module):
-        owners.append(trainer.lightning_module)
-    for owner in owners:
-        around(closing, owner, "on_load_checkpoint", partial(wrapper, owner))
-
-
-def script_objects(trainer: pl.Trainer) -> list[object]:
-    """Return the module, the DataModule, and the callbacks in which the hook is the script's own."""
-    own = [each for each in callbacks(trainer) if hooks.is_of_script(each, HOOK)]
-    return [each for each in (trainer.lightning_module, vars(trainer).get("datamodule"), *own) if each is not None]
+def modes_in_training(trainer: pl.Trainer) -> Mapping[str, bool]:
+    """Return ``training`` of each layer as it was before the current validation, by name; empty outside of one."""
+    return trainer.fit_loop.epoch_loop.val_loop._module_mode.mode if trainer.validating else {}

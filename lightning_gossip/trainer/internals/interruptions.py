@@ -4,6 +4,7 @@ Written for, and tested with, lightning 2.6.6.
 """
 
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
@@ -129,6 +130,20 @@ def begin_with_batch(trainer: pl.Trainer, closing: ExitStack) -> None:
         loop.batch_progress.is_last_batch = counters.is_last_batch(trainer)  # this rank's shard may have ended
 
     after(closing, loop, "reset", begin)
+
+
+def hide_warning_of_loaders(trainer: pl.Trainer, closing: ExitStack) -> None:
+    """Keep Lightning from warning that the loaders of a resumed epoch start again."""
+    loop = trainer.fit_loop.epoch_loop
+
+    def reset(own: Callable[[], None]) -> None:
+        patches.close()  # only the first epoch is resumed
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
+            own()
+
+    patches = closing.enter_context(ExitStack())
+    around(patches, loop, "reset", reset)
 
 
 def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:

@@ -3,8 +3,7 @@
 Both compute with the state of one replica, so they must not run while the module holds the consensus model.
 """
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -21,7 +20,8 @@ class ScheduleFree:
         self._trainer = trainer
         self._patches = closing.enter_context(ExitStack())
         self._modes: dict[Any, str] = {}  # the last call for each optimizer
-        if any(map(_has_modes, trainer.optimizers)):
+        self._evaluated: set[Any] = set()
+        if self.exists:
             after(closing, trainer.strategy, "load_optimizer_state_dict", self._train)
 
     def _train(self) -> None:
@@ -29,40 +29,36 @@ class ScheduleFree:
         for optimizer in filter(_has_modes, self._trainer.optimizers):
             optimizer.train()  # type: ignore[attr-defined]
 
-    def begin_validation(self) -> None:
-        """Load the weights to evaluate."""
+    @property
+    def exists(self) -> bool:
+        """Whether the Trainer has such an optimizer."""
+        return any(map(_has_modes, self._trainer.optimizers))
+
+    def evaluate(self) -> None:
+        """Load the weights to evaluate, and :meth:`postpone` the return to the training weights."""
         for optimizer in filter(_has_modes, self._trainer.optimizers):
             optimizer.eval()  # type: ignore[attr-defined]
+            self._evaluated.add(optimizer)
             self._modes[optimizer] = "train"
-        _note_calls(self._trainer, self._patches, self._modes)
+        self.postpone()
 
-    def end_validation(self) -> None:
-        """Return to the training weights, unless the script's last call was ``eval()``."""
+    def postpone(self) -> None:
+        """Only note the script's calls from now on."""
+        for wrapper in self._trainer.strategy._lightning_optimizers:
+            if _has_modes(wrapper.optimizer):
+                for mode in _MODES:
+                    note = partial(self._modes.__setitem__, wrapper.optimizer, mode)
+                    patch(self._patches, wrapper.optimizer, mode, note)
+                    patch(self._patches, wrapper, mode, note)
+
+    def end(self) -> None:
+        """Make the last postponed call of each optimizer, unless :meth:`evaluate` has made it."""
         self._patches.close()
+        evaluated, self._evaluated = self._evaluated, set()
         while self._modes:
             optimizer, mode = self._modes.popitem()
-            if mode == "train":
-                optimizer.train()
-
-
-@contextmanager
-def postponing_modes(trainer: pl.Trainer) -> Iterator[None]:
-    """Postpone the script's calls in this context, and make the last one for each optimizer after it."""
-    modes: dict[Any, str] = {}
-    with ExitStack() as patches:
-        _note_calls(trainer, patches, modes)
-        yield
-    for optimizer, mode in modes.items():
-        getattr(optimizer, mode)()
-
-
-def _note_calls(trainer: pl.Trainer, patches: ExitStack, modes: dict[Any, str]) -> None:
-    for wrapper in trainer.strategy._lightning_optimizers:
-        if _has_modes(wrapper.optimizer):
-            for mode in _MODES:
-                note = partial(modes.__setitem__, wrapper.optimizer, mode)
-                patch(patches, wrapper.optimizer, mode, note)
-                patch(patches, wrapper, mode, note)
+            if mode == "train" or optimizer not in evaluated:
+                getattr(optimizer, mode)()
 
 
 def _has_modes(optimizer: object) -> bool:

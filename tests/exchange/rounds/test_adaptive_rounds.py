@@ -202,7 +202,7 @@ class Watched(Paced):
     """Records the replica after each epoch, and whether a validation has set it aside."""
 
     def validation_step(self, *args: Any) -> Any:
-        recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.copies()))
+        recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.swap.copies()))
 
     def on_train_epoch_end(self) -> None:
         recorded(self).setdefault("ends", []).append(flat(self.layer))

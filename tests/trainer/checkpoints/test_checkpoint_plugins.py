@@ -55,7 +55,7 @@ class ComparingIO(TorchCheckpointIO):
 
     def save_checkpoint(self, checkpoint, path, storage_options=None):
         if Path(path).name == "model.ckpt":
-            held = {copy.data_ptr() for _, copy in self.module.trainer.strategy.running.consensus.copies()}
+            held = {copy.data_ptr() for _, copy in self.module.trainer.strategy.running.consensus.swap.copies()}
             recorded(self.module)["is_held"] = {t.data_ptr() in held for t in checkpoint["state_dict"].values()}
         super().save_checkpoint(checkpoint, path, storage_options)
 

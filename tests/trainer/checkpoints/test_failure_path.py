@@ -122,7 +122,7 @@ def test_weights_and_their_average_resume_unswapped_after_sigterm_in_a_validatio
         torch.save([list(model.parameters()) for model in models], tmp_path / name)
 
     def replica(trainer):
-        with trainer.strategy.running.consensus.aside():
+        with trainer.strategy.running.consensus.swap.aside():
             save("replica", trainer.lightning_module)
 
     def validated(trainer):

@@ -1,4 +1,4 @@
-"""What the hooks that start an epoch see, and that a resumed epoch runs them again."""
+"""What the hooks that start an epoch see, and that a resumed epoch ends as if it had not been interrupted."""
 
 import signal
 
@@ -403,7 +403,7 @@ WITH_HOOK = {
     "tqdm": (Tuned, callbacks.TQDMProgressBar, 2),
     "rich": (Tuned, callbacks.RichProgressBar, 2),
     "replacements": (Replaces, pl.Callback, 2),
-    "failing hook": (NeedsLastEpoch, lambda: callbacks.GradientAccumulationScheduler({0: 2}), 2),
+    "needs the last epoch": (NeedsLastEpoch, lambda: callbacks.GradientAccumulationScheduler({0: 2}), 2),
     "metric and dict": (Counts, pl.Callback, 2),
     "derived value": (Scaled, Halves, 2),
     "derived value, first epoch": (Scaled, Halves, 0),
@@ -456,7 +456,6 @@ def test_a_resumed_epoch_ends_as_the_uninterrupted_one(tmp_path, name, case):
     assert run_nodes(tmp_path, "aa", script(Preempts())) == [None, None]
     resumed = run_nodes(tmp_path, "aa", script())
     assert None not in resumed, logs_of(tmp_path, 0)
-    assert ("has failed when it ran again" in logs_of(tmp_path, 0)) == (case == "failing hook")
     # a run that has no batch left mixes the exchange in flight before the average, which rounds otherwise
     torch.testing.assert_close(resumed, unbroken, rtol=0, atol=1e-15 if case == "swa, statistics" else 0)
 

@@ -1,0 +1,365 @@
+"""A resumed epoch gets what ``on_train_epoch_start`` has set, and does not run that hook again."""
+
+import logging
+import warnings
+from types import SimpleNamespace
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from helpers.forked_fit import Linear, fit, recorded, regression
+from helpers.on_device import Accelerator, on_device
+from helpers.schemes import strategy_of
+from lightning.pytorch import callbacks
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.strategies import DDPStrategy
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from lightning_gossip.trainer.epochs import hook_results
+
+pytestmark = pytest.mark.forks
+
+WITH_DDP = pytest.mark.parametrize("name", ["ddp", "elastic"])
+
+
+class Runs:
+    """A run that saves after every step, and runs that resume it."""
+
+    def __init__(self, folder, module, name="elastic", data=lambda: None, extra=list, **flags):
+        self.folder, self.module, self.name, self.data, self.extra = folder, module, name, data, extra
+        self.flags = {"max_epochs": 3, "limit_val_batches": 0} | flags
+
+    def train(self, *more, options=None, **flags):
+        pl.seed_everything(0, verbose=False)
+        strategy = DDPStrategy(start_method="fork") if self.name == "ddp" else strategy_of(self.name, **options or {})
+        added = [*self.extra(), *more]
+        return fit(self.folder, self.module(), strategy, train=self.data(), callbacks=added, **self.flags | flags)
+
+    def whole(self, **when):
+        saves = callbacks.ModelCheckpoint(self.folder, "{step}", save_top_k=-1, **when or {"every_n_train_steps": 1})
+        return self.train(saves, enable_checkpointing=True)
+
+    def resumed(self, step, **flags):
+        return self.train(ckpt_path=self.folder / f"step={step}.ckpt", **flags)
+
+
+class Sees(Linear):
+    """Records the epoch and what ``look`` returns in each step."""
+
+    def look(self, batch):
+        return batch.tolist()
+
+    def training_step(self, batch, batch_idx):
+        recorded(self).setdefault("seen", []).append((self.current_epoch, self.look(batch)))
+        return self.layer.bias.square().sum() + self.layer.weight.square().sum()
+
+
+def assert_continues(runs, *steps):
+    whole = runs.whole()
+    for step in steps:
+        for resumed, uninterrupted in zip(runs.resumed(step), whole, strict=True):
+            assert resumed["seen"] == uninterrupted["seen"][step:], step
+
+
+@pytest.fixture
+def warnings_of_ranks(tmp_path):
+    """Return a function that reads what the forked ranks have logged."""
+    handler = logging.FileHandler(tmp_path / "log.txt")
+    handler.setLevel(logging.WARNING)
+    logger = logging.getLogger("lightning_gossip.trainer.epochs")
+    logger.addHandler(handler)
+    yield lambda: (tmp_path / "log.txt").read_text().splitlines()
+    logger.removeHandler(handler)
+    handler.close()
+
+
+# -- the hook runs once -----------------------------------------------------------------------------------------------
+
+
+class Positioned(pl.LightningDataModule):
+    def __init__(self):
+        super().__init__()
+        self.loader = StatefulDataLoader(range(20), 4)
+
+    def train_dataloader(self):
+        return self.loader
+
+    def state_dict(self):
+        return {"loader": self.loader.state_dict()}
+
+    def load_state_dict(self, state_dict):
+        self.loader.load_state_dict(state_dict["loader"])
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_the_position_in_a_datamodules_state_is_restored_once(tmp_path, name):
+    flags = {"use_distributed_sampler": False, "logger": CSVLogger(tmp_path)}
+    assert_continues(Runs(tmp_path, Sees, name, Positioned, lambda: [callbacks.LearningRateMonitor()], **flags), 8)
+
+
+class Stream(IterableDataset):
+    epoch = position = 0
+
+    def set_epoch(self, epoch):
+        self.epoch, self.position = epoch, 0
+
+    def __iter__(self):
+        while self.position < 20:
+            self.position += 1
+            yield 100 * self.epoch + self.position - 1
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+@pytest.mark.cases("elastic")
+@pytest.mark.parametrize("name", ["elastic", "downpour"])
+def test_a_stream_continues_with_the_epoch_that_the_hook_has_set(tmp_path, name):
+    class Streams(Sees):
+        def on_train_epoch_start(self):
+            if self.current_epoch:  # Lightning has fetched the very first batch already
+                self.trainer.train_dataloader.dataset.set_epoch(self.current_epoch)
+
+    runs = Runs(tmp_path, Streams, name, lambda: StatefulDataLoader(Stream(), 4))
+    runs.whole()
+    first, _ = runs.resumed(7)
+    samples = [sample for _, batch in first["seen"] for sample in batch]
+    assert samples[-20:] == list(range(200, 220))
+    assert samples[:-20] == list(range(samples[0], 120))
+    assert samples[0] == 108 or name == "downpour"  # there, the other rank may have asked for the checkpoint
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_files_and_collectives_of_the_hook_are_not_repeated(tmp_path, name):
+    class Writes(Linear):
+        def on_train_epoch_start(self):
+            if self.global_rank == 0:
+                (tmp_path / f"epoch {self.current_epoch}").mkdir(exist_ok=self.current_epoch > 0)
+                (tmp_path / f"{self.current_epoch}.csv").write_text("step\n")
+                if self.current_epoch == 0:
+                    torch.save(self.state_dict(), tmp_path / "initial.pt")
+            self.trainer.strategy.barrier()
+
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            if self.global_rank == 0:
+                with (tmp_path / f"{self.current_epoch}.csv").open("a") as file:
+                    print(self.global_step, file=file)
+
+    runs = Runs(tmp_path, Writes, name, max_steps=4)
+    runs.whole()
+    initial = (tmp_path / "initial.pt").read_bytes()
+    runs.resumed(4, max_steps=8)
+    assert (tmp_path / "0.csv").read_text().split() == ["step", *"123456"]
+    assert (tmp_path / "initial.pt").read_bytes() == initial
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_a_scheduler_that_the_hook_steps_keeps_its_pace(tmp_path, name):
+    class Schedules(Sees):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            self.schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 4)
+            if hasattr(self, "saved"):
+                self.schedule.load_state_dict(self.saved)
+            return optimizer
+
+        def on_train_epoch_start(self):
+            self.schedule.step()
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["schedule"] = self.schedule.state_dict()
+
+        def on_load_checkpoint(self, checkpoint):
+            self.saved = checkpoint["schedule"]
+
+        def look(self, batch):
+            return self.trainer.optimizers[0].param_groups[0]["lr"]
+
+    assert_continues(Runs(tmp_path, Schedules, name), 8)
+
+
+# -- what it has set --------------------------------------------------------------------------------------------------
+
+
+class Anneals(Sees):
+    def on_train_start(self):
+        self.weight = 0.0
+
+    def on_train_epoch_start(self):
+        self.weight += 0.25 + self.global_rank
+
+    def look(self, batch):
+        return self.weight
+
+
+def test_the_hooks_value_replaces_an_initial_one(tmp_path):
+    assert_continues(Runs(tmp_path, Anneals), 8)
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_lightning_warns_of_the_loader_only_if_it_starts_again(tmp_path, name):
+    class Warns(Sees):
+        def on_fit_start(self):
+            warnings.showwarning = lambda message, *_: recorded(self).setdefault("warned", []).append(str(message))
+            warnings.simplefilter("always")
+
+    runs = Runs(tmp_path, Warns, name, lambda: DataLoader(range(48), 4))
+    runs.whole()
+    assert any("is not resumable" in line for line in runs.resumed(8)[0].get("warned", [])) == (name == "ddp")
+
+
+class Sets(Sees):
+    """Sets each kind of attribute, some of them only in the first epoch."""
+
+    def __init__(self):
+        super().__init__()
+        self.save_hyperparameters({"rate": 0.5})
+        self.body = nn.Sequential(nn.Linear(1, 1), nn.Dropout(0)).eval()
+        self.register_buffer("gain", torch.ones(2), persistent=False)
+        self.config = SimpleNamespace(loss={"margin": 0})
+
+    def on_train_epoch_start(self):
+        epoch = self.current_epoch
+        if epoch == 0:
+            self.body[0].weight.requires_grad_(False)
+            self.body[1].train()
+        self.hparams.rate /= 2
+        self.body[1].p = epoch / 10
+        self.gain.mul_(2)
+        self.register_buffer("mask", torch.full((2,), epoch, device=self.device), persistent=False)
+        self.config.loss["margin"] += 1
+        self.order, self.losses = np.arange(3) * epoch, []
+        self.pair = torch.ones(1), torch.ones(1, device=self.device)
+        self.trainer.gradient_clip_val = 1.0 + epoch
+
+    def look(self, batch):
+        self.losses.append(self.layer.bias.sum() * 0)
+        layers = self.body[0].weight.requires_grad, self.body[1].training, self.body[1].p
+        tensors = self.gain.tolist(), self.mask.tolist(), self.order.tolist(), len(self.losses)
+        devices = [tensor.device.type for tensor in (*self.pair, self.gain, self.mask)]
+        return layers, tensors, devices, self.hparams.rate, self.config.loss["margin"], self.trainer.gradient_clip_val
+
+
+@pytest.mark.cases("in a validation")
+@pytest.mark.parametrize("when", ["after a batch", "in a validation"])
+def test_each_kind_of_attribute_is_restored(tmp_path, when, warnings_of_ranks):
+    flags = {"val": DataLoader(regression(8), 4), "limit_val_batches": 1, "val_check_interval": 4}
+    runs = Runs(tmp_path, Sets, **flags)
+    whole = runs.whole() if when == "after a batch" else runs.whole(save_on_train_epoch_end=False)
+    assert runs.resumed(10)[1]["seen"] == whole[1]["seen"][10:]
+    assert warnings_of_ranks() == []
+
+
+@pytest.mark.device
+@pytest.mark.long
+def test_tensors_return_to_the_host_or_to_the_ranks_device(tmp_path):
+    def train():
+        runs = Runs(tmp_path, Sets, accelerator=Accelerator())
+        return runs.whole()[1]["seen"], runs.resumed(8)[1]["seen"]
+
+    whole, resumed = on_device(train)
+    assert resumed == whole[8:]
+    assert len(set(resumed[0][1][2])) == 2
+
+
+class Epochs(Dataset):
+    epoch = 0
+
+    def __len__(self):
+        return 48
+
+    def __getitem__(self, index):
+        return 100 * self.epoch + index
+
+
+class SetsEpoch(Sees):
+    def on_train_epoch_start(self):
+        self.trainer.train_dataloader.dataset.dataset.epoch = self.current_epoch
+
+
+def with_worker():
+    return DataLoader(Subset(Epochs(), range(48)), 4, shuffle=True, num_workers=1, multiprocessing_context="fork")
+
+
+def test_workers_get_the_epochs_setting_also_after_its_last_batch(tmp_path):
+    assert_continues(Runs(tmp_path, SetsEpoch, data=with_worker), 14, 12)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{}, {"load_balancing": True}], ids=str)
+@pytest.mark.parametrize("when", [{"every_n_train_steps": 4}, {"every_n_epochs": 1}], ids=str)
+def test_workers_get_the_setting_with_any_distribution_of_the_batches(tmp_path, when, options):
+    runs = Runs(tmp_path, SetsEpoch, "downpour", with_worker)
+    saves = callbacks.ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, **when)
+    runs.train(saves, options=options, enable_checkpointing=True)
+    ranks = runs.resumed(8 if "every_n_train_steps" in when else 6, options=options)
+    seen = [(epoch, sample) for rank in ranks for epoch, batch in rank.get("seen", []) for sample in batch]
+    assert {epoch - sample // 100 for epoch, sample in seen} == {0}
+    assert sorted(sample for epoch, sample in seen if epoch == 2) == list(range(200, 248))
+
+
+@pytest.mark.faults
+def test_an_emergency_checkpoint_has_the_results(tmp_path, warnings_of_ranks):
+    class Fails(pl.Callback):
+        def on_train_batch_start(self, trainer, *_):
+            if trainer.global_step == 8:
+                trainer.strategy.barrier()
+                raise ValueError("no such batch")
+
+    runs = Runs(tmp_path, Anneals)
+    with pytest.raises(Exception, match="no such batch"):
+        runs.train(Fails(), callbacks.ModelCheckpoint(tmp_path), enable_checkpointing=True)
+    [path] = tmp_path.glob("*emergency*.ckpt")
+    first, second = runs.train(ckpt_path=path)
+    assert first["seen"][0] == second["seen"][0]
+    assert first["seen"][0] in [(1, 0.5), (1, 2.5)]
+    assert "All ranks get one rank's values of what it has set: `module.weight`." in warnings_of_ranks()[0]
+
+
+@pytest.mark.long
+def test_another_number_of_ranks_gets_rank_0s_results(tmp_path, warnings_of_ranks):
+    runs = Runs(tmp_path, Anneals)
+    runs.whole()
+    assert [rank["seen"][0] for rank in runs.resumed(8, devices=3)] == [(1, 0.5)] * 3
+    assert len(warnings_of_ranks()) == 1
+
+
+def test_one_warning_names_what_is_no_plain_data_or_too_large(tmp_path, monkeypatch, warnings_of_ranks):
+    class Large(Anneals):
+        def on_train_epoch_start(self):
+            super().on_train_epoch_start()
+            self.transform, self.activation = lambda x: x, nn.Tanh()
+            self.labels = torch.zeros(1000)
+            self.view = self.labels[:2]
+
+    monkeypatch.setattr(hook_results, "LARGEST", 1000)
+    assert_continues(Runs(tmp_path, Large), 8)
+    [warning] = warnings_of_ranks()
+    assert "in `module.labels`, `module.transform`, `module._modules.activation`. " in warning
+    saved = torch.load(tmp_path / "step=8.ckpt", weights_only=True)["loops"]["fit_loop"]["epoch_loop.state_dict"]
+    [view] = (value for _, key, _, value in saved["hook_results"]["values"] if key == "view")
+    assert len(view) < 4000, "a view is saved without its storage"
+
+
+@pytest.mark.long
+def test_a_checkpoint_without_a_record_resumes_as_in_lightning(tmp_path, warnings_of_ranks):
+    Runs(tmp_path, Anneals, "ddp").whole()
+    assert Runs(tmp_path, Anneals).resumed(8)[0]["seen"][0] == (1, 0)
+    [warning] = warnings_of_ranks()
+    assert "The checkpoint has no record" in warning
+
+
+@pytest.mark.long
+def test_the_checkpoint_of_an_epochs_end_has_no_results(tmp_path):
+    Runs(tmp_path, Anneals).whole(every_n_epochs=1)
+    assert "hook_results" not in torch.load(tmp_path / "step=6.ckpt")["loops"]["fit_loop"]["epoch_loop.state_dict"]
