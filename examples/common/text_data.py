@@ -53,6 +53,11 @@ def add_text_options(parser: argparse.ArgumentParser, text_bytes: int) -> None:
     add("--text-bytes", type=int, default=text_bytes, help="maximum size of the text, including the held-out part")
     add("--text-field", metavar="NAME", help="the JSON key or CSV column that holds the text")
     add(
+        "--tsv-quotes",
+        choices=("text", "csv"),
+        help="whether double quotes in TSV files belong to the text, or enclose cells; None: the file must show it",
+    )
+    add(
         "--encoding",
         type=known_encoding,
         help="encoding of files that are not Unicode, such as cp1250; None: cp1252",
@@ -68,8 +73,12 @@ def known_encoding(name: str) -> str:
 
 
 def reading(args: argparse.Namespace) -> dict[str, str | None]:
-    """Return the arguments ``encoding`` and ``field`` of :class:`Texts`."""
-    return {"encoding": getattr(args, "encoding", None), "field": getattr(args, "text_field", None)}
+    """Return the arguments ``encoding``, ``field`` and ``tsv_quotes`` of :class:`Texts`."""
+    return {
+        "encoding": getattr(args, "encoding", None),
+        "field": getattr(args, "text_field", None),
+        "tsv_quotes": getattr(args, "tsv_quotes", None),
+    }
 
 
 def cached(name: Path, texts: Texts, settings: object, write: Callable[[BinaryIO], object]) -> Path:

@@ -1,42 +1,24 @@
 """The documents in a user's file or folder: plain text, and records in JSON Lines, JSON or CSV."""
 
-import csv
-import io
-import json
 import os
 import re
 import sysconfig
-from collections import defaultdict
-from collections.abc import Callable, Iterator
-from itertools import islice
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import charset_normalizer
 
 from common.image_data import DataNotFoundError
+from common.text_formats import LeftOut, Records, json_records, table_records
+from common.text_records import Chat, Fields, as_lines
 from lightning_gossip import __version__
-
-Chat = Callable[[list[dict[str, Any]]], str]
-"""Turns messages with ``role`` and ``content`` into text."""
-Records = Iterator[tuple[str, Any]]
-"""Records, each with its place in the file."""
 
 _UNICODE = ("utf_8", "utf_16", "utf_16_le", "utf_16_be", "utf_32")
 _MOST_MESS = 0.5  # charset-normalizer's default refuses French with many accents
 _TYPESET = ("%PDF-", "%!PS", "{\\rtf")  # these can consist of printable characters
 _CONTROL = re.compile("[\0-\x08\x0e-\x19\x1c-\x1f]")
 _HEAD = 1 << 16
-_FIELDS = "`text`, `messages`, or `prompt` and `completion`"
-
-
-class LeftOut(Exception):
-    """A file has nothing to train on; the argument says why."""
-
-
-def as_lines(messages: list[dict[str, Any]]) -> str:
-    """Return a chat as lines of ``role: content``, for models without a template."""
-    return "\n".join(f"{message['role']}: {message['content']}" for message in messages)
 
 
 class Texts:
@@ -47,17 +29,23 @@ class Texts:
             installations, so it only suits benchmarks on one host.
         encoding: the encoding of files that are not Unicode; None for cp1252.
         field: the column or key with the text of a record; None for the usual ones.
+        tsv_quotes: see :func:`table_records`.
 
     Raises:
         DataNotFoundError: if there is no such path.
     """
 
-    def __init__(self, path: Path | None, encoding: str | None = None, field: str | None = None) -> None:
+    def __init__(
+        self, path: Path | None, encoding: str | None = None, field: str | None = None, tsv_quotes: str | None = None
+    ) -> None:
         self.path = Path(sysconfig.get_path("stdlib")) if path is None else path.expanduser()
         self._encoding = encoding
-        self._field = field and field.lower()
+        self._fields = Fields(field and field.lower())
+        self._tsv_quotes = tsv_quotes
         self._is_library = path is None
         self._notes: dict[str, list[Path]] = defaultdict(list)
+        self._without_text: Counter[Path] = Counter()
+        self._first_without_text: dict[Path, str] = {}
         self._total = ""
         if not self.path.exists():
             raise DataNotFoundError(f"there is no {self.path}: give a file or a folder of text by --data-dir")
@@ -80,7 +68,7 @@ class Texts:
         """Return a text that changes when the documents do, which another version may read differently."""
         statuses = [path.stat() for path in self.files]
         stats = [(str(path), stat.st_size, stat.st_mtime_ns) for path, stat in zip(self.files, statuses, strict=True)]
-        return repr((stats, self._encoding, self._field, __version__))
+        return repr((stats, self._encoding, self._fields, self._tsv_quotes, __version__))
 
     def documents(self, limit: int | None, chat: Chat = as_lines, record_end: str = "") -> Iterator[bytes]:
         """Yield the text of each file or record in UTF-8, up to ``limit`` bytes in all.
@@ -105,13 +93,20 @@ class Texts:
 
     def report(self) -> str:
         """Return what :meth:`documents` has read and left out, a line for each kind."""
+        notes = {note: list(map(self._name, paths)) for note, paths in self._notes.items()}
+        notes["left out, records without text"] = [
+            f"{self._name(path)} ({count:,}, first: {self._first_without_text[path]})"
+            for path, count in self._without_text.items()
+        ]
         lines = []
-        for note, paths in sorted(self._notes.items()):
-            names = [path.relative_to(self.path).as_posix() if path != self.path else path.name for path in paths]
+        for note, names in sorted(notes.items()):
             if names:
                 more = f" and {len(names) - 5:,} more" if len(names) > 5 else ""
                 lines.append(f"{note}: {', '.join(sorted(names)[:5])}{more}")
         return "\n".join([*lines, self._total]).strip()
+
+    def _name(self, path: Path) -> str:
+        return path.name if path == self.path else path.relative_to(self.path).as_posix()
 
     def _read(self, path: Path, chat: Chat, record_end: str) -> Iterator[bytes]:
         if self._is_library:
@@ -124,7 +119,7 @@ class Texts:
                 texts = iter([text])
                 note = f"read as {encoding}"
             else:
-                texts = (found + record_end for found in self._texts(records, chat))
+                texts = (found + record_end for found in self._texts(path, records, chat))
                 note = f"read as records in {encoding}"
             first = next(texts, "")
             if not first.strip():
@@ -134,6 +129,7 @@ class Texts:
             yield from (more.encode(errors="replace") for more in texts)
         except LeftOut as why:
             self._notes[f"left out, {why}"].append(path)
+            del self._without_text[path]
         except OSError as error:
             self._notes[f"left out, {error.strerror}"].append(path)
         except ValueError as error:
@@ -141,114 +137,39 @@ class Texts:
 
     def _records(self, text: str, suffix: str) -> Records | None:
         if suffix in (".csv", ".tsv"):
-            return self._rows(text, suffix)
-        return _json_records(text, suffix) if suffix in (".json", ".jsonl", ".ndjson") else None
+            return table_records(text, suffix, self._fields, self._tsv_quotes)
+        return json_records(text, suffix) if suffix in (".json", ".jsonl", ".ndjson") else None
 
-    def _fields(self, names: Any) -> tuple[str, ...]:
-        """Return the fields that hold the text, out of ``names``."""
-        known = [(self._field,)] if self._field else [("text",), ("messages",), ("prompt", "completion")]
-        return next((fields for fields in known if all(field in names for field in fields)), ())
-
-    def _without_fields(self, names: Any) -> str:
-        wanted = f"`{self._field}`" if self._field else _FIELDS
-        return f"has {', '.join(islice(names, 8)) or 'no fields'} instead of {wanted} (--text-field names another)"
-
-    def _texts(self, records: Records, chat: Chat) -> Iterator[str]:
-        for number, (place, record) in enumerate(records):
-            record = {key.strip().lower(): value for key, value in record.items()} if isinstance(record, dict) else {}
-            if not (fields := self._fields(record)):
-                why = self._without_fields(record)
-                raise ValueError(f"{place}: the record {why}") if number else LeftOut(why)
+    def _texts(self, path: Path, records: Records, chat: Chat) -> Iterator[str]:
+        """Yield the text of each record, and count those that have none."""
+        for place, entries in _of_a_dataset(records, self._fields):
             try:
-                text = _text_of([record[field] for field in fields if record[field]], fields, chat)
+                text = self._fields.text_of(entries, chat)
             except ValueError as error:
                 raise ValueError(f"{place}: {error}") from None
             if text.strip():
                 yield text
-
-    def _rows(self, text: str, suffix: str) -> Records:
-        """Yield the rows of a table. Its delimiter is the one that finds the text's columns in the longest header."""
-        csv.field_size_limit(2**31 - 1)
-        headers = {delimiter: _header(text, delimiter, self._fields) for delimiter in ",;\t|"}
-        delimiter = max(headers, key=lambda delimiter: len(headers[delimiter][1]))
-        skipped, names = headers[delimiter]
-        if not names:
-            raise LeftOut(self._without_fields([text.strip().partition("\n")[0][:80]]))
-        # Spreadsheets quote the cells of a TSV file; other programs write quotes as they are in the text.
-        quoting = csv.QUOTE_NONE if suffix == ".tsv" and not _is_quoted(text, delimiter) else csv.QUOTE_MINIMAL
-        # People type a space after a comma. After a tab, and in a table of one column, it belongs to the text.
-        skips = delimiter != "\t" and len(names) > 1
-        rows = csv.reader(io.StringIO(text), delimiter=delimiter, quoting=quoting, skipinitialspace=skips, strict=True)
-        try:
-            for row in islice(rows, skipped, None):
-                cells = [delimiter.join(row)] if len(names) == 1 else row
-                if any(cell.strip() for cell in cells[len(names) :]):
-                    raise csv.Error(f"{len(cells)} cells under {len(names)} columns")
-                if [cell.strip().lower() for cell in cells] != names:  # joined files repeat their header
-                    yield f"line {rows.line_num}", dict.fromkeys(names) | dict(zip(names, cells, strict=False))
-        except csv.Error as error:
-            raise ValueError(f"line {rows.line_num}: {error}. Put text in double quotes, and double its own.") from None
+            else:
+                self._without_text[path] += 1
+                self._first_without_text.setdefault(path, f"{place} {self._fields.lack(entries) or 'is empty'}")
 
 
-def _header(text: str, delimiter: str, has_text: Callable[[list[str]], object]) -> tuple[int, list[str]]:
-    """Return the number of rows up to the header, and its names; none if it has no column with text."""
-    rows = csv.reader(io.StringIO(text[:_HEAD]), delimiter=delimiter, skipinitialspace=True)
-    for number, row in enumerate(islice(rows, 20), start=1):
-        names = [cell.strip().lower() for cell in row]
-        if has_text(names):
-            return number, names
-        if sum(map(bool, names)) > 1:  # neither a title nor an empty row
-            break
-    return 0, []
-
-
-def _is_quoted(text: str, delimiter: str) -> bool:
+def _of_a_dataset(records: Records, fields: Fields) -> Records:
+    """Yield all records. Raise :class:`LeftOut` if none has the fields, up to the end or to a broken one."""
+    lack = ""
+    has_fields = False
     try:
-        return all(True for _ in csv.reader(io.StringIO(text), delimiter=delimiter, strict=True))
-    except csv.Error:
-        return False
-
-
-def _json_records(text: str, suffix: str) -> Records:
-    """Yield the values that follow each other in ``text``, and of an array its elements."""
-    decoder = json.JSONDecoder()
-    visible = re.compile(r"\S")
-    end = 0
-    line = 1
-    while found := visible.search(text, end):
-        line += text.count("\n", end, found.start())
-        try:
-            value, end = decoder.raw_decode(text, found.start())
-        except json.JSONDecodeError as error:
-            if suffix == ".json" and not end:  # such as settings with comments
-                raise LeftOut(f"not JSON (line {error.lineno}: {error.msg})") from None
-            raise ValueError(f"line {error.lineno}: this is not JSON ({error.msg}). Mend or remove it.") from None
-        if isinstance(value, list):
-            yield from ((f"record {number}", record) for number, record in enumerate(value, start=1))
-        else:
-            yield f"line {line}", value
-        line += text.count("\n", found.start(), end)
-
-
-def _text_of(values: list[Any], fields: tuple[str, ...], chat: Chat) -> str:
-    """Return the text of a record, from the values of its ``fields`` that are not empty."""
-    if fields == ("messages",):
-        values = [json.loads(value) if isinstance(value, str) else value for value in values]  # a cell of a table
-    if any(isinstance(value, (list, dict)) for value in values):
-        try:
-            return chat([_message(message) for value in values for message in value])
-        except TypeError, KeyError:
-            raise ValueError(f"`{fields[0]}` must be text, or a list of messages with `role` and `content`") from None
-    first, second = [*map(str, values), "", ""][:2]
-    touch = first and second and not (first[-1].isspace() or second[0].isspace())
-    return first + ("\n" if touch else "") + second
-
-
-def _message(message: Any) -> dict[str, Any]:
-    content = message["content"] or ""
-    if not isinstance(content, str):
-        content = "".join(part["text"] for part in content if part["type"] == "text")
-    return message | {"role": message["role"], "content": content}
+        for place, entries in records:
+            if not has_fields:
+                has_fields = not fields.lack(entries)
+                lack = lack or fields.lack(entries)
+            yield place, entries
+    except ValueError as error:
+        if has_fields or not lack:
+            raise
+        raise LeftOut(f"{lack}; {error}") from None  # such as a log whose last line is cut off
+    if lack and not has_fields:
+        raise LeftOut(lack)
 
 
 def _decode(path: Path, code_page: str | None) -> tuple[str, str]:

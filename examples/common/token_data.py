@@ -12,7 +12,8 @@ from torch import Tensor
 
 from common.tensor_data import Labelled, Sets, TensorData, TensorLoader
 from common.text_data import CACHE, cached, least_windows, print_sources, reading
-from common.text_files import Texts, as_lines
+from common.text_files import Texts
+from common.text_records import as_lines
 
 HELD_OUT = 0.2
 """Part of the text that is held out: the last files of a random order."""

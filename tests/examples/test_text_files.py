@@ -1,5 +1,6 @@
 """`--data-dir` of the examples on text reads files as people have them."""
 
+import argparse
 import codecs
 import json
 import runpy
@@ -16,6 +17,9 @@ from common import text_data, text_files, token_data
 TEXT = "Zoë était déjà à Besançon, où l'été\nest très chaud.\n"
 RUSSIAN = "Вчера вечером мы долго гуляли по старому городу и говорили о книгах.\n"
 CHAT = [{"role": "user", "content": "Zoë?"}, {"role": "assistant", "content": [{"type": "text", "text": "Yes."}]}]
+CALLS = [{"type": "function", "function": {"name": "météo", "arguments": {"city": "Oslo"}}}]
+SCHEMA = dict.fromkeys(("text", "messages", "prompt", "completion"))
+PAIR = {"prompt": "Who?", "completion": "Zoë"}
 
 
 @pytest.fixture(autouse=True)
@@ -62,6 +66,26 @@ FILES = {
     "leading.tsv": ("prompt\tcompletion\nIt is\t blue\n", "It is blue\n\n"),
     "column.csv": ("text\na, b\n", "a, b\n\n"),
     "tabs.tsv": ('text\tid\n"Hi," she said\t1\n', '"Hi," she said\n\n'),
+    "column.tsv": ('text\n"Hi", she said\n', '"Hi", she said\n\n'),
+    "spreadsheet.tsv": ('id\ttext\n1\t"a\n""b"""\n2\tc\n', 'a\n"b"\n\nc\n\n'),
+    "code.tsv": ('id\ttext\n1\t"if a:\n\t\tb"\n', "if a:\n\t\tb\n\n"),
+    "schema.jsonl": (
+        lines(SCHEMA | PAIR, SCHEMA | {"text": "a"}, SCHEMA | {"messages": CHAT[:1]}),
+        "Who?\nZoë\n\na\n\nuser: Zoë?\n\n",
+    ),
+    "blanks.jsonl": (lines(PAIR | {"text": " ", "messages": []}, PAIR | {"text": float("nan")}), 2 * "Who?\nZoë\n\n"),
+    "schema.csv": ("text,messages,prompt,completion\n,[],Who?,Zoë\na,,,\n", "Who?\nZoë\n\na\n\n"),
+    "zero.jsonl": (lines({"prompt": "1 - 1?", "completion": 0}), "1 - 1?\n0\n\n"),
+    "heading.jsonl": (lines({"exported": "today"}, {"text": "a"}), "a\n\n"),
+    "heading.json": (json.dumps([None, {"text": "a"}]), "a\n\n"),
+    "calls.jsonl": (
+        lines({"messages": [{"role": "assistant", "tool_calls": CALLS} | more for more in ({}, {"content": None})]}),
+        2 * f"assistant: {json.dumps(CALLS, ensure_ascii=False)}\n" + "\n",
+    ),
+    "parts.jsonl": (
+        lines({"messages": [{"role": "assistant", "content": [{"type": "tool_use", "name": "f"}]}]}),
+        'assistant: {"type": "tool_use", "name": "f"}\n\n',
+    ),
 }
 
 
@@ -96,7 +120,10 @@ def test_options_name_the_encoding_and_the_field(tmp_path):
     ("name", "content", "message"),
     [
         ("a.jsonl", '{"text": "a"}\n{"text": "b\n', "a.jsonl, line 2: .* JSON"),
-        ("a.jsonl", lines({"text": "a"}, {"body": "b"}), "a.jsonl, line 2: .*body.*--text-field"),
+        ("a.jsonl", lines({"body": "a"}, {"body": "b"}), "(?s)there is no text in.*body.*--text-field"),
+        ("a.jsonl", lines({"messages": [{"role": "user", "value": "a"}]}), "a.jsonl, line 1: .*`role` and `content`"),
+        ("a.jsonl", lines({"text": "a", "Text": "b"}), "a.jsonl, line 1: .*`text` twice"),
+        ("a.csv", "text,id,text\na,1,b\n", "a.csv, line 2: .*`text` twice"),
         ("a.jsonl", lines({"messages": ["hello"]}), "a.jsonl, line 1: .*`role` and `content`"),
         ("a.csv", "id,text\n1,a, b\n", "a.csv, line 2: 3 cells"),
         ("a.csv", 'id,text\n1,"a\n2,b\n', "a.csv, line 3: "),
@@ -106,6 +133,41 @@ def test_options_name_the_encoding_and_the_field(tmp_path):
 def test_a_broken_file_is_named_with_its_line(tmp_path, name, content, message):
     with pytest.raises((ValueError, text_files.DataNotFoundError), match=message):
         read(folder_of(tmp_path, {name: content}))
+
+
+@pytest.mark.parametrize(
+    ("content", "as_text", "as_csv"),
+    [
+        ('text\tid\n"a\t1\nb\t2\nc"\t3\n', ['"a', "b", 'c"'], ["a\t1\nb\t2\nc"]),
+        ('id\ttext\n1\t"a\n2\tb\n3\tc"\n', ['"a', "b", 'c"'], ["a\n2\tb\n3\tc"]),
+        ('text\tid\n"a\t1\nb\nc"\t3\n', ['"a', "b", 'c"'], ["a\t1\nb\nc"]),
+        ('text\n"a\nb\nc"\n', ['"a', "b", 'c"'], ["a\nb\nc"]),
+        ('prompt\tcompletion\n"a\tb"\n', ['"a\nb"'], ["a\tb"]),
+    ],
+)
+def test_quotes_that_may_be_text_merge_no_rows_or_cells_unasked(tmp_path, content, as_text, as_csv):
+    folder = folder_of(tmp_path, {"a.tsv": content})
+    with pytest.raises(ValueError, match=r"a\.tsv, line 2: .*--tsv-quotes"):
+        read(folder)
+    assert read(folder, tsv_quotes="text").split("\n\n") == [*as_text, ""]
+    assert read(folder, tsv_quotes="csv").split("\n\n") == [*as_csv, ""]
+
+
+def test_the_command_line_says_what_quotes_mean(tmp_path):
+    parser = argparse.ArgumentParser()
+    text_data.add_text_options(parser, 100)
+    options = text_data.reading(parser.parse_args(["--tsv-quotes", "text"]))
+    assert read(folder_of(tmp_path, {"a.tsv": 'text\n"a"\n'}), **options) == '"a"\n\n'
+
+
+def test_records_without_text_are_counted_wherever_they_are(tmp_path):
+    files = {"a.jsonl": lines({"body": "a"}, {"text": "b"}, {"text": None}), "b.csv": "id,text\n1,c\n\n,\n2,\n"}
+    texts = text_files.Texts(folder_of(tmp_path, files | {"log.jsonl": lines({"loss": 1}) + '{"lo'}))
+    assert list(texts.documents(None)) == [b"b", b"c"]
+    report = texts.report()
+    assert "left out, records without text: a.jsonl (2, first: line 1 has body instead of `text`" in report
+    assert "b.csv (1, first: line 5 is empty)" in report
+    assert "log.jsonl" in report
 
 
 def test_hidden_and_binary_files_are_left_out_and_too_little_text_is_reported_first(tmp_path, monkeypatch, capsys):
@@ -145,6 +207,14 @@ def test_each_record_is_a_document_and_chats_follow_the_models_template(tmp_path
     folder = folder_of(tmp_path, {"a.jsonl": lines({"text": "Zoë"}, {"messages": CHAT}, {"text": "x" * 20})})
     train, _ = token_data.windows(Tokenizer(), 1, folder, 1000, 1)
     assert "".join(map(chr, train[0].flatten())).startswith("\1Zoë\0\1<user>Zoë?<assistant>Yes.\0\1x")
+
+
+def test_the_template_gets_tool_calls_but_no_nulls_of_a_common_schema(tmp_path):
+    question = {"role": "user", "content": "Rain?"}
+    call = {"role": "assistant", "tool_calls": CALLS}
+    folder = folder_of(tmp_path, {"a.jsonl": lines({"messages": [question | {"tool_calls": None}, call]})})
+    [document] = text_files.Texts(folder).documents(None, chat=json.dumps)
+    assert json.loads(document) == [question, call | {"content": ""}]
 
 
 def test_tokens_must_fill_a_batch_and_the_limit_is_reported(tmp_path, capsys):
