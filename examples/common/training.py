@@ -257,7 +257,9 @@ def print_table(summary: dict[str, Any], metric: str) -> None:
     rows.append(("consensus", f"{summary[f'consensus_{metric}']:.4f}"))
     print(f"{summary['example']}, {summary['strategy']}, {len(values)} replicas, {summary['epochs']} epochs")
     print_rows(("model", metric.replace("_", " ")), rows)
-    print(f"{summary['seconds']:.1f} s of training, {summary['bytes_sent_per_rank'] / 1e6:,.1f} MB sent per rank")
+    megabytes = summary["bytes_sent_per_rank"] / 1e6
+    remark = " (computed)" if summary["strategy"] == "all-reduce" else ""
+    print(f"{summary['seconds']:.1f} s of training, {megabytes:,.1f} MB sent per rank{remark}")
 
 
 def print_rows(head: tuple[str, str], rows: list[tuple[str, str]]) -> None:

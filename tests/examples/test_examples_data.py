@@ -293,3 +293,10 @@ def test_an_error_says_which_files_belong_in_an_empty_folder(tmp_path, name):
     (tmp_path / SOURCES[name].mark).mkdir(parents=True)
     with pytest.raises(DataNotFoundError, match=f"(?s){re.escape(SOURCES[name].files)}.*leave out --data-dir"):
         image_data.prepare(SOURCES[name], tmp_path)
+
+
+@pytest.mark.parametrize(("strategy", "ending"), [("all-reduce", " (computed)"), ("local-sgd", "")])
+def test_the_traffic_of_ddp_is_marked_as_computed(capsys, strategy, ending):
+    summary = {"example": "mnist", "strategy": strategy, "epochs": 1, "seconds": 1, "bytes_sent_per_rank": 2e6}
+    training.print_table(summary | {"ranks": [0], "loss": [1], "consensus_loss": 1}, "loss")
+    assert capsys.readouterr().out.splitlines()[-1].endswith(f"2.0 MB sent per rank{ending}")
