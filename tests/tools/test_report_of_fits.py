@@ -1,17 +1,21 @@
 """The last values in the report of a real run equal what its script saw."""
 
+import socket
+
 import lightning.pytorch as pl
 import numpy as np
+import pandas as pd
 import pytest
 from helpers.forked_fit import Linear, fit, recorded, regression
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
 from torch.utils.data import DataLoader
+from written_runs import write_run
 
 from lightning_gossip import ElasticGossipStrategy, GossipMonitor, RankTensorBoardLogger
 from lightning_gossip.tools.event_files import read_run
 from lightning_gossip.tools.report import curves
-from lightning_gossip.tools.report.command import read_runs
+from lightning_gossip.tools.report.command import read_runs, write_report
 from lightning_gossip.tools.report.numbers import final_numbers
 
 pytestmark = [pytest.mark.forks, pytest.mark.usefixtures("as_forked_script")]
@@ -101,7 +105,8 @@ def test_the_report_ends_with_what_the_script_saw(tmp_path, habit, scheme):
     row = final_numbers(label, run)
     assert (row[tag], row["bytes_sent_per_rank"], row["updates"]) == pytest.approx((loss, sent, 4 * STEPS))
     drawn = {plot.name for plot in curves.network(runs) if plot.curves}
-    assert {"traffic", "wait_seconds", "consensus_distance"} <= drawn
+    assert {"traffic", "wait_seconds"} <= drawn
+    assert ("consensus_distance" in drawn) == (scheme != "diloco")
 
 
 @pytest.mark.long
@@ -134,3 +139,29 @@ def test_a_resume_holds_for_shipped_scalars_and_for_ranks_that_do_not_return(tmp
     ranks = read_run(tmp_path / "a/logs/version_0").ranks
     steps = [frame[frame["tag"] == "epoch"]["step"].tolist() for frame in ranks.values()]
     assert steps == [[1, 3, 5], [1, 3, 5], [1, 3]][: len(first)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("disks", ["aa", "ab"])
+def test_only_a_run_on_several_hosts_has_a_time_ratio(tmp_path, disks):
+    def script(rank):
+        pl.utilities.rank_zero_only.rank = rank  # as on import
+        socket.gethostname = lambda: disks[rank]  # in this rank's own process
+        pl.Trainer(
+            strategy=ElasticGossipStrategy(),
+            accelerator="cpu",
+            devices=disks.count("a"),
+            num_nodes=len(set(disks)),
+            logger=RankTensorBoardLogger("logs", name=None, version=0),
+            log_every_n_steps=1,
+            max_steps=2,
+            enable_progress_bar=False,
+        ).fit(LogsLoss(), DataLoader(regression(), 4))
+        return rank
+
+    assert None not in run_nodes(tmp_path, disks, script), logs_of(tmp_path, 0)
+    write_run(tmp_path / "ddp", [{"train_loss": [(9, 1e9)]}], strategy={"class": "DDPStrategy"})
+    write_report([tmp_path / "a/logs", tmp_path / "ddp"], tmp_path / "report")
+    table = pd.read_csv(tmp_path / "report" / "groups.csv")
+    assert table["update_ratio"][0] == 1 / 10
+    assert ("time_ratio" in table) == (disks == "ab")

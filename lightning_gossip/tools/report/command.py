@@ -20,9 +20,10 @@ from lightning_gossip.tools.event_files import (
 )
 from lightning_gossip.tools.extras import without_missing
 from lightning_gossip.tools.report import curves
-from lightning_gossip.tools.report.baseline import baselines_among, compared, target_of
-from lightning_gossip.tools.report.groups import Group, group_runs
+from lightning_gossip.tools.report.baseline import compared, target_of
+from lightning_gossip.tools.report.groups import group_runs
 from lightning_gossip.tools.report.numbers import table_of_groups, table_of_runs
+from lightning_gossip.tools.report.pairing import pairing_of
 from lightning_gossip.tools.report.ranges import Axes, zoomed
 from lightning_gossip.tools.report.resumes import chains_of
 from lightning_gossip.tools.report.tables import Table, as_csv
@@ -38,6 +39,7 @@ def write_report(
     settings: Sequence[str] | None = None,
     labels: Sequence[tuple[Path, str]] = (),
     baseline: str | None = None,
+    time_ratio: bool = False,
     axes: Axes | None = None,
 ) -> list[Path]:
     """Write figures of the groups of runs, their table ``groups``, the table ``summary`` of runs, and ``report.html``.
@@ -53,7 +55,9 @@ def write_report(
         metrics: further tags to plot and tabulate, under their own names and with their logged values.
         settings: the settings that tell groups apart; ``None`` for all that differ.
         labels: folders, each with the label of the group that its runs form.
-        baseline: the label of the group with which the others are compared; None for DDP, if there is such a group.
+        baseline: the label of the group with which the others are compared; None for the group of DDP that has
+            a group's settings.
+        time_ratio: whether to compare the times of runs on one host too.
         axes: limits and logarithmic axes of plots.
 
     Returns:
@@ -67,7 +71,9 @@ def write_report(
     if not runs:
         return []
     groups = group_runs(runs, settings, labels)
-    reference = _baseline_of(groups, baseline)
+    pairing = pairing_of(groups, baseline)
+    for sentence in pairing.unmatched:
+        _complain(sentence)
     given = list(dict.fromkeys(filter(None, (accuracy_tag, loss_tag, *metrics))))
     _name_what_is_missing(runs, given)
     accuracy_tag = choose_tag([accuracy_tag or ""], "acc", VALIDATION_WORDS)
@@ -100,12 +106,12 @@ def write_report(
 
     run_numbers = table_of_runs(groups, accuracy_tag, loss_tag, metrics)
     target = None
-    if reference is not None:
-        target = target_of(run_numbers, reference, accuracy_tag, loss_tag)
-        run_numbers = compared(run_numbers, groups, reference, target, metrics)
+    if pairing.baselines:
+        target = target_of(run_numbers, pairing, accuracy_tag, loss_tag)
+        run_numbers = compared(run_numbers, groups, pairing, target, metrics, time_ratio=time_ratio)
     group_numbers = table_of_groups(groups, run_numbers)
     run_table = Table.of_runs(run_numbers, metrics)
-    group_table = Table.of_groups(group_numbers, list(groups[0].settings), metrics, target)
+    group_table = Table.of_groups(group_numbers, list(groups[0].settings), metrics, target, pairing.settings)
     with without_missing("report", "report.html is left out"):
         from lightning_gossip.tools.report.page import write_page
 
@@ -120,16 +126,6 @@ def write_report(
     for name, text in texts.items():
         (out / name).write_text(text, encoding="utf-8")
     return [*written, *(out / name for name in texts)]
-
-
-def _baseline_of(groups: Sequence[Group], given: str | None) -> Group | None:
-    found = baselines_among(groups, given)
-    if len(found) == len(groups):
-        return None
-    if len(found) > 1:
-        labels = "; ".join(repr(group.label) for group in found)
-        _complain(f"several groups have DDP, so none is the baseline. Choose one with --baseline: {labels}")
-    return found[0] if len(found) == 1 else None
 
 
 def read_runs(paths: Sequence[Path], settings: Sequence[str] | None = None) -> dict[str, Run]:

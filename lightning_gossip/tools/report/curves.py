@@ -10,7 +10,7 @@ import pandas as pd
 
 from lightning_gossip.tools.event_files import Run
 from lightning_gossip.tools.plot_style import MANY_COLOURS
-from lightning_gossip.tools.report.groups import Group
+from lightning_gossip.tools.report.groups import Group, arguments_of
 from lightning_gossip.tools.report.traffic import COUNTED, bytes_at, traffic_of
 
 _WINDOWS = 25  # number of spans over which noisy quantities are averaged
@@ -247,9 +247,8 @@ def network(runs: Mapping[str, Run]) -> list[Plot]:
         is_averaged = any(run.most_values(run.monitor_tag(name)) > _WINDOWS for run in runs.values())
         return Plot(name, label, curves, note="averaged over windows of steps" if is_averaged else "")
 
-    distance = _evaluations(runs, _tags(runs, "consensus_distance"))
     return [
-        Plot("consensus_distance", "Consensus distance (relative)", distance, log=True),
+        _consensus_distance(runs),
         replace(noisy("partner_distance", "Peer distance (relative)"), log=True),
         _traffic(runs),
         replace(noisy("wait_seconds", "Waiting time per step (ms)", 1e3), from_zero=True),
@@ -257,6 +256,26 @@ def network(runs: Mapping[str, Run]) -> list[Plot]:
         noisy("partner_step_lag", "Peer lag (steps)"),
         Plot("busy", "Share of rounds without a peer", _logged(runs, "busy"), from_zero=True),
     ]
+
+
+def _consensus_distance(runs: Mapping[str, Run]) -> Plot:
+    """Return the plot of the distance at each validation, for the runs in which no round resets it.
+
+    In the others, it would mostly show how many steps a validation has come after a round.
+    """
+    drifting = {label: run for label, run in runs.items() if not _averages_all_replicas(run)}
+    distance = _evaluations(drifting, _tags(drifting, "consensus_distance"))
+    note = "without runs that average all replicas in rounds" if len(drifting) < len(runs) else ""
+    return Plot("consensus_distance", "Consensus distance (relative)", distance, log=True, note=note)
+
+
+def _averages_all_replicas(run: Run) -> bool:
+    """Whether a run has rounds, as LocalSGD and DiLoCo do, or is one pair that meets halfway after several steps."""
+    arguments = arguments_of(run)
+    if run.strategy in ("LocalSGDStrategy", "DiLoCoStrategy") or "fragments" in arguments:  # or a subclass
+        return True
+    is_one_pair = "peers" in arguments and run.world_size == 2 * arguments.get("replica_size", 1)
+    return is_one_pair and arguments.get("alpha", 0.5) == 0.5 and arguments.get("period", 1) != 1
 
 
 def as_percent(curve: pd.DataFrame) -> pd.DataFrame:

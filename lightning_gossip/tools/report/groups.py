@@ -5,6 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
+from typing import Any
 
 import pandas as pd
 
@@ -40,6 +41,11 @@ class Group:
         """The runs without those that are known not to have finished."""
         return _finished(self.runs)
 
+    def values_of(self, setting: str) -> set[str]:
+        """Return the runs' values of a setting. A hyperparameter precedes a strategy's argument of the same name."""
+        recorded = map(_recorded, self.runs.values())
+        return {own.get(f"hparams.{setting}", own.get(setting, "")) for own in recorded}
+
 
 def group_runs(
     runs: Mapping[str, Run], shown: Sequence[str] | None = None, labels: Sequence[tuple[Path, str]] = ()
@@ -64,6 +70,7 @@ def group_runs(
     elif unknown := [name for name in shown if name not in known]:
         raise ValueError(f"no run has the setting {unknown[0]!r}; there are: {', '.join(known)}")
     values = {label: {name: own.get(name, "") for name in shown} for label, own in settings.items()}
+    values = {label: _with_lr_factor(own, runs[label]) for label, own in values.items()}
     given = _given_labels(runs, labels)
 
     def experiment(label: str) -> Hashable:
@@ -79,13 +86,31 @@ def group_runs(
     return _with_unique_labels(groups)
 
 
-def _recorded(run: Run) -> Settings:
-    """Return the strategy's arguments, the number of ranks and the module's hyperparameters."""
+def arguments_of(run: Run) -> dict[str, Any]:
+    """Return the recorded arguments of a run's strategy."""
     strategy = run.metadata.get("strategy")
-    arguments = strategy_arguments(strategy.get("arguments", {}) if isinstance(strategy, dict) else {})
+    return strategy_arguments(strategy.get("arguments", {}) if isinstance(strategy, dict) else {})
+
+
+def _lr_factor(run: Run) -> float | None:
+    """Return the factor that ``adaptive_lr_scale`` has put on the steps; None if the logger has not recorded it."""
     starts = (*run.metadata.get("earlier", ()), run.metadata)  # a later script may only have evaluated
     factors = [start["adaptive_lr_scale"] for start in starts if "adaptive_lr_scale" in start]
-    if factors[-1:] == [1]:  # the argument has had no effect, as with SGD
+    return factors[-1] if factors else None
+
+
+def _with_lr_factor(settings: Settings, run: Run) -> Settings:
+    """Return ``settings`` with the factor that "auto" has chosen. It still differs from the same factor given."""
+    factor = _lr_factor(run)
+    if settings.get("adaptive_lr_scale") != "auto" or factor is None:
+        return settings
+    return settings | {"adaptive_lr_scale": f"{factor:.3g} (auto)"}
+
+
+def _recorded(run: Run) -> Settings:
+    """Return the strategy's arguments, the number of ranks and the module's hyperparameters."""
+    arguments = arguments_of(run)
+    if _lr_factor(run) == 1:  # the argument has had no effect, as with SGD
         arguments["adaptive_lr_scale"] = 1
     values = {"prefix": run.prefix[:-1], "ranks": run.world_size, "seed": run.metadata.get("seed")}
     values |= {f"strategy.{name}" if name in values else name: value for name, value in arguments.items()}

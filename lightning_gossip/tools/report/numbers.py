@@ -55,13 +55,16 @@ COLUMNS = (
 )
 TRAFFIC = Column("traffic_bytes_per_rank", "traffic (MB)", significant=4, scale=1e-6)
 TRAFFIC_RATIO = Column("traffic_ratio", "traffic ratio", significant=2)
+UPDATE_RATIO = Column("update_ratio", "update ratio", significant=2)
 TIME_RATIO = Column("time_ratio", "time ratio", significant=2)
+BASELINE_LABEL = "baseline"
+"""The column with the label of the group with which a run is compared."""
 COMPARED = "compared"
 """The column that says whether a run belongs to the baseline, or is compared with it by seed or without."""
 RESULTS = ("val_accuracy_percent", "val_loss", "train_loss", "test_accuracy_percent", "test_loss")
 """The columns that the table of groups shows, beside the traffic and the metrics that the user names."""
-_RESERVED = {column.name for column in (*COLUMNS, TRAFFIC, TRAFFIC_RATIO, TIME_RATIO)}
-_RESERVED |= {"group", "runs", "model", "seed", COMPARED}
+_RESERVED = {column.name for column in (*COLUMNS, TRAFFIC, TRAFFIC_RATIO, UPDATE_RATIO, TIME_RATIO)}
+_RESERVED |= {"group", "runs", "model", "seed", COMPARED, BASELINE_LABEL}
 
 
 def metric_column(tag: str) -> Column:
@@ -111,7 +114,8 @@ def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame
     """Return a row for each group and evaluated model, from the :func:`table_of_runs`.
 
     Each number X is the mean of the finished runs that have a finite one. ``X_std`` is their sample standard
-    deviation, and ``X_count`` their number. The time ratio is infinite if no run has reached the baseline's value.
+    deviation, and ``X_count`` their number. The ratios of updates and time are infinite if no run has reached
+    the baseline's value.
     """
     numbers = final_values(runs)
     models = runs["evaluated"].fillna("") if "evaluated" in runs else pd.Series("", runs.index)
@@ -124,10 +128,11 @@ def table_of_groups(groups: Sequence[Group], runs: pd.DataFrame) -> pd.DataFrame
         row |= {"evaluated": model or None, "runs": len(own)}
         for name, values in own.items():
             row |= {name: values.mean(), f"{name}_std": values.std(), f"{name}_count": values.count()}
-        texts = runs.loc[own.index].filter(["traffic_is", COMPARED])
+        texts = runs.loc[own.index].filter(["traffic_is", COMPARED, BASELINE_LABEL])
         row |= {name: " or ".join(values.dropna().unique()) or None for name, values in texts.items()}
-        if TIME_RATIO.name in own and own[TIME_RATIO.name].isna().all():
-            row[TIME_RATIO.name] = runs.loc[own.index, TIME_RATIO.name].max()
+        for name in (UPDATE_RATIO.name, TIME_RATIO.name):
+            if name in own and own[name].isna().all():
+                row[name] = runs.loc[own.index, name].max()
         rows.append(row)
     return pd.DataFrame(rows)
 

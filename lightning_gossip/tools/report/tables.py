@@ -18,6 +18,7 @@ from lightning_gossip.tools.report.numbers import (
     TIME_RATIO,
     TRAFFIC,
     TRAFFIC_RATIO,
+    UPDATE_RATIO,
     Column,
     difference_of,
     metric_column,
@@ -37,8 +38,9 @@ _LATEX = str.maketrans(
 )
 _OF_RUNS = (
     "Updates is the last logged optimizer step. Accuracy, loss, consensus distance and traffic are each rank's last"
-    " value, averaged over the ranks; min and max are taken over the ranks. Peak is the largest consensus distance."
-    " Waiting time and staleness are averaged over all logged steps and ranks."
+    " value, averaged over the ranks; min and max are taken over the ranks. Peak is the largest logged consensus"
+    " distance. Both distances depend on the steps since the last exchange. Waiting time and staleness are averaged"
+    " over all logged steps and ranks."
 )
 _OF_GROUPS = (
     "Mean ± sample standard deviation of the runs' last values. Traffic is what a rank has sent and received. A count"
@@ -48,7 +50,8 @@ _OF_BASELINE = (
     " Δ is the difference from the baseline's run with the same seed, or if unpaired from the baseline's mean. Ratios"
     " have the baseline in the denominator."
 )
-_OF_TIME = " The time ends when a run first reaches the baseline's final {}."
+_OF_PAIRS = " A group's baseline is the group of DDP with the same {}."
+_OF_TARGET = " {} are counted until a run first reaches the baseline's final {}."
 
 
 @dataclass(frozen=True)
@@ -68,9 +71,18 @@ class Table:
 
     @classmethod
     def of_groups(
-        cls, table: pd.DataFrame, settings: Sequence[str], metrics: Sequence[str] = (), target: Target | None = None
+        cls,
+        table: pd.DataFrame,
+        settings: Sequence[str],
+        metrics: Sequence[str] = (),
+        target: Target | None = None,
+        paired_by: Sequence[str] = (),
     ) -> Table:
-        """Format the result of :func:`~.numbers.table_of_groups`, with few enough columns for a paper."""
+        """Format the result of :func:`~.numbers.table_of_groups`, with few enough columns for a paper.
+
+        Args:
+            paired_by: the settings by which each group has found its baseline among several.
+        """
         names = list(map(setting_column, settings))
         if table["evaluated"].nunique() > 1:
             names.append(Column("evaluated", "evaluated"))
@@ -82,9 +94,12 @@ class Table:
             cells |= _result(table, column)
         cells |= _costs(table)
         note = _OF_GROUPS + _OF_BASELINE * (COMPARED in table)
-        if target is not None and TIME_RATIO in cells:
+        if COMPARED in table and paired_by:
+            note += _OF_PAIRS.format(" and ".join(paired_by))
+        if target is not None and UPDATE_RATIO in cells:
             heading = next(column.heading for column in results if column.name == target.column)
-            note += _OF_TIME.format(heading.removesuffix(" (%)"))
+            counted = "Updates and time" if TIME_RATIO in cells else "Updates"
+            note += _OF_TARGET.format(counted, heading.removesuffix(" (%)"))
         return cls(list(cells), list(zip(*cells.values(), strict=True)), note)
 
     @property
@@ -94,20 +109,28 @@ class Table:
 
     def as_markdown(self) -> str:
         """Return the table in Markdown, followed by its note."""
-        head, *rows = ([_MARKUP.sub(r"\\\g<0>", cell) for cell in row] for row in self._on_one_line())
+        head, *rows = (list(map(_as_markdown, row)) for row in self._on_one_line())
         rule = ["---" if column.is_text else "---:" for column in self.columns]
         lines = [f"| {' | '.join(row)} |" for row in (head, rule, *rows)]
-        return "\n".join([*lines, "", self.note, ""])
+        return "\n".join([*lines, "", _as_markdown(_one_line(self.note)), ""])
 
     def as_latex(self) -> str:
         """Return a ``tabular`` for the package booktabs."""
         head, *rows = ([cell.translate(_LATEX) for cell in row] for row in self._on_one_line())
         alignment = "".join("l" if column.is_text else "r" for column in self.columns)
         tabular = pd.DataFrame(rows, columns=head).to_latex(index=False, column_format=alignment)
-        return f"% Needs \\usepackage{{booktabs}}. {self.note}\n{tabular}"
+        return f"% Needs \\usepackage{{booktabs}}. {_one_line(self.note)}\n{tabular}"
 
     def _on_one_line(self) -> list[list[str]]:
-        return [[" ".join(cell.splitlines()) for cell in row] for row in (self.headings, *self.rows)]
+        return [list(map(_one_line, row)) for row in (self.headings, *self.rows)]
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.splitlines())
+
+
+def _as_markdown(text: str) -> str:
+    return _MARKUP.sub(r"\\\g<0>", text)
 
 
 def as_csv(table: pd.DataFrame) -> str:
@@ -154,7 +177,7 @@ def _result(table: pd.DataFrame, column: Column) -> dict[Column, list[str]]:
 def _costs(table: pd.DataFrame) -> dict[Column, list[str]]:
     """Return the cells of the traffic, and of the ratios to the baseline."""
     cells = {}
-    for column in (TRAFFIC, TRAFFIC_RATIO, TIME_RATIO):
+    for column in (TRAFFIC, TRAFFIC_RATIO, UPDATE_RATIO, TIME_RATIO):
         if column.name in table:
             cells[column] = _spreads(table, column, _form_of(table[column.name] * column.scale, column))
     if TRAFFIC in cells:
