@@ -103,7 +103,8 @@ def test_a_buffer_in_the_memory_of_a_parameter_follows_it(tmp_path: Path) -> Non
         def validation_step(self, batch: Any, batch_idx: int) -> None:
             recorded(self)["validated"] = self.layer.weight.detach().clone()
 
-        def on_train_epoch_end(self) -> None:
+        def on_validation_model_train(self) -> None:
+            super().on_validation_model_train()
             recorded(self)["after"] = self.layer.weight.detach().clone()
 
     strategy = ElasticGossipStrategy(period=10**6, start_method="fork")

@@ -36,7 +36,7 @@ class Adapted(Linear):
     def on_validation_epoch_start(self) -> None:
         consensus: Any = self.trainer.strategy.evaluation.consensus  # type: ignore[attr-defined]
         if consensus is not None and consensus.holds:
-            recorded(self)["copied"] = set(consensus._consensus.shared.copy().shared.present())
+            recorded(self)["copied"] = set(consensus.swap.held.consensus.shared.copy().shared.present())
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         own = dict(self.named_parameters())
@@ -120,7 +120,9 @@ def test_a_resume_restores_frozen_parameters(tmp_path: Path, evaluate: str, ema:
 
 def test_a_frozen_parameter_is_rank_zeros_unless_it_was_trained(tmp_path: Path) -> None:
     class Unlike(Adapted):
-        def on_train_epoch_end(self) -> None:
+        def on_train_batch_end(self, *_: Any) -> None:
+            if not self.trainer.is_last_batch:
+                return
             self.layer.requires_grad_(False)
             self.layer.weight.data.fill_(self.global_rank + 1)
             self.base.weight.data.fill_(self.global_rank + 1)

@@ -252,7 +252,7 @@ def test_a_checkpoint_saves_the_validated_consensus(tmp_path: Path) -> None:
         assert torch.equal(torch.cat([value.view(-1) for value in state.values()]), rank["validated"])
 
 
-def test_validation_hooks_see_the_mean_of_the_replicas_that_training_hooks_see(tmp_path: Path) -> None:
+def test_validation_hooks_see_the_mean_of_the_replicas_that_batch_hooks_see(tmp_path: Path) -> None:
     class RecordsWeights(Replicas):
         def record(self, hook: str) -> None:
             self.seen()[hook] = weights(self)
@@ -261,11 +261,10 @@ def test_validation_hooks_see_the_mean_of_the_replicas_that_training_hooks_see(t
     for hook in ("train_batch_end", *hooks, "train_epoch_end"):
         setattr(RecordsWeights, f"on_{hook}", lambda self, *_, hook=hook: self.record(hook))
     ranks = train(tmp_path, RecordsWeights, val=loader(), num_sanity_val_steps=0)
-    mean = torch.stack([rank["train_epoch_end"] for rank in ranks]).mean(0)
+    mean = torch.stack([rank["train_batch_end"] for rank in ranks]).mean(0)
     for rank in ranks:
-        for hook in hooks:
+        for hook in (*hooks, "train_epoch_end"):
             torch.testing.assert_close(rank[hook], mean, rtol=1e-12, atol=1e-12)
-        assert torch.equal(rank["train_batch_end"], rank["train_epoch_end"])
 
 
 def test_parameters_set_in_validation_end_hooks_are_kept(tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ class BatchDistribution:
             saved = interruptions.loaded_entry(self._trainer, KEY) or SavedOrder()
             self._order.resume(saved, is_own="rng" in entry)
             if "rng" in entry:  # the epoch then continues with exactly its remaining batches
-                interruptions.hide_warning_of_loaders(self._trainer, self._run.closing)
+                interruptions.hide_warning_of_loaders(self._run.closing)
             self.loading.reload()  # sets the epoch of the samplers
 
     def _install(self, context: EpochContext) -> EpochDecisions:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, TypedDict
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from lightning_gossip.host.plain_data import UNREADABLE, pack, unpack
@@ -70,7 +70,8 @@ class HookResults:
             if epoch_hooks.has_hook(self._trainer):
                 epoch_hooks.before_hooks(self._trainer, patches, begin)
             yield
-        for path, namespace in namespaces(self._trainer).items() if before else ():
+            after = namespaces(self._trainer) if before else {}  # with the patch, which is an attribute too
+        for path, namespace in after.items():
             if (marks := before.get((path, namespace.owner))) is not None:  # else its owner was set
                 self._compare(path, namespace.values, marks)
 
@@ -157,18 +158,21 @@ class _Mark(NamedTuple):
         return cls(weakref.ref(value) if is_weak else value, is_weak, _version_of(value))
 
     def is_of(self, value: Any) -> bool:
-        return value is not None and self.value() is value if self.is_weak else self.value is value
+        if not self.is_weak:
+            return self.value is value
+        return value is not None and self.value() is value
 
 
 def _version_of(value: Any) -> int:
-    return value._version if isinstance(value, Tensor) and not value.is_inference() else 0
+    is_counted = isinstance(value, Tensor) and not isinstance(value, nn.Parameter) and not value.is_inference()
+    return value._version if is_counted else 0
 
 
 def _size_of(value: Any) -> float:
     """Return the bytes of a value, without copying it; infinite if it has an object that may refer to anything."""
     size = 0
     for leaf in tree_leaves(value):
-        if isinstance(leaf, Tensor):
+        if isinstance(leaf, Tensor) and not isinstance(leaf, nn.Parameter):  # a copy of that would not be trained
             size += leaf.numel() * leaf.itemsize
         elif hasattr(leaf, "__dict__"):
             return float("inf")

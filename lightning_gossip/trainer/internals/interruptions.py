@@ -132,18 +132,12 @@ def begin_with_batch(trainer: pl.Trainer, closing: ExitStack) -> None:
     after(closing, loop, "reset", begin)
 
 
-def hide_warning_of_loaders(trainer: pl.Trainer, closing: ExitStack) -> None:
-    """Keep Lightning from warning that the loaders of a resumed epoch start again."""
-    loop = trainer.fit_loop.epoch_loop
-
-    def reset(own: Callable[[], None]) -> None:
-        patches.close()  # only the first epoch is resumed
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
-            own()
-
-    patches = closing.enter_context(ExitStack())
-    around(patches, loop, "reset", reset)
+def hide_warning_of_loaders(closing: ExitStack) -> None:
+    """Keep Lightning from warning that the loaders of a resumed epoch start again. The script's own filters stay."""
+    warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
+    filters: Any = warnings.filters
+    added = filters[0]
+    closing.callback(lambda: added in filters and filters.remove(added))
 
 
 def forget_unwritten_files(trainer: pl.Trainer, closing: ExitStack) -> None:

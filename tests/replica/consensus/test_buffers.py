@@ -36,7 +36,8 @@ class Buffers(Linear):
     def on_validation_epoch_start(self) -> None:
         recorded(self)["validated"] = {name: b.clone() for name, b in self.named_buffers()}
 
-    def on_train_epoch_end(self) -> None:
+    def on_validation_model_train(self) -> None:
+        super().on_validation_model_train()
         recorded(self)["after"] = {name: b.clone() for name, b in self.named_buffers()}
 
 

@@ -46,7 +46,7 @@ class Sees(Linear):
         seen["given"] = {name: value.clone() for name, value in checkpoint["state_dict"].items()}
         seen["self"] = {name: value.clone() for name, value in self.state_dict().items()}
 
-    def on_train_epoch_end(self) -> None:
+    def on_train_batch_end(self, *_: Any) -> None:
         self.recorder.seen["own"] = {name: value.clone() for name, value in self.state_dict().items()}
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:

@@ -209,7 +209,7 @@ def test_the_hooks_value_replaces_an_initial_one(tmp_path):
 @WITH_DDP
 def test_lightning_warns_of_the_loader_only_if_it_starts_again(tmp_path, name):
     class Warns(Sees):
-        def on_fit_start(self):
+        def setup(self, stage):
             warnings.showwarning = lambda message, *_: recorded(self).setdefault("warned", []).append(str(message))
             warnings.simplefilter("always")
 
@@ -254,7 +254,8 @@ class Sets(Sees):
 @pytest.mark.parametrize("when", ["after a batch", "in a validation"])
 def test_each_kind_of_attribute_is_restored(tmp_path, when, warnings_of_ranks):
     flags = {"val": DataLoader(regression(8), 4), "limit_val_batches": 1, "val_check_interval": 4}
-    runs = Runs(tmp_path, Sets, **flags)
+    reads = callbacks.LambdaCallback(on_train_epoch_start=lambda trainer, module: None)
+    runs = Runs(tmp_path, Sets, extra=lambda: [reads], **flags)
     whole = runs.whole() if when == "after a batch" else runs.whole(save_on_train_epoch_end=False)
     assert runs.resumed(10)[1]["seen"] == whole[1]["seen"][10:]
     assert warnings_of_ranks() == []
@@ -338,14 +339,14 @@ def test_one_warning_names_what_is_no_plain_data_or_too_large(tmp_path, monkeypa
     class Large(Anneals):
         def on_train_epoch_start(self):
             super().on_train_epoch_start()
-            self.transform, self.activation = lambda x: x, nn.Tanh()
+            self.transform, self.activation, self.trained = lambda x: x, nn.Tanh(), [self.layer.bias]
             self.labels = torch.zeros(1000)
             self.view = self.labels[:2]
 
     monkeypatch.setattr(hook_results, "LARGEST", 1000)
     assert_continues(Runs(tmp_path, Large), 8)
     [warning] = warnings_of_ranks()
-    assert "in `module.labels`, `module.transform`, `module._modules.activation`. " in warning
+    assert "in `module.labels`, `module.transform`, `module.trained`, `module._modules.activation`. " in warning
     saved = torch.load(tmp_path / "step=8.ckpt", weights_only=True)["loops"]["fit_loop"]["epoch_loop.state_dict"]
     [view] = (value for _, key, _, value in saved["hook_results"]["values"] if key == "view")
     assert len(view) < 4000, "a view is saved without its storage"
