@@ -70,7 +70,10 @@ class BufferHistory:
         layers = set(map(layer_of, differing))
         beside = {name for name in theirs.digests if layer_of(name) in layers}
         numbers = {name for name in beside - differing if name in buffers and buffers[name].numel() == 1}
-        return beside - {name for name in numbers if not layer_of(name) or own.growth.get(name) == 1}
+        counters = {name for name in numbers if not layer_of(name) or own.growth.get(name) == 1}
+        # the next copy will tell whether these count steps
+        undecided = {layer_of(name) for name in numbers - counters if name in self._numbers.keys() - own.growth.keys()}
+        return {name for name in beside - counters if layer_of(name) not in undecided}
 
 
 def layer_of(name: str) -> str:

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 
 from lightning_gossip import Gossip, LocalSGD
 from lightning_gossip.coordination.bulletin import Bulletin
+from lightning_gossip.exchange.buffer_history import BufferHistory
 from lightning_gossip.rules import sync_interval
 
 INTERVAL = 8
@@ -392,6 +393,21 @@ def test_what_all_ranks_compute_alike_does_not_jump_beside_what_follows_the_data
     assert sum(value[0] < 1 for value in values(seen).values()) > 5, "the others are copied"
     means = [(each["layer.total"] / each["layer.count"]).item() for each in list(seen.values())[2:]]
     assert means == pytest.approx([0.705] * len(means), abs=0.006), "a layer's sum keeps its count of samples"
+
+
+def test_a_sublayer_is_not_copied_before_it_is_known_which_of_its_numbers_count_steps():
+    def after(steps, rank):
+        history = BufferHistory(4)
+        for step in range(8, steps + 1, 8):
+            values = {"steps": step, "count": 16 * step, "total": step + rank}
+            buffers = {f"layer.{name}": torch.tensor(value) for name, value in values.items()}
+            history.note(step, buffers)
+        return history, buffers
+
+    of_rank_zero = after(32, 0)[0].summary()
+    for steps, expected in [(8, set()), (16, {"layer.count", "layer.total"})]:
+        history, buffers = after(steps, 1)
+        assert history.to_copy(of_rank_zero, buffers) == expected
 
 
 @pytest.mark.parametrize("slow", [0, 1])
