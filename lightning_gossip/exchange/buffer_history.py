@@ -1,10 +1,8 @@
 """Tells which changing buffers a rank computes as rank 0 does, so that a copy from another step would only shift them.
 
-Such a buffer equals rank 0's after equally many steps, or it is a single number that grows as fast as rank 0's. It is
-still copied if it belongs to buffers of its layer that follow the data:
-
-* an array, such as the labels of a memory's samples;
-* within a sublayer, a number that does not count the steps, such as the number of samples in a sum.
+Such a buffer equals rank 0's after equally many steps, or it is a single number that grows as fast as rank 0's. In a
+layer with buffers that follow the data, only step counters are left out. The others may belong to those buffers, as
+labels and a position do to a memory's samples, and the number of samples to a sum.
 """
 
 import zlib
@@ -70,7 +68,7 @@ class BufferHistory:
         layers = set(map(layer_of, differing))
         beside = {name for name in theirs.digests if layer_of(name) in layers}
         numbers = {name for name in beside - differing if name in buffers and buffers[name].numel() == 1}
-        counters = {name for name in numbers if not layer_of(name) or own.growth.get(name) == 1}
+        counters = {name for name in numbers if own.growth.get(name) == 1}
         # the next copy will tell whether these count steps
         undecided = {layer_of(name) for name in numbers - counters if name in self._numbers.keys() - own.growth.keys()}
         return {name for name in beside - counters if layer_of(name) not in undecided}

@@ -381,25 +381,26 @@ def test_what_all_ranks_compute_alike_does_not_jump_beside_what_follows_the_data
     def change(module, rank, step):
         module.value.fill_(rank + step / 1000)
         module.steps += 1
-        module.samples += 16
+        module.schedule.total += 0.5**step
+        module.schedule.count += 16
         module.layer.total += 16 * (0.7 + rank / 100)
         module.layer.count += 16
         module.layer.steps += 1
 
-    counters = {"steps": torch.tensor(0), "samples": torch.tensor(0), "layer": Totals()}
+    counters = {"steps": torch.tensor(0), "schedule": Totals(), "layer": Totals()}
     seen = at_unequal_speeds(VALUE | counters, change, slow)
-    for name, growth in {"steps": 1, "samples": 16, "layer.steps": 1}.items():
+    for name, growth in {"steps": 1, "schedule.count": 16, "layer.steps": 1}.items():
         assert list(values(seen, name).values()) == [0, *range(0, growth * (len(seen) - 1), growth)], name
     assert sum(value[0] < 1 for value in values(seen).values()) > 5, "the others are copied"
     means = [(each["layer.total"] / each["layer.count"]).item() for each in list(seen.values())[2:]]
     assert means == pytest.approx([0.705] * len(means), abs=0.006), "a layer's sum keeps its count of samples"
 
 
-def test_a_sublayer_is_not_copied_before_it_is_known_which_of_its_numbers_count_steps():
+def test_a_layer_is_not_copied_before_it_is_known_which_of_its_numbers_count_steps():
     def after(steps, rank):
         history = BufferHistory(4)
         for step in range(8, steps + 1, 8):
-            values = {"steps": step, "count": 16 * step, "total": step + rank}
+            values = {"steps": step, "count": 16 * step, "total": step * (2 + rank)}
             buffers = {f"layer.{name}": torch.tensor(value) for name, value in values.items()}
             history.note(step, buffers)
         return history, buffers

@@ -1,7 +1,7 @@
 """Periods in which a module holds the consensus model: in a validation, a checkpoint, and between two epochs.
 
 **All hooks of a period see one model, and what they write and leave stays.** Ranks may write different values, such
-as their own moving averages. Those are averaged before the batches, and before a checkpoint::
+as their own moving averages. Those are averaged before the batches. A checkpoint has their mean too::
 
     the consensus model replaces the replica
       hooks of on_validation_start and on_validation_epoch_start
@@ -65,16 +65,16 @@ class ConsensusContext:
     def before_batches(self) -> None:
         """Average what the start hooks have written; a collective."""
         if self.has_start_hooks:
-            self.equalize()
+            self.build_mean().load()
             self._written = self.consensus.swap.changed_parameters()
 
-    def equalize(self) -> None:
-        """Average the tensors that hooks have changed differently on the ranks; a collective."""
+    def build_mean(self) -> Consensus:
+        """Average the tensors that hooks have changed differently on the ranks, without loading them; a collective."""
         mean = Consensus(self.module)
         mean.may_be_equal = True
         mean.untrained = self.consensus.untrained
         self.build(mean, "what hooks have written")
-        mean.load()
+        return mean
 
     def after_batches(self) -> None:
         """Undo what forward passes have changed in parameters, as far as no hook may have written them."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from multiprocessing.sharedctypes import Synchronized
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -18,7 +19,7 @@ ITERATED = ("stream", "sampler", "batch_sampler")
 DATA = (*ITERATED, "dataset", "collate_fn", "datamodule")
 """Paths begin with these if their objects may decide what a loader yields."""
 
-_DEPTH = 3
+_DEPTH = 4
 """Number of objects and containers that are followed from a layer, a callback, a dataset or a sampler."""
 
 _LARGEST = 1000
@@ -100,6 +101,9 @@ class _Walk:
             depth = _DEPTH
         if depth == 0 or (isinstance(value, (dict, list, tuple)) and len(value) > _LARGEST):
             return
+        if isinstance(value, Synchronized):  # as scripts share a number with persistent workers
+            self.found[path] = Namespace(id(value), {"value": value.value}, partial(setattr, value))
+            return
         if isinstance(value, (list, tuple)):
             self._follow(path, dict(enumerate(value)), depth)
             return
@@ -114,7 +118,7 @@ class _Walk:
         attributes = vars(layer)
         own = {name: value for name, value in attributes.items() if name not in _OF_LIGHTNING}
         self._add(path, attributes, own)
-        self._follow(path, own, _DEPTH + 1)
+        self._follow(path, own, _DEPTH)
         for name in _TABLES:
             self._add(f"{path}.{name}", attributes[name], dict(attributes[name].items()))
         buffers = {name: layer._buffers[name] for name in layer._non_persistent_buffers_set}

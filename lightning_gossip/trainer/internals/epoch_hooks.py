@@ -26,8 +26,9 @@ def callbacks(trainer: pl.Trainer) -> list[pl.Callback]:
 
 
 def has_hook(trainer: pl.Trainer) -> bool:
-    """Whether the module or one of the :func:`callbacks` has the hook."""
-    return bool(callbacks(trainer)) or is_overridden(HOOK, trainer.lightning_module)
+    """Whether the module or one of the :func:`callbacks` has the hook. That of ``LearningRateMonitor`` only logs."""
+    of_callbacks = any(type(each) is not pl.callbacks.LearningRateMonitor for each in callbacks(trainer))
+    return of_callbacks or is_overridden(HOOK, trainer.lightning_module)
 
 
 def reading_hooks(trainer: pl.Trainer) -> Readers:

@@ -173,6 +173,27 @@ def test_what_the_hook_writes_stays(tmp_path, name):
         torch.testing.assert_close(state["target.2.weight"], state["layer.2.weight"])
 
 
+@pytest.mark.cases("elastic, delay-on_train_epoch_end")
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_train_epoch_end"])
+@pytest.mark.parametrize("name", ["elastic, delay", "diloco", "downpour"])
+def test_a_checkpoint_does_not_average_away_what_rank_0_has_written_for_the_next_epoch(tmp_path, name, hook):
+    class Restores(Linear):
+        def write(self):
+            if self.global_rank == 0:
+                self.layer.bias.data.fill_(7)
+
+        def on_train_epoch_start(self):
+            self.trainer.strategy.adopt_rank_zero()
+
+        def on_train_batch_start(self, batch, batch_idx):
+            if self.current_epoch and not batch_idx:
+                recorded(self).setdefault("biases", []).append(self.layer.bias.item())
+
+    setattr(Restores, hook, Restores.write)
+    assert [rank["biases"] for rank in train(tmp_path, Restores, name, "both")] == [[7, 7]] * 2
+    assert train(tmp_path, Restores, name, "validation", ckpt_path=tmp_path / "epoch=1.ckpt")[1]["biases"] == [7]
+
+
 @pytest.mark.long
 def test_a_small_change_in_half_precision_stays_after_a_validation(tmp_path):
     class Prunes(Wide):

@@ -1,7 +1,9 @@
 """A resumed epoch gets what ``on_train_epoch_start`` has set, and does not run that hook again."""
 
 import logging
+import multiprocessing
 import warnings
+from collections import Counter, defaultdict, deque
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
@@ -15,7 +17,7 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from lightning_gossip.trainer.epochs import hook_results
@@ -226,7 +228,8 @@ class Sets(Sees):
         self.save_hyperparameters({"rate": 0.5})
         self.body = nn.Sequential(nn.Linear(1, 1), nn.Dropout(0)).eval()
         self.register_buffer("gain", torch.ones(2), persistent=False)
-        self.config = SimpleNamespace(loss={"margin": 0})
+        self.config = SimpleNamespace(loss={"margin": 0}, terms=[SimpleNamespace(weight=0)])
+        self.seen, self.counts, self.shared = set(), np.zeros(2), multiprocessing.get_context("fork").Value("i", 0)
 
     def on_train_epoch_start(self):
         epoch = self.current_epoch
@@ -235,19 +238,29 @@ class Sets(Sees):
             self.body[1].train()
         self.hparams.rate /= 2
         self.body[1].p = epoch / 10
-        self.gain.mul_(2)
+        self.gain.data.mul_(2)
         self.register_buffer("mask", torch.full((2,), epoch, device=self.device), persistent=False)
         self.config.loss["margin"] += 1
+        self.config.terms[0].weight += 1
+        self.seen.add(epoch)
+        self.counts[0] += 1
+        self.shared.value = 1000 + epoch
         self.order, self.losses = np.arange(3) * epoch, []
+        self.alias = self.losses
+        self.by_class, self.recent, self.votes = defaultdict(list), deque(maxlen=2), Counter()
         self.pair = torch.ones(1), torch.ones(1, device=self.device)
         self.trainer.gradient_clip_val = 1.0 + epoch
 
     def look(self, batch):
         self.losses.append(self.layer.bias.sum() * 0)
+        self.by_class[len(self.losses)].append(1)
+        self.recent.append(len(self.alias))
+        self.votes["a"] += 1
+        others = repr((self.by_class, self.recent, self.votes, self.seen, self.counts, self.config, self.shared.value))
         layers = self.body[0].weight.requires_grad, self.body[1].training, self.body[1].p
         tensors = self.gain.tolist(), self.mask.tolist(), self.order.tolist(), len(self.losses)
         devices = [tensor.device.type for tensor in (*self.pair, self.gain, self.mask)]
-        return layers, tensors, devices, self.hparams.rate, self.config.loss["margin"], self.trainer.gradient_clip_val
+        return layers, tensors, devices, self.hparams.rate, others, self.trainer.gradient_clip_val
 
 
 @pytest.mark.cases("in a validation")
@@ -309,6 +322,46 @@ def test_workers_get_the_setting_with_any_distribution_of_the_batches(tmp_path, 
     assert sorted(sample for epoch, sample in seen if epoch == 2) == list(range(200, 248))
 
 
+@pytest.mark.long
+def test_references_to_what_is_trained_stay_those_of_on_train_start(tmp_path, warnings_of_ranks):
+    class Refers(Sees):
+        def on_train_epoch_start(self):
+            self.trained, self.view, self.leaf = [self.layer.bias], self.layer.bias.data, torch.ones(1).requires_grad_()
+
+        on_train_start = on_train_epoch_start
+
+        def look(self, batch):
+            return self.trained[0] is self.layer.bias, self.view.item(), self.leaf.requires_grad
+
+    assert_continues(Runs(tmp_path, Refers), 8)
+    assert "in `module.trained`, `module.view`, `module.leaf`. " in warnings_of_ranks()[0]
+
+
+class Pool(Sampler):
+    def __init__(self):
+        self.left = list(range(24))
+
+    def __len__(self):
+        return 24
+
+    def __iter__(self):
+        while self.left:
+            yield self.left.pop()
+
+
+@pytest.mark.long
+def test_a_sampler_that_the_hook_refills_yields_the_rest_once(tmp_path):
+    class Refills(Sees):
+        def on_train_epoch_start(self):
+            self.trainer.train_dataloader.sampler.left = list(range(self.current_epoch, self.current_epoch + 24))
+
+    runs = Runs(tmp_path, Refills, data=lambda: DataLoader(range(48), 4, sampler=Pool()), use_distributed_sampler=False)
+    assert_continues(runs, 8)
+    saves = callbacks.ModelCheckpoint(tmp_path / "again", "{step}", every_n_train_steps=1, save_top_k=-1)
+    once = runs.train(saves, enable_checkpointing=True, ckpt_path=tmp_path / "step=8.ckpt")
+    assert runs.train(ckpt_path=tmp_path / "again" / "step=10.ckpt")[1]["seen"] == once[1]["seen"][2:]
+
+
 @pytest.mark.faults
 def test_an_emergency_checkpoint_has_the_results(tmp_path, warnings_of_ranks):
     class Fails(pl.Callback):
@@ -348,8 +401,8 @@ def test_one_warning_names_what_is_no_plain_data_or_too_large(tmp_path, monkeypa
     [warning] = warnings_of_ranks()
     assert "in `module.labels`, `module.transform`, `module.trained`, `module._modules.activation`. " in warning
     saved = torch.load(tmp_path / "step=8.ckpt", weights_only=True)["loops"]["fit_loop"]["epoch_loop.state_dict"]
-    [view] = (value for _, key, _, value in saved["hook_results"]["values"] if key == "view")
-    assert len(view) < 4000, "a view is saved without its storage"
+    [view] = (index for _, key, _, index in saved["hook_results"]["attributes"] if key == "view")
+    assert len(saved["hook_results"]["values"][view]) < 4000, "a view is saved without its storage"
 
 
 @pytest.mark.long
