@@ -16,7 +16,7 @@ SCALARS = (type(None), bool, int, float, str)
 
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, frozenset, deque)}
 _MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
-_FACTORIES = {kind.__name__: kind for kind in (int, float, list, set, dict)}
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, list, set, dict)}
 
 
 def size_of(value: Any, trained: Collection[int]) -> float:
