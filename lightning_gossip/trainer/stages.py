@@ -98,7 +98,7 @@ class FitStages:
         run = followed_by(run, validated)
         self._decisions.settle_logged_values()
         self._context.is_validated = True
-        with self._timing(VALIDATIONS):
+        with self._timing(VALIDATIONS), self._epoch_start.around_validation():
             self._complete_exchanges()
             try:
                 return self._passes.run(run)

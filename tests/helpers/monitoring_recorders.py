@@ -80,7 +80,8 @@ class Witness(Recorder):
             self.seen["at_consensus"].append(self._replica(pl_module))
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        self.last = self._replica(pl_module)
+        with trainer.strategy.running.consensus.swap.aside():
+            self.last = self._replica(pl_module)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self.seen["at_consensus"].append(self.last)  # the module now has the consensus model's parameters

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.replica.tensors import is_plain
-from lightning_gossip.trainer.epochs.marks import Mark, size_limit, write_into
+from lightning_gossip.trainer.epochs.marks import Mark, is_same, size_limit, write_into
 from lightning_gossip.trainer.epochs.script_attributes import DATA, ITERATED, namespaces
-from lightning_gossip.trainer.epochs.stored_values import loaded, size_of, stored
+from lightning_gossip.trainer.epochs.stored_values import copied, loaded, size_of, stored
 from lightning_gossip.trainer.internals import epoch_hooks, loaders
 from lightning_gossip.trainer.internals.names import pl
 
@@ -46,6 +46,7 @@ class HookResults:
         self._trainer = trainer
         self._is_in_place: dict[_Name, bool] = {}  # for each attribute that was set
         self._as_left: dict[_Name, Any] = {}  # copies of the values that iterating changes
+        self._for_training: dict[_Name, Any] = {}  # the values that the current validation has replaced
         self._loaded: dict[int, Any] = {}  # by index, while a resume assigns them
 
     def names(self) -> list[str]:
@@ -92,28 +93,42 @@ class HookResults:
         self._as_left = {}
         names = [name for name in self._is_in_place if name[0].startswith(ITERATED)]
         if names and not any(map(loaders.leaves_position_to_script, loaders.training_loaders(self._trainer))):
-            saved = self._saved(self._values_of(names))
+            values = self._values_of(names)
             device = self._trainer.strategy.root_device
-            self._as_left = {(path, key): loaded(saved["values"][i], device) for path, key, _, i in saved["attributes"]}
+            sizes = self._sizes_of(values)
+            self._as_left = {name: copied(value, device) for name, value in values.items() if sizes[name] <= LARGEST}
+
+    @contextmanager
+    def around_validation(self) -> Iterator[None]:
+        """Return the context of a validation. Its checkpoints omit what its first hooks set for it, such as a mode."""
+        before = self._values_of(list(self._is_in_place))
+
+        def note() -> None:
+            now = self._values_of(list(before))
+            self._for_training = {name: before[name] for name in now if not is_same(before[name], now[name])}
+
+        with ExitStack() as patches:
+            if before:
+                epoch_hooks.after_validation_start(self._trainer, patches, note)
+            yield
+        self._for_training = {}  # not after an error, which an emergency checkpoint follows
 
     def state_dict(self) -> SavedResults:
         """Return the values for a checkpoint."""
-        values = self._values_of(list(self._is_in_place)) | self._as_left
-        for layer, is_training in epoch_hooks.modes_in_training(self._trainer).items():
-            name = f"module.{layer}".removesuffix("."), "training"
-            if name in values:
-                values[name] = is_training
-        return self._saved(values)
+        return self._saved(self._values_of(list(self._is_in_place)) | self._for_training | self._as_left)
 
     def _values_of(self, names: list[_Name]) -> dict[_Name, Any]:
         found = namespaces(self._trainer) if names else {}
         present = [(path, key) for path, key in names if path in found and key in found[path].values]
         return {(path, key): found[path].values[key] for path, key in present}
 
-    def _saved(self, values: Mapping[_Name, Any]) -> SavedResults:
+    def _sizes_of(self, values: Mapping[_Name, Any]) -> dict[_Name, float]:
         parameters = filter(is_plain, self._trainer.lightning_module.parameters() if values else ())
         trained = {parameter.untyped_storage().data_ptr() for parameter in parameters} - {0}
-        sizes = {name: size_of(value, trained) for name, value in values.items()}
+        return {name: size_of(value, trained, LARGEST) for name, value in values.items()}
+
+    def _saved(self, values: Mapping[_Name, Any]) -> SavedResults:
+        sizes = self._sizes_of(values)
         saved = SavedResults(attributes=[], values=[], lacking=[])
         indices: dict[int, int] = {}
         room: float = LARGEST
@@ -142,9 +157,8 @@ class HookResults:
         names = {(path, key) for path, key, _, _ in saved["attributes"] if not path.startswith(ITERATED)}
         self._assign(saved, names)
         self._loaded = {}
-        return [
-            f"{path}.{key}" for path, key in (*saved["lacking"], *sorted(names - self._is_in_place.keys(), key=str))
-        ]
+        without_owner = names - self._is_in_place.keys()
+        return sorted(f"{path}.{key}" for path, key in (*saved["lacking"], *without_owner))
 
     @contextmanager
     def keeping_restored(self, saved: SavedResults) -> Iterator[None]:

@@ -36,12 +36,16 @@ class Mark(NamedTuple):
         """Whether ``value`` is the marked object, or an equal scalar."""
         if self.is_weak:
             return value is not None and self.value() is value
-        is_equal = type(value) in SCALARS and type(value) is type(self.value) and value == self.value
-        return is_equal or self.value is value
+        return is_same(self.value, value)
 
     def has_contents_of(self, value: Any) -> bool:
         """Whether the marked object is unchanged."""
         return self.contents == _contents_of(value, self.limit)
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Whether two values are one object, or equal scalars."""
+    return one is other or (type(one) in SCALARS and type(one) is type(other) and one == other)
 
 
 def size_limit(values: Iterable[Any]) -> float:

@@ -72,6 +72,10 @@ class EpochStart:
         window = self._window_if_needed()
         return window.around_request() if window is not None and window.readers.in_reload else nullcontext()
 
+    def around_validation(self) -> AbstractContextManager[None]:
+        """Return the context of each validation."""
+        return self._results.around_validation()
+
     def before_iterator(self) -> None:
         """Give the data of a resumed epoch the hook's results, before workers copy it."""
         if self._saved is not None and epoch_hooks.has_batches_left(self._trainer) and not self._membership.joining:

@@ -1,13 +1,13 @@
 """Access to Lightning's internals for the hooks between two epochs. Written for, and tested with, lightning 2.6.6."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from lightning_gossip.trainer.internals import hooks, loaders
 from lightning_gossip.trainer.internals.counters import callbacks_of
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, call, is_overridden, pl
-from lightning_gossip.trainer.internals.patches import around, assign, before
+from lightning_gossip.trainer.internals.patches import after, around, assign, before
 
 HOOK = "on_train_epoch_start"
 
@@ -120,6 +120,6 @@ def end_restart(trainer: pl.Trainer) -> None:
     assign(trainer.fit_loop, _restarting=False)
 
 
-def modes_in_training(trainer: pl.Trainer) -> Mapping[str, bool]:
-    """Return ``training`` of each layer as it was before the current validation, by name; empty outside of one."""
-    return trainer.fit_loop.epoch_loop.val_loop._module_mode.mode if trainer.validating else {}
+def after_validation_start(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], None]) -> None:
+    """Call ``function`` after the hooks that precede the batches of a validation."""
+    after(closing, trainer.fit_loop.epoch_loop.val_loop, "_on_evaluation_epoch_start", function)

@@ -205,7 +205,8 @@ class Watched(Paced):
         recorded(self).setdefault("copies", []).append(len(self.trainer.strategy.running.consensus.swap.copies()))
 
     def on_train_epoch_end(self) -> None:
-        recorded(self).setdefault("ends", []).append(flat(self.layer))
+        with self.trainer.strategy.running.consensus.swap.aside():
+            recorded(self).setdefault("ends", []).append(flat(self.layer))
 
 
 @pytest.mark.long

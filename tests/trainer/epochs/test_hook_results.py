@@ -251,6 +251,12 @@ class Sets(Sees):
         self.pair = torch.ones(1), torch.ones(1, device=self.device)
         self.trainer.gradient_clip_val = 1.0 + epoch
 
+    def on_validation_start(self):
+        self.rate, self.hparams.rate = self.hparams.rate, None
+
+    def on_validation_end(self):
+        self.hparams.rate = self.rate
+
     def look(self, batch):
         self.losses.append(self.layer.bias.sum() * 0)
         self.by_class[len(self.losses)].append(1)
@@ -334,7 +340,7 @@ def test_references_to_what_is_trained_stay_those_of_on_train_start(tmp_path, wa
             return self.trained[0] is self.layer.bias, self.view.item(), self.leaf.requires_grad
 
     assert_continues(Runs(tmp_path, Refers), 8)
-    assert "in `module.trained`, `module.view`, `module.leaf`. " in warnings_of_ranks()[0]
+    assert "in `module.leaf`, `module.trained`, `module.view`. " in warnings_of_ranks()[0]
 
 
 class Pool(Sampler):
@@ -393,13 +399,13 @@ def test_one_warning_names_what_is_no_plain_data_or_too_large(tmp_path, monkeypa
         def on_train_epoch_start(self):
             super().on_train_epoch_start()
             self.transform, self.activation, self.trained = lambda x: x, nn.Tanh(), [self.layer.bias]
-            self.labels = torch.zeros(1000)
+            self.labels = torch.zeros(100_000)
             self.view = self.labels[:2]
 
-    monkeypatch.setattr(hook_results, "LARGEST", 1000)
+    monkeypatch.setattr(hook_results, "LARGEST", 100_000)
     assert_continues(Runs(tmp_path, Large), 8)
     [warning] = warnings_of_ranks()
-    assert "in `module.labels`, `module.transform`, `module.trained`, `module._modules.activation`. " in warning
+    assert "in `module._modules.activation`, `module.labels`, `module.trained`, `module.transform`. " in warning
     saved = torch.load(tmp_path / "step=8.ckpt", weights_only=True)["loops"]["fit_loop"]["epoch_loop.state_dict"]
     [view] = (index for _, key, _, index in saved["hook_results"]["attributes"] if key == "view")
     assert len(saved["hook_results"]["values"][view]) < 4000, "a view is saved without its storage"
