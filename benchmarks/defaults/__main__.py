@@ -25,7 +25,7 @@ from benchmarks.shared.rows import Row, append_missing, find, read
 from benchmarks.shared.tables import show, spread
 from benchmarks.shared.trainer import quieten
 from lightning_gossip import DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, GossipStrategy, LocalSGDStrategy
-from lightning_gossip.rules.adaptive_lr import default_scale
+from lightning_gossip.rules.adaptive_lr import RISE, default_scale
 
 STRATEGIES = {
     "ddp": DDPStrategy,
@@ -53,9 +53,9 @@ def settings_of(strategy: str) -> dict[str, Any]:
     return {name: defaults[name] for name in SETTINGS if name in defaults}
 
 
-def scale_of(strategy: str, ranks: int) -> float:
-    """Return the factor that ``adaptive_lr_scale="auto"`` means with a strategy's defaults."""
-    return default_scale(ranks, STRATEGIES[strategy]().scheme.amplification)
+def factor_of(strategy: str, ranks: int) -> dict[str, Any]:
+    """Return the factor that ``adaptive_lr_scale="auto"`` means with a strategy's defaults, and its rise."""
+    return {"adaptive_lr_scale": default_scale(ranks, STRATEGIES[strategy]().scheme.amplification), "rise": RISE}
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class Run:
         settings = settings_of(self.strategy)
         problem = simulated.PROBLEMS.get(self.task)
         if settings and problem is not None and problem.is_adaptive:
-            settings["adaptive_lr_scale"] = scale_of(self.strategy, self.ranks)
+            settings |= factor_of(self.strategy, self.ranks)
         return settings
 
     def key(self) -> dict[str, Any]:

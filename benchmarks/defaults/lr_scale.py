@@ -3,7 +3,7 @@
     python -m benchmarks.defaults.lr_scale --data-dir DIR --results-dir logs/results  # 40 minutes on one core
     python -m benchmarks.defaults.lr_scale --table  # print the stored results
 
-All runs are simulated, with one seed. Each has at least 300 steps.
+All runs are simulated, with one seed. Each has at least 300 steps. The factor is a number, so it does not rise.
 """
 
 import math
@@ -17,7 +17,7 @@ from torch.optim import Adam
 
 from benchmarks import RESULTS
 from benchmarks.defaults.__main__ import settings_of
-from benchmarks.defaults.simulated import method_of
+from benchmarks.defaults.simulated import VARIANTS, method_of
 from benchmarks.from_scratch.outer_momentum import batches_by_class
 from benchmarks.from_scratch.ratios import grouped
 from benchmarks.from_scratch.simulation import Case, Simulation
@@ -34,7 +34,7 @@ GPT_RATES = 0.001, 0.005
 """AdamW's default, and DDP's best learning rate on four ranks."""
 
 PERIODS = {"ddp": 1, "elastic-gossip": 1, "local-sgd": 8, "downpour": 5}
-WITH_ADAM = TASKS | {"resnet": replace(TASKS["resnet"], optimizer=partial(Adam, fused=True), lr=0.001)}
+OWN_TASKS = TASKS | VARIANTS | {"resnet": replace(TASKS["resnet"], optimizer=partial(Adam, fused=True), lr=0.001)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ class Run:
 
     def measure(self, data_dir: Path | None) -> dict[str, float]:
         """Train, and return the held-out loss."""
-        task = WITH_ADAM[self.task]
+        task = OWN_TASKS[self.task]
         steps = max(task.batches // (self.ranks * self.batch), LEAST_STEPS)
         task = replace(task, lr=self.lr, batch_size=task.batch_size * self.batch, batches=steps * self.ranks)
         arguments = {"period": self.period, "n_push": self.period, "adaptive_lr_scale": self.scale}
@@ -89,6 +89,8 @@ def planned() -> Iterator[Run]:
     yield from replace(embeddings, batch=16).variants(both, [1, 2])
     yield from replace(gpts[1], batch=16).variants(gossip, [1, 2])
     yield from Run(task="resnet", lr=0.001, split="classes").variants(both, [1, 2])
+    yield from Run(task="clipped", lr=3.0).variants(both, [1, 2])
+    yield from Run(task="clipped-constant", lr=10.0).variants(both, [1, 2])
 
 
 def lines(rows: list[Row]) -> Iterator[tuple[str, ...]]:

@@ -145,7 +145,7 @@ class Simulation:
 
     def lr_factor(self, step: int) -> float:
         """Return the learning rate of a step, counted from 1, as a multiple of the task's."""
-        return self.case.lr * lr_schedule(step, self.steps)
+        return self.case.lr * lr_schedule(step, self.steps) if self.task.has_schedule else self.case.lr
 
     def consensus_loss(self) -> float:
         """Return the held-out loss of the mean of the replicas."""

@@ -1,6 +1,7 @@
 """The models of the benchmark, each with its data and the optimizer settings of a single node."""
 
 import copy
+import math
 import sysconfig
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -12,10 +13,22 @@ from cifar10 import alexnet
 from common import image_data
 from common.tensor_data import Labelled
 from torch import Tensor, nn
-from torch.nn.functional import avg_pool2d, mse_loss
+from torch.nn.functional import avg_pool2d, l1_loss, mse_loss
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
-from benchmarks.shared.models import CONTEXT, FACTORS, ITEMS, USERS, VOCABULARY, Factorization, gpt, resnet
+from benchmarks.shared.models import (
+    CONTEXT,
+    FACTORS,
+    FUTURE,
+    ITEMS,
+    PAST,
+    USERS,
+    VOCABULARY,
+    Factorization,
+    forecaster,
+    gpt,
+    resnet,
+)
 from benchmarks.shared.recommended import ADAM_LR, SGD_LR
 from benchmarks.shared.workloads import loss as classification_loss
 
@@ -39,6 +52,7 @@ class Task:
         batches: the length of a run, summed over all nodes.
         clip: the limit of the gradient's norm, if any.
         criterion: computes the loss from the model's output and the labels.
+        has_schedule: whether the learning rate has a warm-up and a decay, or is constant.
     """
 
     model: Callable[[], nn.Module]
@@ -49,6 +63,7 @@ class Task:
     batches: int
     clip: float | None = None
     criterion: Callable[[Tensor, Tensor], Tensor] = classification_loss
+    has_schedule: bool = True
 
     def loss(self, model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
         """Return the loss of a batch."""
@@ -107,6 +122,19 @@ def ratings(data_dir: Path | None) -> Data:
 
 
 @cache
+def waves(data_dir: Path | None) -> Data:
+    """Return noisy sums of two random sine waves. The first values of each are the input, and the others the labels."""
+    generator, count = torch.Generator().manual_seed(0), 60_000
+    draw = partial(torch.rand, count, 1, generator=generator)
+    times = torch.arange(PAST + FUTURE)
+    series = 0.1 * torch.randn(count, len(times), generator=generator)
+    for length in (6, 10 + 20 * draw()):
+        series += draw() * torch.sin(2 * math.pi * (times / length + draw()))
+    data = Labelled(series[:, :PAST], series[:, PAST:])
+    return data.part(torch.arange(4000, count)), data.part(torch.arange(4000))
+
+
+@cache
 def _pretrained() -> tuple[nn.Module, Labelled, Labelled]:
     from benchmarks.second_machine.loss import prepare  # imports transformers, which takes seconds
 
@@ -158,3 +186,14 @@ TASKS = {
         criterion=mse_loss,
     ),
 }
+FORECASTER = Task(
+    model=forecaster,
+    data=waves,
+    optimizer=partial(Adam, fused=True),
+    lr=0.003,
+    batch_size=64,
+    batches=2400,
+    criterion=l1_loss,
+    has_schedule=False,
+)
+"""A cheap task for other optimizers and rates. Of 0.001, 0.003, 0.01 and 0.03, DDP on four ranks is best with 0.003."""

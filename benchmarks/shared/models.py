@@ -13,6 +13,8 @@ CONTEXT, VOCABULARY, HEADS = 32, 128, 4
 """The sizes of :func:`gpt`."""
 USERS, ITEMS, FACTORS = 2000, 1000, 8
 """The sizes of :class:`Factorization`."""
+PAST, FUTURE = 48, 12
+"""The sizes of :func:`forecaster`."""
 
 
 def square_layers(count: int, width: int, **options: Any) -> nn.ModuleList:
@@ -122,6 +124,12 @@ def gpt(width: int, depth: int) -> nn.Module:
             Residual(nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)),
         ]
     return nn.Sequential(*layers, nn.LayerNorm(width), nn.Linear(width, VOCABULARY))
+
+
+def forecaster() -> nn.Module:
+    """Return a perceptron that predicts the next values of a series."""
+    hidden = [nn.Linear(PAST, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU()]
+    return nn.Sequential(*hidden, nn.Linear(64, FUTURE))
 
 
 def leaky_mlp(inputs: int, outputs: int) -> nn.Sequential:

@@ -11,16 +11,23 @@ from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+import torch
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
+from lightning_gossip.exchange.optimizer_copies import _rounded
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.comparison import ignored_names
+from lightning_gossip.replica.sharding import local
 from lightning_gossip.replica.updates import Arguments, around_closure
 from lightning_gossip.rules import adaptive_lr
+from lightning_gossip.rules.optimizer_kinds import Group, Kind, has_fixed_constants, innermost, kind_of
 
 log = logging.getLogger(__name__)
+
+PowersOf = Callable[[Optimizer, Group], adaptive_lr.Powers]
 
 
 class _Scaled(NamedTuple):
@@ -33,16 +40,24 @@ class _Scaled(NamedTuple):
 
 
 class _ScaledOptimizer:
-    """The hooks of one adaptive optimizer."""
+    """The hooks of one adaptive optimizer. They stay out of the graph of a compiled ``step``.
 
-    def __init__(self, optimizer: Optimizer, scale: Callable[[], float]) -> None:
+    Args:
+        scale: returns the factor, given whether it may still be rising.
+        powers_of: returns the entries of a group that the factor changes.
+    """
+
+    def __init__(self, optimizer: Optimizer, scale: Callable[[bool], float], powers_of: PowersOf) -> None:
         self._scale = scale
+        self._powers_of = powers_of
+        self._powers: list[adaptive_lr.Powers] = []  # by group
         self._name = type(optimizer).__name__
-        self._decouples = adaptive_lr.always_decouples(optimizer)
+        self._may_rise = not has_fixed_constants(optimizer)
         self._entries: list[_Scaled] = []
         self._sets_own_rate = False
-        self._before = optimizer.register_step_pre_hook(self._before_step)
-        self._after = optimizer.register_step_post_hook(self._after_step)
+        self._untraced_before_step = torch.compiler.disable(self._before_step)
+        self._before = optimizer.register_step_pre_hook(self._note_compilation)
+        self._after = optimizer.register_step_post_hook(torch.compiler.disable(self._after_step))
         _move(self._after, last=False)
 
     def follow_other_hooks(self) -> None:
@@ -64,17 +79,29 @@ class _ScaledOptimizer:
         self._before.remove()
         self._after.remove()
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    def _note_compilation(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Arguments | None:
+        return self._untraced_before_step(optimizer, args, kwargs, torch.compiler.is_compiling())
+
+    def _before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any], is_compiled: bool
+    ) -> Arguments | None:
+        if is_compiled:  # each value of a rising factor would compile the step again
+            self._may_rise = False
         return around_closure(partial(self._apply, optimizer), args, kwargs)
 
     def _apply(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         """Scale the groups after the ``closure``, and return its result."""
         self.restore()  # the last update may have raised, or a subclass calls its closure twice
         result = None if closure is None else closure()
-        scale = self._scale()
+        scale = self._scale(self._may_rise)
         if scale != 1 and not self._entries and not self._sets_own_rate:
-            for group in optimizer.param_groups:
-                for key, value in adaptive_lr.scaled_settings(group, scale, self._decouples).items():
+            groups = optimizer.param_groups
+            if len(groups) != len(self._powers):
+                self._powers = [self._powers_of(optimizer, group) for group in groups]
+            for group, powers in zip(groups, self._powers, strict=True):
+                for key, value in adaptive_lr.scaled_settings(group, scale, powers).items():
                     self._entries.append(_Scaled(group, key, group[key], value))
                     group[key] = value
         return result
@@ -126,26 +153,33 @@ class LearningRateScaler:
         self._resumes_unscaled = resumes_unscaled
         self._amplification = math.inf if replica.orthogonalize else scheme.amplification  # it has its own gain
         self._seen: WeakKeyDictionary[Optimizer, _ScaledOptimizer | None] = WeakKeyDictionary()
-        self._has_announced = False
+        self._is_default = replica.adaptive_lr_scale == "auto"
+        self._powers_of: PowersOf = adaptive_lr.default_powers if self._is_default else adaptive_lr.given_powers
+        self._announced: set[str] = set()
 
-    def scale(self) -> float:
-        """Return the factor for the replicas that train now."""
+    def scale(self, may_rise: bool) -> float:
+        """Return the factor of this step, for the replicas that train now."""
         if self._membership.replica_size > 1:  # its ranks learn of a loss at different steps, but must step alike
-            return self.agreed_scale()
-        return self._scale_of(1 if self._exchange.trains_alone else len(self._membership.coordinator.members))
+            scale = self.agreed_scale()
+        else:
+            scale = self._scale_of(1 if self._exchange.trains_alone else len(self._membership.coordinator.members))
+        return adaptive_lr.risen(scale, self._exchange.current_step) if may_rise and self._is_default else scale
 
     def agreed_scale(self) -> float:
-        """Return the factor for the replicas of the start, or of the last barrier, after any warm-up."""
+        """Return the factor for the replicas of the start, or of the last barrier, after any warm-up and rise."""
         return self._scale_of(len(self._membership.members) // self._membership.replica_size)
 
     def has_optimizer(self) -> bool:
         """Whether the factor applies to one of the optimizers that the front end knows."""
-        return any(map(self._applies_to, self._replica.optimizers()))
+        return any(self._is_scaled(each) and self._trains_replica(each) for each in self._known())
 
     def watch(self, optimizer: Optimizer) -> None:
         """Scale this optimizer from now on, if that applies to it; called before its own hooks."""
         if optimizer not in self._seen:
-            self._seen[optimizer] = self._add(optimizer) if self._applies_to(optimizer) else None
+            self._seen[optimizer] = None  # a wrapper leaves the factor to the optimizers within it
+            for each in innermost(optimizer):
+                if self._seen.get(each) is None and self._trains_replica(each):
+                    self._seen[each] = self._add(each)
         if (scaled := self._seen[optimizer]) is not None:
             scaled.follow_other_hooks()
 
@@ -160,40 +194,62 @@ class LearningRateScaler:
             scaled.remove()
         self._seen.clear()
 
-    def _applies_to(self, optimizer: Optimizer) -> bool:
-        """Whether an optimizer is adaptive, and trains the replica, not a tensor of this rank such as a latent code."""
-        if not adaptive_lr.is_adaptive(optimizer):
-            return False
+    def _known(self) -> list[Optimizer]:
+        """Return the front end's optimizers, without their wrappers."""
+        return [each for optimizer in self._replica.optimizers() for each in innermost(optimizer)]
+
+    def _is_scaled(self, optimizer: Optimizer) -> bool:
+        return any(self._powers_of(optimizer, group) for group in optimizer.param_groups)
+
+    def _trains_replica(self, optimizer: Optimizer) -> bool:
+        """Whether an optimizer trains the replica or copies of it, not a tensor of this rank such as a latent code."""
         module = self._replica.module
-        updated = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        updated = {id(p): p for group in optimizer.param_groups for p in group["params"]}
         names = {name for name, p in module.named_parameters() if id(p) in updated}
         if names:
             return not names <= ignored_names(module)
-        return optimizer in self._replica.optimizers()  # it updates copies, such as float32 ones of bfloat16 weights
+        if optimizer in self._known():
+            return True
+        trained = [local(p) for p in module.parameters() if p.requires_grad and not is_lazy(p)]
+        return bool(_rounded(list(map(local, updated.values())), trained))  # float32 copies of bfloat16 weights
 
     def _scale_of(self, replicas: int) -> float:
         given = self._replica.adaptive_lr_scale
         return adaptive_lr.default_scale(replicas, self._amplification) if given == "auto" else given
 
-    def _add(self, optimizer: Optimizer) -> _ScaledOptimizer:
-        membership = self._membership
-        if not self._has_announced and membership.place.rank == membership.members[0]:
-            self._announce(type(optimizer).__name__)
-        self._has_announced = True
-        return _ScaledOptimizer(optimizer, self.scale)
+    def _add(self, optimizer: Optimizer) -> _ScaledOptimizer | None:
+        is_scaled = self._is_scaled(optimizer)
+        name = type(optimizer).__name__
+        is_first = self._membership.place.rank == self._membership.members[0]
+        if is_first and name not in self._announced and self.agreed_scale() != 1:
+            self._announced.add(name)
+            if is_scaled:
+                self._announce_factor(name)
+            self._announce_unscaled(optimizer)
+        return _ScaledOptimizer(optimizer, self.scale, self._powers_of) if is_scaled else None
 
-    def _announce(self, name: str) -> None:
-        scale = self.agreed_scale()
-        if scale == 1:
-            return
-        is_default = self._replica.adaptive_lr_scale == "auto"
-        why = "so that the replicas learn as fast as DDP" if is_default else "as you have set"
-        self._replica.announce(
-            f"{name}'s steps are multiplied by {scale:.3g}, {why}. `adaptive_lr_scale=1` turns that off."
-        )
-        if is_default and self._resumes_unscaled():
+    def _announce_factor(self, name: str) -> None:
+        scale = f"{self.agreed_scale():.3g}"
+        if self._is_default:
+            how = f"up to {scale}, so that the replicas learn as fast as DDP"
+        else:
+            how = f"{scale}, as you have set"
+        self._replica.announce(f"{name}'s steps are multiplied by {how}. `adaptive_lr_scale=1` turns that off.")
+        if self._is_default and self._resumes_unscaled():
             log.warning(
                 "The checkpoint was written by a release that did not scale %s's steps. To continue as before, pass"
                 " `adaptive_lr_scale=1`.",
                 name,
+            )
+
+    def _announce_unscaled(self, optimizer: Optimizer) -> None:
+        """Say why groups of an optimizer get no factor, unless they need none."""
+        name = type(optimizer).__name__
+        kinds = {kind_of(optimizer, group) for group in optimizer.param_groups if not self._powers_of(optimizer, group)}
+        if Kind.OWN_RATE in kinds:
+            self._replica.announce(f"{name} finds its own learning rate, so its steps are not scaled.")
+        if Kind.UNKNOWN in kinds:
+            self._replica.announce(
+                f"{name} is an unknown optimizer, so its steps are not scaled. If it normalizes them, as Adam does,"
+                f" pass `adaptive_lr_scale={self.agreed_scale():.3g}` to learn as fast as DDP."
             )

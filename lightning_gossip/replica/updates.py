@@ -9,6 +9,7 @@ from operator import itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary, WeakMethod
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -42,7 +43,7 @@ class UpdateHook:
         global _called
         with _lock:
             if _called is None:  # once and for good, because another thread may be iterating over torch's hooks
-                register_optimizer_step_pre_hook(_before)
+                register_optimizer_step_pre_hook(torch.compiler.disable(_before))
             others = tuple(other for other in _called or () if other is not self and other.method() is not None)
             _called = (*others, self) if on else others
 

@@ -2,41 +2,26 @@
 
 Adam divides a gradient by its root mean square, which is mostly noise. Under DDP, the mean gradient of n ranks has 1/√n
 of one rank's noise, so the same signal makes a step that is √n times as long (Malladi et al. 2022, arXiv:2205.10287).
-The average of n replicas does not give that back, so each replica's step is multiplied by √n.
+The average of n replicas does not give that back, so each replica's step is multiplied by √n. So is ``eps``, which
+stands beside that noise. The first gradients of a run are mostly signal, so the factor rises from 1.
 """
 
 import math
-from collections.abc import Mapping
 from typing import Any, Literal
 
 from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_number
+from lightning_gossip.rules.optimizer_kinds import Group, Kind, class_names, decouples, has_rate, kind_of
 
 Scale = float | Literal["auto"]
+Powers = dict[str, int]
+"""By entry of a parameter group, the power of the factor by which it is multiplied."""
 
-_DECOUPLE_ON_REQUEST = {
-    "torch.optim.adam.Adam",  # and its subclass AdamW
-    "torch.optim.adamax.Adamax",
-    "torch.optim.nadam.NAdam",
-    "torch.optim.radam.RAdam",
-    "torch.optim.sparse_adam.SparseAdam",
-    "torch.optim.rmsprop.RMSprop",
-    "torch.optim.adagrad.Adagrad",
-}
-"""Adaptive optimizers whose weight decay is part of the gradient, unless a group has ``decoupled_weight_decay``."""
+RISE = 100
+"""The steps over which the default factor rises from 1."""
 
-_ALWAYS_DECOUPLE = {
-    "torch.optim.Adafactor",
-    "transformers.optimization.Adafactor",
-    *(
-        f"bitsandbytes.optim.{name.lower()}.{paged}{name}{bits}"
-        for name in ("Adam", "AdamW")
-        for paged in ("", "Paged")
-        for bits in ("", "8bit", "32bit")
-    ),
-}
-"""Adaptive optimizers that multiply the weights by 1 − lr · weight_decay."""
+_EPS_UNDER_ROOT = {"RMSpropTF", "AdaBelief", "Adafactor", "AdafactorBigVision"}
 
 
 def check_scale(value: Scale) -> None:
@@ -53,24 +38,38 @@ def default_scale(replicas: int, amplification: float) -> float:
     return max(1.0, math.sqrt(replicas) / max(1.0, amplification))
 
 
-def is_adaptive(optimizer: Optimizer) -> bool:
-    """Whether an optimizer is known to divide its step by the gradient's size, and has a learning rate."""
-    is_listed = not _class_names(optimizer).isdisjoint(_DECOUPLE_ON_REQUEST | _ALWAYS_DECOUPLE)
-    return is_listed and all(group.get("lr") is not None for group in optimizer.param_groups)
+def risen(scale: float, step: int, rise: int = RISE) -> float:
+    """Return the factor of a step, counted from 1, on the way from 1 to ``scale``."""
+    return scale if step > rise else 1 + (scale - 1) * max(0, step - 1) / rise
 
 
-def always_decouples(optimizer: Optimizer) -> bool:
-    """Whether an adaptive optimizer's weight decay is decoupled, although its groups do not say so."""
-    return not _class_names(optimizer).isdisjoint(_ALWAYS_DECOUPLE)
+def default_powers(optimizer: Optimizer, group: Group) -> Powers:
+    """Return what makes a group's steps those of DDP on a noisy gradient; nothing unless it normalizes them."""
+    if kind_of(optimizer, group) is not Kind.NORMALIZED:
+        return {}
+    names = class_names(optimizer)
+    if "Adadelta" in names:  # its steps grow with the root of its `eps`
+        return {"eps": 2}
+    powers = given_powers(optimizer, group)
+    if isinstance(group.get("eps"), int | float):
+        powers["eps"] = 1 if names.isdisjoint(_EPS_UNDER_ROOT) else 2
+    return powers
 
 
-def scaled_settings(group: Mapping[str, Any], scale: float, decouples: bool) -> dict[str, Any]:
-    """Return the entries of a parameter group that scale its step, and keep the strength of its weight decay."""
-    settings = {"lr": group["lr"] * scale}
-    if decouples or group.get("decoupled_weight_decay"):
-        settings["weight_decay"] = group["weight_decay"] / scale
-    return settings
+def given_powers(optimizer: Optimizer, group: Group) -> Powers:
+    """Return what multiplies the steps of any group with a rate, and keeps the strength of a decoupled weight decay."""
+    if not has_rate(group):
+        return {}
+    powers = {"lr": 1}
+    if "weight_decay" in group and decouples(optimizer, group):
+        is_squared = bool(group.get("corrected_weight_decay"))  # timm's options for the rate's power in the decay
+        is_absolute = bool(group.get("unscaled_wd") or group.get("fixed_decay"))
+        powers["weight_decay"] = is_absolute - is_squared - 1
+    return powers
 
 
-def _class_names(optimizer: Optimizer) -> set[str]:
-    return {f"{kind.__module__}.{kind.__qualname__}" for kind in type(optimizer).__mro__}
+def scaled_settings(group: Group, scale: float, powers: Powers) -> dict[str, Any]:
+    """Return the entries of a parameter group that the factor changes."""
+    return {
+        key: group[key] * scale**power if power > 0 else group[key] / scale**-power for key, power in powers.items()
+    }

@@ -37,7 +37,7 @@ TINY = Task(
 )
 @pytest.mark.parametrize("task", [TINY, replace(TINY, optimizer=torch.optim.AdamW, lr=0.01)], ids=["SGD", "AdamW"])
 def test_the_simulation_equals_real_ranks_with_default_arguments(loop, strategy, task):
-    settings = benchmark.settings_of(strategy) | {"adaptive_lr_scale": benchmark.scale_of(strategy, 4)}
+    settings = benchmark.settings_of(strategy) | benchmark.factor_of(strategy, 4)
     simulation = Simulation(task, Case(task="tiny"), method=simulated.method_of(strategy, settings, seed=0))
     assert_equals_real_ranks(simulation, task, loop, partial(task.optimizer, lr=task.lr))
 

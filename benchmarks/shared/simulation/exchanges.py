@@ -10,6 +10,7 @@ from torch import Tensor
 from benchmarks.shared.simulation.nodes import Node, Orthogonalization
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.exchange.interface import check_overlap
+from lightning_gossip.rules import adaptive_lr
 from lightning_gossip.rules.mixing import ElasticMixing, mix
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.push_shares import PushShares
@@ -34,7 +35,8 @@ class Method:
         peers: the topology of gossip.
         seed: the seed of the topology.
         orthogonalization: the settings of that rule, or None to train without it.
-        adaptive_lr_scale: the factor on the learning rate of adaptive optimizers.
+        adaptive_lr_scale: the factor on the learning rate.
+        rise: the steps over which that factor rises as the default does; None if it is a number that a script passes.
     """
 
     exchange: str
@@ -49,9 +51,14 @@ class Method:
     seed: int = 0
     orthogonalization: Orthogonalization | None = None
     adaptive_lr_scale: float = 1.0
+    rise: int | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "overlap", check_overlap(self.overlap, in_background=self.delay > 0))
+
+    def scale_at(self, step: int) -> float:
+        """Return the factor on the learning rate in a step, counted from 1."""
+        return adaptive_lr.risen(self.adaptive_lr_scale, step, self.rise or 0)
 
     def is_due(self, step: int) -> bool:
         """Return whether a step, counted from 1, has an exchange."""

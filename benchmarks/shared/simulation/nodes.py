@@ -30,24 +30,26 @@ class Replica:
     schedulers: list[LRScheduler]
     clip: float | None = None
 
-    def step(self, batch: Batch, adaptive_lr_scale: float = 1.0) -> float:
-        """Train on a batch, and return its loss."""
+    def step(self, batch: Batch, scale: float = 1.0, is_default: bool = False) -> float:
+        """Train on a batch with the default factor or a given one, and return the loss."""
         loss = self.loss(batch)
         loss.backward()
         if self.clip is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.clip, foreach=True)
         for scheduler in self.schedulers:
-            _scaled_step(scheduler.optimizer, adaptive_lr_scale)
+            _scaled_step(scheduler.optimizer, scale, is_default)
             scheduler.step()
         self.model.zero_grad()
         return loss.item()
 
 
-def _scaled_step(optimizer: Optimizer, scale: float) -> None:
+def _scaled_step(optimizer: Optimizer, scale: float, is_default: bool) -> None:
     groups = optimizer.param_groups
-    if scale != 1 and adaptive_lr.is_adaptive(optimizer):
-        decouples = adaptive_lr.always_decouples(optimizer)
-        optimizer.param_groups = [group | adaptive_lr.scaled_settings(group, scale, decouples) for group in groups]
+    if scale != 1:
+        powers_of = adaptive_lr.default_powers if is_default else adaptive_lr.given_powers
+        optimizer.param_groups = [
+            group | adaptive_lr.scaled_settings(group, scale, powers_of(optimizer, group)) for group in groups
+        ]
     optimizer.step()
     optimizer.param_groups = groups
 

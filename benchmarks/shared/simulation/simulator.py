@@ -64,8 +64,11 @@ class Simulator:
             batches = [(torch.cat(inputs), torch.cat(labels))]
         if self.method.overlap:
             self._post(step)
-        scale = self.method.adaptive_lr_scale
-        loss = sum(replica.step(batch, scale) for replica, batch in zip(self.replicas, batches, strict=True))
+        scale = self.method.scale_at(step)
+        is_default = self.method.rise is not None
+        loss = sum(
+            replica.step(batch, scale, is_default) for replica, batch in zip(self.replicas, batches, strict=True)
+        )
         if not self.method.overlap:
             self._post(step)
         self._apply(step)
