@@ -6,6 +6,7 @@ closure, and before its post-hooks. Schedulers, loggers and checkpoints therefor
 
 import logging
 import math
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,7 +15,6 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import _rounded
@@ -23,7 +23,7 @@ from lightning_gossip.replica.comparison import ignored_names
 from lightning_gossip.replica.sharding import local
 from lightning_gossip.replica.updates import Arguments, around_closure
 from lightning_gossip.rules import adaptive_lr
-from lightning_gossip.rules.optimizer_kinds import Group, Kind, has_fixed_constants, innermost, kind_of
+from lightning_gossip.rules.optimizer_kinds import Group, Kind, innermost, kind_of
 
 log = logging.getLogger(__name__)
 
@@ -52,19 +52,19 @@ class _ScaledOptimizer:
         self._powers_of = powers_of
         self._powers: list[adaptive_lr.Powers] = []  # by group
         self._name = type(optimizer).__name__
-        self._may_rise = not has_fixed_constants(optimizer)
+        self._may_rise = adaptive_lr.may_rise(optimizer)
         self._entries: list[_Scaled] = []
         self._sets_own_rate = False
-        self._untraced_before_step = torch.compiler.disable(self._before_step)
-        self._before = optimizer.register_step_pre_hook(self._note_compilation)
-        self._after = optimizer.register_step_post_hook(torch.compiler.disable(self._after_step))
-        _move(self._after, last=False)
+        self._call_untraced = torch.compiler.disable(operator.call)
+        self._before: Any = optimizer.register_step_pre_hook(self._before_step)
+        self._after: Any = optimizer.register_step_post_hook(partial(self._call_untraced, self.restore))
+        self._after.hooks_dict_ref().move_to_end(self._after.id, last=False)
 
     def follow_other_hooks(self) -> None:
         """Run after the pre-hooks that the script has registered so far."""
-        _move(self._before, last=True)
+        self._before.hooks_dict_ref().move_to_end(self._before.id)
 
-    def restore(self) -> None:
+    def restore(self, *_hook_arguments: Any) -> None:
         """Put the script's values back."""
         while self._entries:
             entry = self._entries.pop()
@@ -79,22 +79,20 @@ class _ScaledOptimizer:
         self._before.remove()
         self._after.remove()
 
-    def _note_compilation(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Arguments | None:
-        return self._untraced_before_step(optimizer, args, kwargs, torch.compiler.is_compiling())
-
-    def _before_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any], is_compiled: bool
-    ) -> Arguments | None:
-        if is_compiled:  # each value of a rising factor would compile the step again
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        if torch.compiler.is_compiling():  # each value of a rising factor would compile the step again
             self._may_rise = False
-        return around_closure(partial(self._apply, optimizer), args, kwargs)
+        return self._call_untraced(around_closure, partial(self._apply, optimizer), args, kwargs)
 
     def _apply(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         """Scale the groups after the ``closure``, and return its result."""
-        self.restore()  # the last update may have raised, or a subclass calls its closure twice
+        if self._entries:  # the last update may have raised, or a subclass calls its closure twice
+            self._call_untraced(self.restore)
         result = None if closure is None else closure()
+        self._call_untraced(self._scale_groups, optimizer)
+        return result
+
+    def _scale_groups(self, optimizer: Optimizer) -> None:
         scale = self._scale(self._may_rise)
         if scale != 1 and not self._entries and not self._sets_own_rate:
             groups = optimizer.param_groups
@@ -104,7 +102,6 @@ class _ScaledOptimizer:
                 for key, value in adaptive_lr.scaled_settings(group, scale, powers).items():
                     self._entries.append(_Scaled(group, key, group[key], value))
                     group[key] = value
-        return result
 
     def _give_up(self, entry: _Scaled) -> None:
         """Take the factor out of a value that the script has changed during the update, and stop scaling.
@@ -122,21 +119,13 @@ class _ScaledOptimizer:
             )
         self._sets_own_rate = True
 
-    def _after_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.restore()
-
-
-def _move(hook: RemovableHandle, last: bool) -> None:
-    """Make a hook the last or the first of its kind."""
-    hooks: Any = hook.hooks_dict_ref()
-    hooks.move_to_end(hook.id, last)
-
 
 class LearningRateScaler:
     """Scales the steps of the adaptive optimizers that train a replica.
 
     Args:
         resumes_unscaled: returns whether the run continues one of a release that had no such factor.
+        is_own_thread: returns whether the calling thread trains this replica.
     """
 
     def __init__(
@@ -146,11 +135,13 @@ class LearningRateScaler:
         replica: Replica,
         membership: Membership,
         resumes_unscaled: Callable[[], bool],
+        is_own_thread: Callable[[], bool],
     ) -> None:
         self._exchange = exchange
         self._replica = replica
         self._membership = membership
         self._resumes_unscaled = resumes_unscaled
+        self._is_own_thread = is_own_thread
         self._amplification = math.inf if replica.orthogonalize else scheme.amplification  # it has its own gain
         self._seen: WeakKeyDictionary[Optimizer, _ScaledOptimizer | None] = WeakKeyDictionary()
         self._is_default = replica.adaptive_lr_scale == "auto"
@@ -163,7 +154,9 @@ class LearningRateScaler:
             scale = self.agreed_scale()
         else:
             scale = self._scale_of(1 if self._exchange.trains_alone else len(self._membership.coordinator.members))
-        return adaptive_lr.risen(scale, self._exchange.current_step) if may_rise and self._is_default else scale
+        if may_rise and self._is_default:
+            return adaptive_lr.risen(scale, self._exchange.current_step, adaptive_lr.RISE)
+        return scale
 
     def agreed_scale(self) -> float:
         """Return the factor for the replicas of the start, or of the last barrier, after any warm-up and rise."""
@@ -210,6 +203,8 @@ class LearningRateScaler:
             return not names <= ignored_names(module)
         if optimizer in self._known():
             return True
+        if not self._is_own_thread():  # the copies of another replica in this process may have the same values
+            return False
         trained = [local(p) for p in module.parameters() if p.requires_grad and not is_lazy(p)]
         return bool(_rounded(list(map(local, updated.values())), trained))  # float32 copies of bfloat16 weights
 
@@ -243,11 +238,16 @@ class LearningRateScaler:
             )
 
     def _announce_unscaled(self, optimizer: Optimizer) -> None:
-        """Say why groups of an optimizer get no factor, unless they need none."""
+        """Say why groups of an optimizer get no factor, and what to do if they need one."""
         name = type(optimizer).__name__
         kinds = {kind_of(optimizer, group) for group in optimizer.param_groups if not self._powers_of(optimizer, group)}
         if Kind.OWN_RATE in kinds:
             self._replica.announce(f"{name} finds its own learning rate, so its steps are not scaled.")
+        if Kind.PROPORTIONAL in kinds and self._replica.clips_gradients:
+            self._replica.announce(
+                f"Each replica clips its own gradient, which is noisier than DDP's. If most of {name}'s steps are"
+                f" clipped, pass `adaptive_lr_scale={self.agreed_scale():.3g}` to learn as fast as DDP."
+            )
         if Kind.UNKNOWN in kinds:
             self._replica.announce(
                 f"{name} is an unknown optimizer, so its steps are not scaled. If it normalizes them, as Adam does,"

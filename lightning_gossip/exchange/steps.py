@@ -127,7 +127,8 @@ class Steps:
 
             reconnect_partners(exchange, membership)
         if replica.adaptive_lr_scale != 1:
-            self.lr_scaler = LearningRateScaler(scheme, exchange, replica, membership, lambda: run.resumes_unscaled)
+            facts = (lambda: run.resumes_unscaled), (lambda: self._thread == threading.get_ident())
+            self.lr_scaler = LearningRateScaler(scheme, exchange, replica, membership, *facts)
             closing.callback(self.lr_scaler.close)
         if replica.orthogonalize and run.exchanges:
             from lightning_gossip.exchange.orthogonalizer import Orthogonalizer

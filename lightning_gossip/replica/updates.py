@@ -1,11 +1,11 @@
 """How a run learns of changes of its parameters: by a hook of all optimizers, and by the context of each move."""
 
+import operator
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import chain
-from operator import itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -28,6 +28,7 @@ class UpdateHook:
     """Calls bound methods in each step of any optimizer of this process, while it is on and their object exists.
 
     Lightning runs the forward and backward pass as the optimizer's closure. Each run has one such hook.
+    It stays out of the graph of a compiled ``step``.
 
     Args:
         method: is called after the closure, immediately before the update.
@@ -37,6 +38,7 @@ class UpdateHook:
     def __init__(self, method: Method, at_start: Method | None = None) -> None:
         self.method = WeakMethod(method)
         self.at_start = None if at_start is None else WeakMethod(at_start)
+        self.call_untraced = torch.compiler.disable(operator.call)
 
     def switch(self, on: bool) -> None:
         """Switch the calls on or off."""
@@ -71,7 +73,7 @@ class OwnOptimizers:
 
 def parameter_ids(optimizer: Optimizer) -> list[int]:
     """Return the ids of an optimizer's parameters, without a call in Python for each."""
-    return list(map(id, chain.from_iterable(map(itemgetter("params"), optimizer.param_groups))))
+    return list(map(id, chain.from_iterable(map(operator.itemgetter("params"), optimizer.param_groups))))
 
 
 def followed_by(closure: Callable[[], Any], function: Callable[[], None]) -> Callable[[], Any]:
@@ -115,7 +117,7 @@ def _call_hooks(optimizer: Optimizer, closure: Callable[[], Any] | None = None) 
     result = None if closure is None else closure()
     for hook in _called or ():
         if (method := hook.method()) is not None:
-            method(optimizer)
+            hook.call_untraced(method, optimizer)
     return result
 
 

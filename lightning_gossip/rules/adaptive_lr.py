@@ -12,7 +12,15 @@ from typing import Any, Literal
 from torch.optim import Optimizer
 
 from lightning_gossip.arguments import check_number
-from lightning_gossip.rules.optimizer_kinds import Group, Kind, class_names, decouples, has_rate, kind_of
+from lightning_gossip.rules.optimizer_kinds import (
+    Group,
+    Kind,
+    class_names,
+    decouples,
+    has_fixed_constants,
+    has_rate,
+    kind_of,
+)
 
 Scale = float | Literal["auto"]
 Powers = dict[str, int]
@@ -38,9 +46,14 @@ def default_scale(replicas: int, amplification: float) -> float:
     return max(1.0, math.sqrt(replicas) / max(1.0, amplification))
 
 
-def risen(scale: float, step: int, rise: int = RISE) -> float:
-    """Return the factor of a step, counted from 1, on the way from 1 to ``scale``."""
+def risen(scale: float, step: int, rise: int) -> float:
+    """Return the factor of a step, counted from 1, on the way from 1 to ``scale`` in ``rise`` steps."""
     return scale if step > rise else 1 + (scale - 1) * max(0, step - 1) / rise
+
+
+def may_rise(optimizer: Optimizer) -> bool:
+    """Whether an optimizer's default factor rises. Adadelta's steps grow from zero by themselves."""
+    return not has_fixed_constants(optimizer) and "Adadelta" not in class_names(optimizer)
 
 
 def default_powers(optimizer: Optimizer, group: Group) -> Powers:

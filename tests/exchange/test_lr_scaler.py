@@ -3,27 +3,29 @@
 import copy
 import math
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
-from helpers.waiting import LIMIT, LOST_AFTER, TIMEOUT
+from helpers.forked_ranks import run_processes
+from helpers.scaled_optimizers import in_threads
+from helpers.waiting import LIMIT
 from torch import nn, optim
-from torch.distributed import HashStore
 
 from lightning_gossip import DiLoCo, ElasticGossipStrategy, Gossip, LocalSGD
 from lightning_gossip.rules import adaptive_lr
 
 LR = 0.01
+RISE = adaptive_lr.RISE
 
 
-def in_threads(body, ranks=4, kind=Gossip, **options):
-    options = {"world_size": ranks, "store": HashStore(), "timeout": TIMEOUT, "lost_after": LOST_AFTER} | options
-    create = partial(kind, **{"min_replicas": ranks} | options)
-    with ThreadPoolExecutor(ranks) as pool:
-        return list(pool.map(lambda rank: body(rank, partial(create, rank=rank)), range(ranks), timeout=LIMIT))
+@pytest.fixture(autouse=True)
+def _whole_factor(request, monkeypatch):
+    """Only the tests of the rise wait for it."""
+    if "rise" not in request.node.originalname:
+        monkeypatch.setattr(adaptive_lr, "RISE", 0)
 
 
 def network():
@@ -67,7 +69,7 @@ def first_step(replicas, module, optimizer):
     """Return the length of a step of Adam, whose gradient is 1 throughout, in units of the script's learning rate."""
     with replicas.step():
         before = module.bias.detach().clone()
-        module.bias.grad = torch.ones(3)
+        module.bias.grad = torch.ones_like(before)
         optimizer.step()
         return float((before - module.bias.detach()).mean()) / LR
 
@@ -105,9 +107,10 @@ DECOUPLED = {
 @pytest.mark.parametrize("name", COUPLED | DECOUPLED)
 def test_four_replicas_double_the_step_and_keep_the_weight_decay(name, uses_closure):
     kind = (COUPLED | DECOUPLED)[name]
-    kind([torch.zeros(1)], lr=LR)  # skips in this thread
+    eps = kind([torch.zeros(1)], lr=LR).defaults["eps"]  # skips in this thread
+    doubled = {"lr": 2 * LR, "eps": eps if isinstance(eps, tuple) else 2 * eps}
     train = partial(trained, uses_closure=uses_closure)
-    by_hand = train(partial(kind, lr=2 * LR, weight_decay=0.5 if name in DECOUPLED else 1.0), adaptive_lr_scale=1)
+    by_hand = train(partial(kind, **doubled, weight_decay=0.5 if name in DECOUPLED else 1.0), adaptive_lr_scale=1)
     assert torch.equal(train(partial(kind, lr=LR, weight_decay=1.0)), by_hand)
     assert not torch.equal(train(partial(kind, lr=LR, weight_decay=1.0), adaptive_lr_scale=1), by_hand)
 
@@ -124,16 +127,29 @@ def test_decoupled_weight_decay_keeps_its_strength():
     torch.testing.assert_close(in_threads(body)[0], 0.9 * network().bias.detach())
 
 
-def test_sparse_adam_is_adaptive_and_an_optimizer_without_a_rate_is_not():
-    assert adaptive_lr.is_adaptive(optim.SparseAdam([torch.zeros(1)]))
-    assert not adaptive_lr.is_adaptive(of_library("transformers.optimization", "Adafactor")([torch.zeros(1)]))
+def test_sparse_adam_is_scaled():
+    optimizer = optim.SparseAdam([torch.zeros(1)])
+    assert adaptive_lr.default_powers(optimizer, optimizer.param_groups[0]) == {"lr": 1, "eps": 1}
+
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
+def test_adafactor_with_its_own_schedule_keeps_its_step_and_its_weight_decay(options, capsys):
+    library = pytest.importorskip("transformers.optimization")
+
+    def make(parameters):
+        optimizer = library.Adafactor(parameters, weight_decay=1.0)
+        library.AdafactorSchedule(optimizer)  # it writes a rate, which the optimizer does not read
+        return optimizer
+
+    assert torch.equal(trained(make, **options), trained(make, adaptive_lr_scale=1))
+    assert capsys.readouterr().err == "Adafactor finds its own learning rate, so its steps are not scaled.\n"
 
 
 class Adam(optim.SGD):
     """Only its name is that of an adaptive optimizer."""
 
 
-@pytest.mark.parametrize("kind", [partial(optim.SGD, momentum=0.9), optim.Adadelta, optim.ASGD, Adam], ids=repr)
+@pytest.mark.parametrize("kind", [partial(optim.SGD, momentum=0.9), optim.ASGD, Adam], ids=repr)
 def test_other_optimizers_do_not_change_by_a_bit(kind, capsys):
     make = partial(kind, lr=LR, weight_decay=0.1)
     assert torch.equal(trained(make), trained(make, adaptive_lr_scale=1))
@@ -149,7 +165,7 @@ def test_a_rate_that_is_a_tensor_stays_that_tensor(fused):
         made.append(optim.Adam([{"params": [p]} for p in parameters], rate, fused=fused))
         return made[-1]
 
-    by_hand = trained(partial(optim.Adam, lr=2 * rate, fused=fused), adaptive_lr_scale=1)
+    by_hand = trained(partial(optim.Adam, lr=2 * rate, eps=2e-8, fused=fused), adaptive_lr_scale=1)
     assert torch.equal(trained(make), by_hand)
     assert all(group["lr"] is rate for optimizer in made for group in optimizer.param_groups)
     assert rate == 2**-6
@@ -184,9 +200,8 @@ def test_gains_do_not_multiply_and_one_line_states_the_factor(kind, options, exp
     for length in in_threads(body, kind=kind, **options):
         assert length == pytest.approx(expected, rel=1e-4)
     lines = capsys.readouterr().err.splitlines()
-    assert [line.partition(",")[0] for line in lines] == [f"Adam's steps are multiplied by {expected:.3g}"] * (
-        expected != 1
-    )
+    line = f"Adam's steps are multiplied by {'' if 'adaptive_lr_scale' in options else 'up to '}{expected:.3g}"
+    assert [line.partition(",")[0] for line in lines] == [line] * (expected != 1)
 
 
 @pytest.mark.parametrize("uses_closure", [False, True])
@@ -223,7 +238,7 @@ def test_a_rate_that_a_pre_hook_sets_is_scaled():
         optimizer.register_step_pre_hook(lambda *_: optimizer.param_groups[0].update(lr=LR))
         return optimizer
 
-    assert torch.equal(trained(make), trained(partial(optim.Adam, lr=2 * LR), adaptive_lr_scale=1))
+    assert torch.equal(trained(make), trained(partial(optim.Adam, lr=2 * LR, eps=2e-8), adaptive_lr_scale=1))
 
 
 def test_a_rate_that_changes_within_the_update_does_not_keep_the_factor(caplog):
@@ -262,10 +277,10 @@ def test_an_exception_in_an_update_leaves_the_scripts_values(caught):
 
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_step_that_gradient_scaling_skips_changes_nothing(fused):
-    def train(lr, **options):
+    def train(lr, eps=1e-8, **options):
         def body(rank, create):
             module, scaler = network(), torch.amp.GradScaler("cpu")
-            optimizer = optim.Adam(module.parameters(), lr, fused=fused)
+            optimizer = optim.Adam(module.parameters(), lr, eps=eps, fused=fused)
             with create(module) as replicas:
                 for step in range(4):
                     with replicas.step():
@@ -280,7 +295,7 @@ def test_a_step_that_gradient_scaling_skips_changes_nothing(fused):
 
         return torch.stack(in_threads(body, **options))
 
-    assert torch.equal(train(LR), train(2 * LR, adaptive_lr_scale=1))
+    assert torch.equal(train(LR), train(2 * LR, 2e-8, adaptive_lr_scale=1))
 
 
 def test_an_optimizer_of_a_ranks_own_tensors_is_not_scaled():
@@ -348,6 +363,159 @@ def test_a_resumed_run_of_an_earlier_release_is_told_how_to_continue(kind, optio
     in_threads(resume, ranks=2, **options)
     is_told = is_earlier and kind is optim.Adam and not options
     assert caplog.text.count("To continue as before, pass `adaptive_lr_scale=1`") == is_told
+
+
+def lengths_of(make_optimizer, steps, kind=LocalSGD, **options):
+    """Return the results of :func:`first_step` for several steps of rank 0."""
+
+    def body(rank, create):
+        module = network().double()
+        optimizer = make_optimizer(module.parameters(), LR)
+        with create(module) as replicas:
+            return [first_step(replicas, module, optimizer) for _ in range(steps)]
+
+    return in_threads(body, kind=kind, **options)[0]
+
+
+def test_the_default_rises_and_a_resume_continues_the_rise():
+    def body(rank, create, steps):
+        module = network().double()
+        optimizer = optim.Adam(module.parameters(), LR)
+        with create(module) as replicas:
+            if rank in states:
+                replicas.load_state_dict(states[rank])
+            lengths = [first_step(replicas, module, optimizer) for _ in range(steps)]
+            states[rank] = replicas.state_dict()
+        return lengths
+
+    states = {}
+    first, second = (in_threads(partial(body, steps=steps), kind=LocalSGD)[0] for steps in (30, RISE - 25))
+    assert first + second == pytest.approx([1 + min(1, step / RISE) for step in range(RISE + 5)])
+
+
+def test_a_given_number_does_not_rise_and_leaves_eps():
+    assert lengths_of(partial(optim.Adam, eps=1.0), 2, adaptive_lr_scale=3) == pytest.approx([1.5, 1.5])
+
+
+@pytest.mark.parametrize("kind", [optim.SGD, optim.ASGD, optim.Adam])
+def test_a_given_number_applies_to_any_optimizer_and_keeps_the_weight_decay(kind):
+    decay = 1.0 if kind is optim.Adam else 0.5  # Adam normalizes it with the gradient
+    by_hand = trained(partial(kind, lr=2 * LR, weight_decay=decay), adaptive_lr_scale=1)
+    assert torch.equal(trained(partial(kind, lr=LR, weight_decay=1.0), adaptive_lr_scale=2), by_hand)
+
+
+class Signs(optim.Optimizer):
+    """Steps by the gradient's sign, whatever its groups record."""
+
+    def __init__(self, parameters, lr, **records):
+        super().__init__(parameters, {"lr": lr, **records})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for p in group["params"]:
+                if p.grad is not None:
+                    p.sub_(p.grad.sign(), alpha=group["lr"])
+
+
+ADAMS = {"betas": (0.9, 0.99), "eps": 1e-8}
+SCALED, UNKNOWN, OWN_RATE = "Signs's steps are multiplied by", "Signs is an unknown optimizer", "Signs finds its own"
+
+
+@pytest.mark.parametrize(
+    ("records", "line"),
+    [
+        (ADAMS, SCALED),
+        (ADAMS | {"eps": 0}, SCALED),
+        (ADAMS | {"weight_decay": 0.1, "weight_decouple": True}, SCALED),
+        (ADAMS | {"weight_decay": 0.1}, UNKNOWN),
+        (ADAMS | {"hessian_power": 1}, UNKNOWN),
+        (ADAMS | {"d": 1e-6, "k": 0}, OWN_RATE),
+        ({"ns_steps": 5}, SCALED),
+        ({}, UNKNOWN),
+    ],
+    ids=str,
+)
+def test_the_records_of_an_unlisted_optimizer_decide_and_one_line_says_so(records, line, capsys):
+    assert lengths_of(partial(Signs, **records), 1) == pytest.approx([2 if line == SCALED else 1])
+    [printed] = capsys.readouterr().err.splitlines()
+    assert printed.startswith(line)
+    assert ("`adaptive_lr_scale=2`" in printed) == (line == UNKNOWN)
+    assert lengths_of(partial(Signs, **records), 1, adaptive_lr_scale=2) == pytest.approx([2])
+
+
+def test_each_class_of_optimizers_gets_one_line(capsys):
+    def body(rank, create):
+        module = network()
+        with create(module) as replicas:
+            for kind in (optim.Adam, optim.RMSprop, optim.Adam, optim.Rprop):
+                first_step(replicas, module, kind(module.parameters(), LR))
+
+    in_threads(body)
+    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Adam's", "RMSprop's", "Rprop"]
+
+
+def test_a_group_that_is_added_later_is_scaled():
+    def body(rank, create):
+        module = network()
+        optimizer = optim.Adam([module.weight], LR)
+        with create(module) as replicas:
+            first_step(replicas, module, optimizer)
+            optimizer.add_param_group({"params": [module.bias]})
+            return first_step(replicas, module, optimizer)
+
+    assert in_threads(body) == pytest.approx([2] * 4, rel=1e-4)
+
+
+class Wrapper(optim.Optimizer):
+    """Records what its inner optimizer does, and passes its rate on."""
+
+    def __init__(self, parameters, lr):
+        parameters = list(parameters)
+        self.inner = optim.Adam(parameters, lr)
+        super().__init__(parameters, self.inner.defaults)
+
+    def step(self):
+        self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        self.inner.step()
+
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
+def test_a_wrapper_and_its_inner_optimizer_get_the_factor_once(options, capsys):
+    assert lengths_of(Wrapper, 2, **options) == pytest.approx([2, 2])
+    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Adam's"]
+
+
+def test_an_optimizer_of_wider_copies_is_scaled():
+    def body(rank, create):
+        module = network().bfloat16()
+        copies = nn.ParameterDict({name: p.detach().float() for name, p in module.named_parameters()})
+        with create(module) as replicas:
+            return first_step(replicas, copies, optim.Adam(copies.values(), LR))
+
+    assert in_threads(body, kind=LocalSGD) == pytest.approx([2] * 4, rel=1e-4)
+
+
+@pytest.mark.forks
+@pytest.mark.long
+@pytest.mark.parametrize("uses_closure", [False, True])
+def test_a_compiled_step_has_one_graph_and_no_rise(tmp_path, uses_closure):
+    def body(rank):
+        def backend(graph, inputs):
+            graphs.append(graph)
+            return graph
+
+        module, graphs = network(), []
+        optimizer = optim.AdamW(module.parameters(), LR, weight_decay=0.0)
+        compiled = torch.compile(optimizer.step, backend=backend)
+        stepper = SimpleNamespace(step=partial(compiled, lambda: None) if uses_closure else compiled)
+        with LocalSGD(module) as replicas:
+            lengths = [first_step(replicas, module, stepper) for _ in range(12)]
+        return len(graphs), lengths, optimizer.param_groups[0]["lr"]
+
+    for graphs, lengths, rate in run_processes(tmp_path, 2, body):
+        assert (graphs, rate) == (1, LR)
+        assert lengths == pytest.approx([math.sqrt(2)] * 12, rel=1e-3)
 
 
 @pytest.mark.parametrize("value", [0, -1, None, True, "sqrt", math.nan, math.inf])

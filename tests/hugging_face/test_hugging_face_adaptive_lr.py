@@ -9,6 +9,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.shared.simulation import Method, Replica, Simulator
 from lightning_gossip import LocalSGD, ReplicaCallback
+from lightning_gossip.rules.adaptive_lr import RISE
 
 STEPS, LR, DECAY = 8, 0.01, 0.5
 
@@ -31,7 +32,8 @@ def test_the_callback_equals_the_simulation_and_logs_the_scripts_rate(tmp_path):
         return Replica(model, lambda rows: model(input_ids=rows, labels=rows).loss, [scheduler], clip=1.0)
 
     (trained, rates), _ = run_ranks(tmp_path, train)
-    simulator = Simulator(make_replica, Method(exchange="rounds", nodes=2, period=4, adaptive_lr_scale=math.sqrt(2)))
+    method = Method(exchange="rounds", nodes=2, period=4, adaptive_lr_scale=math.sqrt(2), rise=RISE)
+    simulator = Simulator(make_replica, method)
     rows = torch.stack([text["input_ids"] for text in texts()])
     simulator.train(rows.view(-1, 2, 2, 8)[:STEPS])
     assert_same_change(trained, state_of(simulator.consensus()), state_of(made()))

@@ -86,6 +86,8 @@ RESUME = (
 )
 
 INTENDED = [
+    Change("The default factor rises", lambda s: s["adamw"] and not s["adaptive_lr_scale"], RESULTS),
+    Change("A number applies to every optimizer", lambda s: not s["adamw"] and s["adaptive_lr_scale"] == 1.5, RESULTS),
     Change(
         "Gossip's outer step rounds differently",
         lambda s: "Gossip" in s.kind and (s["outer_lr"] or s["outer_momentum"]),

@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.shared.simulation import Method, Replica, Simulator
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy, LocalSGDStrategy, RankTensorBoardLogger
+from lightning_gossip.rules import adaptive_lr
+from lightning_gossip.strategies import base
 
 pytestmark = pytest.mark.forks
 
@@ -56,7 +58,7 @@ def test_a_fit_equals_the_simulation_and_the_script_sees_its_own_rate(tmp_path, 
         scheduler = ExponentialLR(Linear.configure_optimizers(model), 0.5)
         return Replica(model, lambda batch: Linear.training_step(model, batch, 0), [scheduler])
 
-    simulator = Simulator(make_replica, Method(nodes=4, adaptive_lr_scale=2, **method))
+    simulator = Simulator(make_replica, Method(nodes=4, adaptive_lr_scale=2, rise=adaptive_lr.RISE, **method))
     simulator.train([data[rows] for rows in step.T] for step in torch.arange(64).view(4, 4, 4))
     loader = DataLoader(data, 4)
     logger = RankTensorBoardLogger(tmp_path, version=0)
@@ -108,7 +110,8 @@ class Constant(pl.LightningModule):
         pytest.param(partial(LocalSGDStrategy, replica_size=2), 4, math.sqrt(2), id="replica_size"),
     ],
 )
-def test_each_adaptive_optimizer_gets_the_factor_of_the_replicas(tmp_path, make, ranks, expected):
+def test_each_adaptive_optimizer_gets_the_factor_of_the_replicas(tmp_path, monkeypatch, make, ranks, expected):
+    monkeypatch.setattr(adaptive_lr, "RISE", 0)
     module = Constant(torch.optim.Adam, torch.optim.SGD, torch.optim.Adamax)
     logger = RankTensorBoardLogger(tmp_path, version=0)
     for seen in fit(tmp_path, module, make(**FORKED), devices=ranks, max_epochs=1, logger=logger, log_every_n_steps=1):
@@ -116,10 +119,64 @@ def test_each_adaptive_optimizer_gets_the_factor_of_the_replicas(tmp_path, make,
     assert json.loads(Path(logger.log_dir, "metadata.json").read_text())["adaptive_lr_scale"] == expected
 
 
-def test_downpours_first_worker_is_not_scaled_while_it_trains_alone(tmp_path):
+def test_downpours_first_worker_is_not_scaled_while_it_trains_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(adaptive_lr, "RISE", 0)
     first, second = fit(tmp_path, Constant(torch.optim.Adam), DownpourStrategy(warmup_steps=2, **FORKED), max_epochs=1)
     assert [length for [length] in first["lengths"][:4]] == pytest.approx([1, 1, math.sqrt(2), math.sqrt(2)])
     assert second["lengths"][0] == pytest.approx([math.sqrt(2)])
+
+
+@pytest.mark.parametrize(
+    "make", [ElasticGossipStrategy, partial(DownpourStrategy, load_balancing=False)], ids=["gossip", "downpour"]
+)
+def test_a_resumed_fit_continues_the_rise(tmp_path, make):
+    def lengths(**options):
+        options |= {"callbacks": [ModelCheckpoint(tmp_path, "{epoch}")], "enable_checkpointing": True}
+        ranks = fit(tmp_path, Constant(torch.optim.Adam), make(**FORKED), **options)
+        return [length for [length] in ranks[1]["lengths"]]
+
+    found = lengths(max_epochs=1) + lengths(max_epochs=2, ckpt_path=tmp_path / "epoch=0.ckpt")
+    assert found == pytest.approx([1 + (math.sqrt(2) - 1) * step / adaptive_lr.RISE for step in range(len(found))])
+
+
+class MasterWeights(torch.optim.Optimizer):
+    """Lets an inner Adam train float64 copies."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+        self.pairs = [(p, p.detach().double()) for p in self.param_groups[0]["params"]]
+        self.inner = torch.optim.Adam([master for _, master in self.pairs], lr)
+
+    def step(self, closure):
+        closure()
+        for p, master in self.pairs:
+            master.grad = p.grad.double()
+        self.inner.step()
+        for p, master in self.pairs:
+            p.data.copy_(master)
+
+
+def test_an_inner_optimizer_of_copies_is_scaled(tmp_path, monkeypatch):
+    monkeypatch.setattr(adaptive_lr, "RISE", 0)
+    for seen in fit(tmp_path, Constant(MasterWeights).float(), ElasticGossipStrategy(**FORKED), max_epochs=1):
+        assert [length for [length] in seen["lengths"][:3]] == pytest.approx([math.sqrt(2)] * 3, rel=1e-4)
+
+
+@pytest.mark.parametrize(("kind", "clip"), [(torch.optim.SGD, 1.0), (torch.optim.SGD, None), (torch.optim.Adam, 1.0)])
+def test_a_line_says_what_a_clipped_sgd_needs(tmp_path, monkeypatch, kind, clip):
+    class Clipped(Linear):
+        def configure_optimizers(self):
+            return kind(self.parameters(), LR)
+
+    def note(line, *args):
+        with (tmp_path / "lines").open("a") as file:
+            print(line, file=file)
+
+    monkeypatch.setattr(base.lightning_log, "info", note)
+    (tmp_path / "lines").touch()
+    fit(tmp_path, Clipped(), ElasticGossipStrategy(**FORKED), max_epochs=1, gradient_clip_val=clip)
+    count = (tmp_path / "lines").read_text().count("steps are clipped, pass `adaptive_lr_scale=1.41`")
+    assert count == (kind is torch.optim.SGD and clip is not None)
 
 
 class Failing(torch.optim.Adam):
