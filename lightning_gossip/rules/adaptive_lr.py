@@ -74,7 +74,7 @@ def given_powers(optimizer: Optimizer, group: Group) -> Powers:
     if not has_rate(group):
         return {}
     powers = {"lr": 1}
-    if "weight_decay" in group and decouples(optimizer, group):
+    if group.get("weight_decay") is not None and decouples(optimizer, group):
         is_squared = bool(group.get("corrected_weight_decay"))  # timm's options for the rate's power in the decay
         is_absolute = bool(group.get("unscaled_wd") or group.get("fixed_decay"))
         powers["weight_decay"] = is_absolute - is_squared - 1

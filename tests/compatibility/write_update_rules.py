@@ -30,7 +30,7 @@ CASES = {
     "mean_int4": partial(MEAN, wire_dtype="int4"),
     "mean_orthogonalize": partial(MEAN, orthogonalize=True),
     "mean_outer": partial(MEAN, outer_lr=0.8, outer_momentum=0.5),
-    "local_sgd_adamw": partial(LocalSGDStrategy, period=4),
+    "local_sgd_adamw": partial(LocalSGDStrategy, period=4, adaptive_lr_scale=2**0.5),
 }
 DATA = forked_fit.regression(2 * 4 * 37)  # an epoch ends between two applications of the rule
 

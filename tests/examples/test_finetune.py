@@ -66,13 +66,9 @@ def mean_fall_of_the_loss(folder: Path, options: str) -> float:
 
 @pytest.mark.long
 @pytest.mark.parametrize("factor", [pytest.param("", id="default"), "--adaptive-lr-scale=1"])
-def test_replicas_learn_as_much_as_ddp_at_a_high_learning_rate(
-    tmp_path: Path, request: pytest.FixtureRequest, factor: str
-) -> None:
+def test_replicas_learn_as_much_as_ddp_at_a_high_learning_rate(tmp_path: Path, factor: str) -> None:
     control = mean_fall_of_the_loss(tmp_path / "ddp", "--lr 0.03 --strategy all-reduce")
     fall = mean_fall_of_the_loss(tmp_path / "replicas", f"--lr 0.03 {factor}")
-    if not factor:  # only now, so that a crash is no expected failure
-        request.applymarker(pytest.mark.xfail(strict=True, reason="the default factor on Adam's steps overshoots"))
     assert fall > 0.85 * control
 
 

@@ -8,6 +8,7 @@ import torch.distributed as dist
 from gpu_replay import Batches, Regression, Replicas, flat
 from helpers.forked_fit import Recorder, fit
 from helpers.on_device import REAL, Accelerator, device, on_device
+from helpers.scaled_optimizers import RisingAdamW
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -73,7 +74,7 @@ def assert_equal(found, expected, error):
 def test_a_training_equals_its_replay(tmp_path, case, ranks):
     make, alpha, optimizer = CASES[case]
     scale = 1 if case.startswith(("diloco", "outer step")) else ranks**0.5
-    replayed = partial(adamw, lr=0.01 * scale, weight_decay=0.1 / scale) if optimizer is adamw else optimizer
+    replayed = partial(RisingAdamW, **adamw.keywords, scale=scale) if optimizer is adamw else optimizer
 
     def both():
         found = train(tmp_path, Regression(torch.float64, optimizer), make(), ranks)

@@ -1,4 +1,4 @@
-"""Ranks in threads, and their optimizer's progress on a noisy gradient beside DDP's."""
+"""Ranks in threads, their optimizer's progress on a noisy gradient beside DDP's, and the default factor by hand."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -24,6 +24,21 @@ def in_threads(body, ranks=RANKS, kind=Gossip, **options):
     create = partial(kind, **{"min_replicas": ranks} | options)
     with ThreadPoolExecutor(ranks) as pool:
         return list(pool.map(lambda rank: body(rank, partial(create, rank=rank)), range(ranks), timeout=LIMIT))
+
+
+class RisingAdamW(torch.optim.AdamW):
+    """The steps of a replica's AdamW by hand, with a factor that rises to ``scale`` over 100 steps."""
+
+    def __init__(self, parameters, lr, weight_decay, scale):
+        super().__init__(parameters, lr, weight_decay=weight_decay)
+        self.scale, self.done = scale, 0
+
+    def step(self):
+        factor, own = 1 + (self.scale - 1) * min(self.done, 100) / 100, self.defaults
+        [group] = self.param_groups
+        group.update(lr=own["lr"] * factor, eps=own["eps"] * factor, weight_decay=own["weight_decay"] / factor)
+        self.done += 1
+        super().step()
 
 
 def relative_to_ddp(make_optimizer, lr=1e-4, **options):

@@ -136,7 +136,7 @@ def test_a_resumed_fit_continues_the_rise(tmp_path, make):
         return [length for [length] in ranks[1]["lengths"]]
 
     found = lengths(max_epochs=1) + lengths(max_epochs=2, ckpt_path=tmp_path / "epoch=0.ckpt")
-    assert found == pytest.approx([1 + (math.sqrt(2) - 1) * step / adaptive_lr.RISE for step in range(len(found))])
+    assert found == pytest.approx([1 + (math.sqrt(2) - 1) * step / adaptive_lr.RISE for step in range(12)])
 
 
 class MasterWeights(torch.optim.Optimizer):

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from helpers.forked_fit import Linear, Recorder, fit, regression
 from helpers.lightning_modules import Gan
+from helpers.scaled_optimizers import RisingAdamW
 from helpers.waiting import LIMIT, TIMEOUT
 from lightning.pytorch.callbacks import BatchSizeFinder
 from torch import Tensor, nn
@@ -57,13 +58,11 @@ class InOrder(pl.LightningDataModule):
 
 
 def replayed(accumulate: int, clip: float | None, epochs: int, overlap: bool | None) -> list[dict[str, Tensor]]:
-    """Compute two replicas by hand, on strided shares of the data, with AdamW times √2, and gossip with α = 0.3."""
+    """Compute two replicas by hand, on strided shares of the data, with AdamW's factor, and gossip with α = 0.3."""
     pl.seed_everything(3, verbose=False)
     modules = [Linear(), Linear()]
     modules[1].load_state_dict(modules[0].state_dict())
-    optimizers = [
-        torch.optim.AdamW(module.parameters(), 0.05 * 2**0.5, weight_decay=0.1 / 2**0.5) for module in modules
-    ]
+    optimizers = [RisingAdamW(module.parameters(), 0.05, 0.1, scale=2**0.5) for module in modules]
     x, y = regression().tensors
     shares = [(x[rank::2].split(4), y[rank::2].split(4)) for rank in range(2)]
     for _ in range(epochs):
