@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
-from benchmarks.defaults.simulated import PROBLEMS
+from benchmarks.defaults.simulated import HIGH_RATES, PROBLEMS
 from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
 from benchmarks.round_cost.__main__ import round_ms
@@ -267,8 +267,9 @@ def to_ddp(strategy: str, task: str, ranks: int = 4, pick: Any = fmean) -> float
 
 
 def of_all_tasks(strategy: str, pick: Any, *ranks: int) -> float:
-    """Return the smallest or largest :func:`to_ddp` of the simulated tasks on these numbers of ranks."""
-    cells = [(task, count) for task, problem in PROBLEMS.items() for count in problem.ranks if count in ranks]
+    """Return the smallest or largest :func:`to_ddp` of the simulated tasks with an ordinary rate on these ranks."""
+    tasks = [task for task in PROBLEMS if task not in HIGH_RATES]
+    cells = [(task, count) for task in tasks for count in PROBLEMS[task].ranks if count in ranks]
     return pick([to_ddp(strategy, *cell) for cell in cells])
 
 

@@ -39,7 +39,7 @@ STRATEGIES = {
     "every-fifth": partial(LINES["downpour-within"], n_push=5, n_pull=5),
     "every-step": partial(LINES["downpour-within"], n_push=1, n_pull=1),
     "every-step-plain": partial(LINES["downpour-within"], n_push=1, n_pull=1, orthogonalize=False, adaptive_lr_scale=1),
-    "local-sgd": LocalSGDStrategy,
+    "local-sgd": partial(LocalSGDStrategy, adaptive_lr_scale=math.sqrt(2)),
     "local-sgd-unscaled": partial(LocalSGDStrategy, adaptive_lr_scale=1),
 }
 
