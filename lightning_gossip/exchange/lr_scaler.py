@@ -57,8 +57,9 @@ class _ScaledOptimizer:
         self._sets_own_rate = False
         self._call_untraced = torch.compiler.disable(operator.call)
         self._before: Any = optimizer.register_step_pre_hook(self._before_step)
-        self._after: Any = optimizer.register_step_post_hook(partial(self._call_untraced, self.restore))
-        self._after.hooks_dict_ref().move_to_end(self._after.id, last=False)
+        self._after = optimizer.register_step_post_hook(partial(self._call_untraced, self.restore))
+        post_hooks: Any = self._after.hooks_dict_ref()
+        post_hooks.move_to_end(self._after.id, last=False)
 
     def follow_other_hooks(self) -> None:
         """Run after the pre-hooks that the script has registered so far."""
