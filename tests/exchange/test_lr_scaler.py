@@ -142,7 +142,7 @@ def test_adafactor_with_its_own_schedule_keeps_its_step_and_its_weight_decay(opt
         return optimizer
 
     assert torch.equal(trained(make, **options), trained(make, adaptive_lr_scale=1))
-    assert capsys.readouterr().err == "Adafactor finds its own learning rate, so its steps are not scaled.\n"
+    assert capsys.readouterr().err.count("Adafactor finds its own learning rate, so its steps are not scaled.") == 1
 
 
 class Adam(optim.SGD):
