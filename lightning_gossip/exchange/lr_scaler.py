@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
-from lightning_gossip.exchange.optimizer_copies import _rounded
+from lightning_gossip.exchange.optimizer_copies import rounded
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.comparison import ignored_names
 from lightning_gossip.replica.sharding import local
@@ -207,7 +207,7 @@ class LearningRateScaler:
         if not self._is_own_thread():  # the copies of another replica in this process may have the same values
             return False
         trained = [local(p) for p in module.parameters() if p.requires_grad and not is_lazy(p)]
-        return bool(_rounded(list(map(local, updated.values())), trained))  # float32 copies of bfloat16 weights
+        return bool(rounded(list(map(local, updated.values())), trained))  # float32 copies of bfloat16 weights
 
     def _scale_of(self, replicas: int) -> float:
         given = self._replica.adaptive_lr_scale
