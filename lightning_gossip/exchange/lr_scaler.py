@@ -21,7 +21,7 @@ from lightning_gossip.exchange.optimizer_copies import rounded
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.comparison import ignored_names
 from lightning_gossip.replica.sharding import local
-from lightning_gossip.replica.updates import Arguments, around_closure
+from lightning_gossip.replica.updates import Arguments, around_closure, parameter_ids
 from lightning_gossip.rules import adaptive_lr
 from lightning_gossip.rules.optimizer_kinds import Group, Kind, innermost, kind_of
 
@@ -45,9 +45,17 @@ class _ScaledOptimizer:
     Args:
         scale: returns the factor, given whether it may still be rising.
         powers_of: returns the entries of a group that the factor changes.
+        updating: the replica's optimizers that are within an update, with their hooks.
     """
 
-    def __init__(self, optimizer: Optimizer, scale: Callable[[bool], float], powers_of: PowersOf) -> None:
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        scale: Callable[[bool], float],
+        powers_of: PowersOf,
+        updating: dict[_ScaledOptimizer, Optimizer],
+    ) -> None:
+        self._updating = updating
         self._scale = scale
         self._powers_of = powers_of
         self._powers: list[adaptive_lr.Powers] = []  # by group
@@ -55,6 +63,7 @@ class _ScaledOptimizer:
         self._may_rise = adaptive_lr.may_rise(optimizer)
         self._entries: list[_Scaled] = []
         self._sets_own_rate = False
+        self._is_scaled_outside = False  # whether a wrapper has scaled the current step
         self._call_untraced = torch.compiler.disable(operator.call)
         self._before: Any = optimizer.register_step_pre_hook(self._before_step)
         self._after = optimizer.register_step_post_hook(partial(self._call_untraced, self.restore))
@@ -67,6 +76,7 @@ class _ScaledOptimizer:
 
     def restore(self, *_hook_arguments: Any) -> None:
         """Put the script's values back."""
+        self._updating.pop(self, None)
         while self._entries:
             entry = self._entries.pop()
             if entry.group[entry.key] is entry.scaled:
@@ -83,26 +93,51 @@ class _ScaledOptimizer:
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         if torch.compiler.is_compiling():  # each value of a rising factor would compile the step again
             self._may_rise = False
-        return self._call_untraced(around_closure, partial(self._apply, optimizer), args, kwargs)
+        return self._call_untraced(self._begin, optimizer, args, kwargs)
+
+    def _begin(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        """Take over from the optimizers within whose step this one is called, and scale after the closure."""
+        wrappers = [(hooks, wrapper) for hooks, wrapper in list(self._updating.items()) if hooks is not self]
+        have_scaled = [hooks._leave_to(optimizer, wrapper) for hooks, wrapper in wrappers]
+        self._is_scaled_outside = any(have_scaled)
+        self._updating[self] = optimizer
+        return around_closure(partial(self._apply, optimizer), args, kwargs)
+
+    def _update_powers(self, optimizer: Optimizer) -> None:
+        groups = optimizer.param_groups
+        if len(groups) < len(self._powers):
+            self._powers = []
+        self._powers += [self._powers_of(optimizer, group) for group in groups[len(self._powers) :]]
 
     def _apply(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         """Scale the groups after the ``closure``, and return its result."""
         if self._entries:  # the last update may have raised, or a subclass calls its closure twice
             self._call_untraced(self.restore)
+        self._call_untraced(self._updating.pop, self, None)  # the closure is no part of the update
         result = None if closure is None else closure()
         self._call_untraced(self._scale_groups, optimizer)
         return result
 
     def _scale_groups(self, optimizer: Optimizer) -> None:
+        if len(optimizer.param_groups) != len(self._powers):
+            self._update_powers(optimizer)
+        self._updating[self] = optimizer
         scale = self._scale(self._may_rise)
-        if scale != 1 and not self._entries and not self._sets_own_rate:
-            groups = optimizer.param_groups
-            if len(groups) != len(self._powers):
-                self._powers = [self._powers_of(optimizer, group) for group in groups]
-            for group, powers in zip(groups, self._powers, strict=True):
+        if scale != 1 and not (self._entries or self._sets_own_rate or self._is_scaled_outside):
+            for group, powers in zip(optimizer.param_groups, self._powers, strict=True):
                 for key, value in adaptive_lr.scaled_settings(group, scale, powers).items():
                     self._entries.append(_Scaled(group, key, group[key], value))
                     group[key] = value
+
+    def _leave_to(self, inner: Optimizer, wrapper: Optimizer) -> bool:
+        """Stop scaling the groups that ``inner`` updates within this step; return whether this step has scaled any."""
+        self._update_powers(wrapper)
+        scaled = [index for index, powers in enumerate(self._powers) if powers]
+        updated = set(parameter_ids(inner)) if scaled else set()
+        shared = [index for index in scaled if not updated.isdisjoint(map(id, wrapper.param_groups[index]["params"]))]
+        for index in shared:
+            self._powers[index] = {}
+        return bool(shared and self._entries)
 
     def _give_up(self, entry: _Scaled) -> None:
         """Take the factor out of a value that the script has changed during the update, and stop scaling.
@@ -148,6 +183,7 @@ class LearningRateScaler:
         self._is_default = replica.adaptive_lr_scale == "auto"
         self._powers_of: PowersOf = adaptive_lr.default_powers if self._is_default else adaptive_lr.given_powers
         self._announced: set[str] = set()
+        self._updating: dict[_ScaledOptimizer, Optimizer] = {}
 
     def scale(self, may_rise: bool) -> float:
         """Return the factor of this step, for the replicas that train now."""
@@ -222,7 +258,7 @@ class LearningRateScaler:
             if is_scaled:
                 self._announce_factor(name)
             self._announce_unscaled(optimizer)
-        return _ScaledOptimizer(optimizer, self.scale, self._powers_of) if is_scaled else None
+        return _ScaledOptimizer(optimizer, self.scale, self._powers_of, self._updating) if is_scaled else None
 
     def _announce_factor(self, name: str) -> None:
         scale = f"{self.agreed_scale():.3g}"

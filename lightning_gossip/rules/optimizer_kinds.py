@@ -68,7 +68,7 @@ def kind_of(optimizer: Optimizer, group: Group) -> Kind:
     names = class_names(optimizer)
     if names.isdisjoint(_NORMALIZED_NAMES) and not _records_normalization(optimizer, group):
         return Kind.UNKNOWN if names.isdisjoint(_PROPORTIONAL_NAMES) else Kind.PROPORTIONAL
-    if group.get("weight_decay") and decouples(optimizer, group) is None:
+    if any(each.get("weight_decay") and decouples(optimizer, each) is None for each in optimizer.param_groups):
         return Kind.UNKNOWN  # either assumption could change the decay's strength
     return Kind.NORMALIZED
 

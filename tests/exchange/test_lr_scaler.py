@@ -486,6 +486,49 @@ def test_a_wrapper_and_its_inner_optimizer_get_the_factor_once(options, capsys):
     assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Adam's"]
 
 
+class Syncs(optim.Optimizer):
+    """Copies its settings to an optimizer of a part of its parameters and back, as ZeroRedundancyOptimizer does."""
+
+    def __init__(self, parameters, lr):
+        parameters = list(parameters)
+        self.inner = optim.Adam(parameters[1:], lr)
+        super().__init__(parameters, self.inner.defaults)
+
+    def step(self, closure=None):
+        [own], [inner] = self.param_groups, self.inner.param_groups
+        inner.update({key: value for key, value in own.items() if key != "params"})
+        self.inner.step(closure)
+        own.update({key: value for key, value in inner.items() if key != "params"})
+
+
+class Shares(optim.Optimizer):
+    """Shows the groups of an optimizer that is none of its attributes."""
+
+    def __init__(self, parameters, lr):
+        inner = optim.Adam(parameters, lr)
+        super().__init__(inner.param_groups, inner.defaults)
+        self.named = [("adam", inner)]
+
+    def step(self, closure=None):
+        self.named[0][1].step(closure)
+
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=["default", "given"])
+@pytest.mark.parametrize("closure", [None, list], ids=["without a closure", "with one"])
+@pytest.mark.parametrize("kind", [Syncs, Shares])
+def test_an_optimizer_that_steps_within_another_gets_the_factor_once(kind, closure, options):
+    def body(rank, create):
+        module = network()
+        optimizer = kind(module.parameters(), LR)
+        calling = SimpleNamespace(step=partial(optimizer.step, closure))
+        with create(module) as replicas:
+            return [first_step(replicas, module, calling) for _ in range(3)], optimizer.param_groups[0]["lr"]
+
+    for lengths, rate in in_threads(body, kind=LocalSGD, **options):
+        assert lengths == pytest.approx([2] * 3, rel=1e-4)
+        assert rate == LR
+
+
 def test_an_optimizer_of_wider_copies_is_scaled():
     def body(rank, create):
         module = network().bfloat16()

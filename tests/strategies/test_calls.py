@@ -81,7 +81,7 @@ def test_a_step_without_an_exchange_runs_a_few_functions_in_a_few_files(tmp_path
 
 def test_scaling_adams_step_adds_a_few_calls(tmp_path: Path) -> None:
     added = calls(tmp_path, period=100) - calls(tmp_path, period=100, adaptive_lr_scale=1)
-    assert added.total() <= 16, added
+    assert added.total() <= 17, added
 
 
 def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_path: Path) -> None:
