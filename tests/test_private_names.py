@@ -33,18 +33,17 @@ LIGHTNING: dict[str, str] = {
     "pytorch.callbacks.model_checkpoint": """
         _every_n_train_steps _last_checkpoint_saved _last_global_step_saved _last_time_checked _monitor_candidates
         _find_last_checkpoints _save_last_checkpoint _save_topk_checkpoint _should_save_on_exception
-        _train_time_interval
+        _should_save_on_train_epoch_end _should_skip_saving_checkpoint _train_time_interval
     """,
     "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model _swap_models",
-    "pytorch.core.mixins.hparams_mixin": "_hparams",
-    "pytorch.core.module": "_current_fx_name _device_mesh _trainer",
+    "pytorch.core.module": "_automatic_optimization _current_fx_name _device_mesh _trainer",
     "pytorch.loggers.comet": "_experiment_key _mode",
     "pytorch.loggers.mlflow": "_run_id",
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_model_eval _on_evaluation_epoch_end _on_evaluation_model_train
-        _evaluation_step _has_run _on_evaluation_start
+        _evaluation_step _has_run _on_evaluation_epoch_start _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time
@@ -101,6 +100,7 @@ OF_OTHERS = """
     _apply _buffers _fsdp_param_group _fsdp_param_groups _get_backend _get_default_store _get_fsdp_state
     _forward_hooks _forward_pre_hooks _get_sequence_number_for_group _iterator _parameters _reset_parameters _world
     _abort_process_group _backward_hooks _get_iterator _index_sampler _modules _post_accumulate_grad_hooks
+    _non_persistent_buffers_set
     _defaults _get_file_writer _sync_dist _update_count
     _getframe _make _replace
     _arguments _choose _directory _is_shipping _membership _replaced _requeue _run _save_emergency_with

@@ -119,9 +119,8 @@ class FitStages:
 
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
-        if self._run.context is not None:
-            self._run.context.end()
         self._decisions.stop.end_training()
+        self._epoch_start.end_training()
         self._decisions.end_training()
         self._finish()
         call_hooks()

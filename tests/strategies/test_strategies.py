@@ -258,7 +258,8 @@ class Probe(Linear):
         return nn.functional.mse_loss(self.layer(self.norm(x)).squeeze(1), y)
 
     def on_train_epoch_end(self) -> None:
-        self._keep("replica")
+        with self.trainer.strategy.running.consensus.swap.aside():
+            self._keep("replica")
 
     def on_validation_epoch_start(self) -> None:
         self._keep("validated")

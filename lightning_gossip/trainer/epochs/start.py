@@ -81,6 +81,11 @@ class EpochStart:
         if self._saved is not None and epoch_hooks.has_batches_left(self._trainer) and not self._membership.joining:
             self._results.restore_data(self._saved)
 
+    def end_training(self) -> None:
+        """Close the window, because no further epoch starts; a collective."""
+        if self._window is not None:
+            self._window.end_training()
+
     def _window_if_needed(self) -> EpochWindow | None:
         return self._window if self._replicas_differ and not self._membership.joining else None
 

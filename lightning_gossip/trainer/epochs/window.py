@@ -77,6 +77,12 @@ class EpochWindow:
         self._optimizers.postpone()
         self._open(_START)
 
+    def end_training(self) -> None:
+        """Average what the last hooks have written as a checkpoint does, for the final model; a collective."""
+        if self.readers.at_end and all(self._run.membership.collect(self._consensus.holds, _END)):
+            self._context.build_mean().load()
+        self.close()
+
     def close(self) -> None:
         """Give the module its replica back, if it has not got it."""
         self._context.end()
