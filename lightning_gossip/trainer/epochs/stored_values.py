@@ -16,7 +16,7 @@ from lightning_gossip.replica.tensors import is_plain
 SCALARS = (type(None), bool, int, float, str)
 
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, frozenset, deque)}
-_MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, list, set, dict)}
 _NUMBERS = {int: torch.int64, float: torch.float64}
 
