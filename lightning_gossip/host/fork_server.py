@@ -77,9 +77,9 @@ if sys.platform != "win32":  # which has no fork server
         return False
 
     def _shelter_next_server() -> None:
-        preloaded = vars(forkserver)["_forkserver"]._preload_modules
-        if _LASTING not in preloaded:
-            forkserver.set_forkserver_preload([_LASTING, *preloaded])
+        server = vars(forkserver)["_forkserver"]
+        if _LASTING not in server._preload_modules:  # `set_forkserver_preload` would reset the script's `on_error`
+            server._preload_modules = [_LASTING, *server._preload_modules]
 
     class _Process(ForkServerProcess):
         @override
