@@ -1,5 +1,6 @@
 """The attributes of a script's objects, under paths that are the same in every process that runs the script."""
 
+import operator
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from multiprocessing.sharedctypes import Synchronized
@@ -127,12 +128,8 @@ class _Walk:
 
     def _add(self, path: str, entries: dict[Any, Any], values: Mapping[Any, Any]) -> None:
         named = {key: value for key, value in values.items() if type(key) in (str, int)}
-        self.found[path] = Namespace(id(entries), named, partial(_assign, entries))
+        self.found[path] = Namespace(id(entries), named, partial(operator.setitem, entries))
 
     def _follow(self, path: str, values: Mapping[Any, Any], depth: int) -> None:
         for key, value in values.items():
             self.visit(f"{path}.{key}", value, depth - 1)
-
-
-def _assign(entries: dict[Any, Any], key: Any, value: Any) -> None:
-    entries[key] = value

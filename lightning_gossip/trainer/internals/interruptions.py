@@ -11,7 +11,7 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from lightning_gossip.trainer.internals import counters, loaders
+from lightning_gossip.trainer.internals import counters, epoch_hooks, loaders
 from lightning_gossip.trainer.internals.names import ModelCheckpoint, SIGTERMException, get_filesystem, pl
 from lightning_gossip.trainer.internals.patches import after, around, assign, patch
 
@@ -109,10 +109,8 @@ def between_batches(trainer: pl.Trainer, entries: dict[str, Any]) -> Iterator[No
 
 def trained_batches(trainer: pl.Trainer) -> int:
     """Return how many batches of the current or the resumed epoch are trained; 0 if it has none left."""
-    epochs: Any = trainer.fit_loop.epoch_progress.current
     batches: Any = trainer.fit_loop.epoch_loop.batch_progress
-    has_ended = epochs.started == epochs.processed or (batches.is_last_batch and not loaders.is_in_step(trainer))
-    return 0 if has_ended else batches.current.processed
+    return batches.current.processed if epoch_hooks.has_batches_left(trainer) else 0
 
 
 def loaded_entry(trainer: pl.Trainer, key: str) -> Any:
