@@ -9,8 +9,6 @@ for each rank. `make test-gpu` checks the results, and `python -m benchmarks.gpu
 """
 
 import argparse
-import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -19,6 +17,7 @@ from typing import Any
 
 from benchmarks import RESULTS
 from benchmarks.gpu import speed
+from benchmarks.shared.machine import names_of_gpus
 from benchmarks.shared.options import at_least, listed, make_parser, one_of
 from benchmarks.shared.ranks import run_ranks
 from benchmarks.shared.results_dir import add_results_options, report_if_all_skipped
@@ -43,13 +42,6 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--seconds", type=float, default=240.0, help="time for each model, after which no round of blocks begins")
     add_results_options(parser, RESULTS / "gpu_speed.csv")
     return parser.parse_args(argv)
-
-
-def names_of_gpus() -> list[str]:
-    """Ask a new process, because this one must not use CUDA before it forks."""
-    code = "import json, torch.cuda as c; print(json.dumps([c.get_device_name(i) for i in range(c.device_count())]))"
-    found = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=_LAST_ROUND, check=True)
-    return json.loads(found.stdout)
 
 
 def measure(args: argparse.Namespace, gpus: list[str]) -> None:

@@ -1,9 +1,11 @@
 """Description of the machine and the code that run a benchmark."""
 
+import json
 import os
 import platform
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -55,6 +57,13 @@ def cpu() -> str:
     lines = file.read_text().splitlines() if (file := Path("/proc/cpuinfo")).exists() else []
     names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
     return next(names, platform.machine())
+
+
+def names_of_gpus() -> list[str]:
+    """Ask a new process, because this one must not use CUDA before it forks."""
+    code = "import json, torch.cuda as c; print(json.dumps([c.get_device_name(i) for i in range(c.device_count())]))"
+    found = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=600, check=True)
+    return json.loads(found.stdout)
 
 
 def columns() -> dict[str, str]:

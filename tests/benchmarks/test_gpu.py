@@ -1,4 +1,4 @@
-"""The GPU benchmark: its rehearsal on the CPU, and its message without a GPU."""
+"""The GPU benchmarks: their rehearsals on the CPU, and their message without a GPU."""
 
 import subprocess
 import sys
@@ -16,8 +16,8 @@ from benchmarks.shared.rows import read
 pytestmark = pytest.mark.processes
 
 
-def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "benchmarks.gpu", *arguments]
+def run(*arguments: str, module: str = "benchmarks.gpu") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", module, *arguments]
     return subprocess.run(command, cwd=ROOT, env=LEAN, capture_output=True, text=True, timeout=LIMIT, check=False)
 
 
@@ -30,8 +30,9 @@ def test_the_rehearsal_measures_every_setup(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_without_a_gpu_the_benchmark_exits_with_an_error(tmp_path: Path) -> None:
-    ended = run("--results-dir", str(tmp_path))
+@pytest.mark.parametrize("module", ["benchmarks.gpu", "benchmarks.gpu.loss"])
+def test_without_a_gpu_the_benchmark_exits_with_an_error(tmp_path: Path, module: str) -> None:
+    ended = run("--results-dir", str(tmp_path), module=module)
     assert ended.returncode == 2
     assert "no GPU" in ended.stderr
     assert not list(tmp_path.iterdir())
