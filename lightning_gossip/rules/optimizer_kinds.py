@@ -104,12 +104,10 @@ def has_fixed_constants(optimizer: Optimizer) -> bool:
 def innermost(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that make a wrapper's updates, or else the optimizer itself.
 
-    A wrapper holds optimizers in its attributes that train as many values as it does, or as many as are not frozen.
+    A wrapper holds optimizers with a learning rate that train as many values as it does, or as many as are not frozen.
+    Of two that hold each other, neither counts as one.
     """
-    held: dict[Optimizer, None] = {}
-    for value in vars(optimizer).values():
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-        held |= {item: None for item in items if isinstance(item, Optimizer) and item is not optimizer}
+    held = [each for each in _held_by(optimizer) if optimizer not in _reachable_from(each)]
     if not held:
         return [optimizer]
     own = _tensors(optimizer)
@@ -122,6 +120,22 @@ def innermost(optimizer: Optimizer) -> list[Optimizer]:
 def class_names(optimizer: Optimizer) -> set[str]:
     """Return the names of an optimizer's class and of its parents."""
     return {kind.__name__ for kind in _classes(optimizer)}
+
+
+def _held_by(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers with a learning rate in an optimizer's attributes."""
+    held: dict[Optimizer, None] = {}
+    for value in vars(optimizer).values():
+        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+        held |= {item: None for item in items if isinstance(item, Optimizer)}
+    return [each for each in held if any("lr" in group for group in each.param_groups)]
+
+
+def _reachable_from(optimizer: Optimizer) -> list[Optimizer]:
+    found = [optimizer]
+    for each in found:  # it grows
+        found += [other for other in _held_by(each) if other not in found]
+    return found
 
 
 def _records_normalization(optimizer: Optimizer, group: Group) -> bool:

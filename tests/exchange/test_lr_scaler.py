@@ -513,9 +513,38 @@ class Shares(optim.Optimizer):
         self.named[0][1].step(closure)
 
 
+class KnownToItsInner(Wrapper):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.inner.parent = self
+
+    def step(self, closure=None):
+        super().step()
+
+
+class Observes(optim.Optimizer):
+    """Has no learning rate, as an optimizer that keeps an average of the weights."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"decay": 0.99})
+
+    def step(self):
+        pass
+
+
+class HasObserver(optim.Adam):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.observer = Observes(self.param_groups[0]["params"])
+
+    def step(self, closure=None):
+        super().step(closure)
+        self.observer.step()
+
+
 @pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=["default", "given"])
 @pytest.mark.parametrize("closure", [None, list], ids=["without a closure", "with one"])
-@pytest.mark.parametrize("kind", [Syncs, Shares])
+@pytest.mark.parametrize("kind", [Syncs, Shares, KnownToItsInner, HasObserver])
 def test_an_optimizer_that_steps_within_another_gets_the_factor_once(kind, closure, options):
     def body(rank, create):
         module = network()
