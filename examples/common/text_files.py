@@ -11,7 +11,7 @@ import charset_normalizer
 
 from common.image_data import DataNotFoundError
 from common.text_formats import LeftOut, Records, json_records, table_records
-from common.text_records import Chat, Fields, as_lines
+from common.text_records import Chat, Entries, Fields, as_lines
 from lightning_gossip import __version__
 
 _UNICODE = ("utf_8", "utf_16", "utf_16_le", "utf_16_be", "utf_32")
@@ -141,35 +141,36 @@ class Texts:
         return json_records(text, suffix) if suffix in (".json", ".jsonl", ".ndjson") else None
 
     def _texts(self, path: Path, records: Records, chat: Chat) -> Iterator[str]:
-        """Yield the text of each record, and count those that have none."""
-        for place, entries in _of_a_dataset(records, self._fields):
-            try:
-                text = self._fields.text_of(entries, chat)
-            except ValueError as error:
-                raise ValueError(f"{place}: {error}") from None
-            if text.strip():
-                yield text
-            else:
-                self._without_text[path] += 1
-                self._first_without_text.setdefault(path, f"{place} {self._fields.lack(entries) or 'is empty'}")
+        """Yield the text of each record, and count those that have none.
 
+        Raises:
+            LeftOut: if the first record lacks the fields, and no text follows up to the end or to a broken record.
+        """
+        lack = None  # of the first record
+        has_text = False
+        try:
+            for place, entries in records:
+                if lack is None:
+                    lack = self._fields.lack(entries)
+                text = self._text_at(place, entries, chat)
+                if text.strip():
+                    has_text = True
+                    yield text
+                else:
+                    self._without_text[path] += 1
+                    self._first_without_text.setdefault(path, f"{place} {self._fields.lack(entries) or 'is empty'}")
+        except ValueError as error:
+            if has_text or not lack:
+                raise
+            raise LeftOut(f"{lack}; {error}") from None  # such as a log whose last line is cut off
+        if lack and not has_text:
+            raise LeftOut(lack)
 
-def _of_a_dataset(records: Records, fields: Fields) -> Records:
-    """Yield all records. Raise :class:`LeftOut` if none has the fields, up to the end or to a broken one."""
-    lack = ""
-    has_fields = False
-    try:
-        for place, entries in records:
-            if not has_fields:
-                has_fields = not fields.lack(entries)
-                lack = lack or fields.lack(entries)
-            yield place, entries
-    except ValueError as error:
-        if has_fields or not lack:
-            raise
-        raise LeftOut(f"{lack}; {error}") from None  # such as a log whose last line is cut off
-    if lack and not has_fields:
-        raise LeftOut(lack)
+    def _text_at(self, place: str, entries: Entries, chat: Chat) -> str:
+        try:
+            return self._fields.text_of(entries, chat)
+        except ValueError as error:
+            raise ValueError(f"{place}: {error}") from None
 
 
 def _decode(path: Path, code_page: str | None) -> tuple[str, str]:

@@ -61,8 +61,17 @@ def _value(entries: Entries, field: str) -> Any:
     value, *others = (value for name, value in entries if name == field)
     if any(other != value for other in others):
         raise ValueError(f"the record has `{field}` twice, with different values. Rename one of them.")
-    is_cell_of_a_table = field == "messages" and isinstance(value, str) and value.strip()
-    return json.loads(value) if is_cell_of_a_table else value
+    return _messages(value) if field == "messages" else value
+
+
+def _messages(value: Any) -> Any:
+    """Return the value of ``messages``, which a table has as JSON; None for a number of messages."""
+    if isinstance(value, str) and value.strip():
+        try:
+            value = json.loads(value)
+        except json.JSONDecodeError as error:
+            raise ValueError(f"`messages` is not JSON ({error.msg}). Mend it, or pass --text-field.") from None
+    return None if isinstance(value, (int, float)) else value
 
 
 def _is_filled(value: Any) -> bool:

@@ -111,6 +111,25 @@ def test_another_code_page_is_refused_until_it_is_named(tmp_path):
     assert read(folder, encoding="cp1251") == RUSSIAN + TEXT
 
 
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("a.csv", "text,messages\na,2\n,4\n"),
+        ("a.jsonl", lines({"text": "a", "messages": 2}, {"text": None, "messages": 4})),
+    ],
+    ids=["csv", "jsonl"],
+)
+def test_a_number_of_messages_is_no_document(tmp_path, name, content):
+    assert read(folder_of(tmp_path, {name: content})) == "a\n\n"
+
+
+@pytest.mark.parametrize("record", [{"messages": ["a warning"]}, {"text": {"size": 12}}], ids=str)
+def test_a_log_with_a_field_of_the_same_name_is_left_out(tmp_path, record):
+    texts = text_files.Texts(folder_of(tmp_path, {"a.txt": "hello", "log.jsonl": lines({"step": 1}, record)}))
+    assert list(texts.documents(None)) == [b"hello"]
+    assert "line 2" in texts.report()
+
+
 def test_options_name_the_encoding_and_the_field(tmp_path):
     folder = folder_of(tmp_path, {"a.csv": "id,Body\n1,čaj\n".encode("iso8859-2")})
     assert read(folder, encoding="iso8859-2", field="body") == "čaj\n\n"
@@ -125,6 +144,7 @@ def test_options_name_the_encoding_and_the_field(tmp_path):
         ("a.jsonl", lines({"text": "a", "Text": "b"}), "a.jsonl, line 1: .*`text` twice"),
         ("a.csv", "text,id,text\na,1,b\n", "a.csv, line 2: .*`text` twice"),
         ("a.jsonl", lines({"messages": ["hello"]}), "a.jsonl, line 1: .*`role` and `content`"),
+        ("a.csv", "text,messages\n,[{'role': 'user'}]\n", "a.csv, line 2: `messages` is not JSON.*--text-field"),
         ("a.csv", "id,text\n1,a, b\n", "a.csv, line 2: 3 cells"),
         ("a.csv", 'id,text\n1,"a\n2,b\n', "a.csv, line 3: "),
         ("a.csv", "id,kind\n1,text\n", "(?s)there is no text in.*--text-field"),
