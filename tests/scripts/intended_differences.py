@@ -86,6 +86,11 @@ RESUME = (
 )
 
 INTENDED = [
+    Change(
+        "no longer runs `on_train_epoch_start` again",
+        lambda s: s["interruption"] and not s.is_loop,
+        r"\+warning: `on_train_epoch_start` does not run again in the resumed epoch. All ranks get one rank's values",
+    ),
     Change("The default factor rises", lambda s: s["adamw"] and not s["adaptive_lr_scale"], RESULTS),
     Change("A number applies to every optimizer", lambda s: not s["adamw"] and s["adaptive_lr_scale"] == 1.5, RESULTS),
     Change(
