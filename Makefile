@@ -51,7 +51,7 @@ benchmark: $(THESIS) ## time to 60 and 65 % on CIFAR-10: one node against gossip
 test: $(INSTALLED) ## run the short test suite: the cheap cases, and real ranks of each kind
 	$(BIN)/python -m pytest --short $(IN_ORDER) $(ARGS)
 
-test-long: $(INSTALLED) ## run the standard and the long tests (about two hours on 2 cores) [PART=2/4 ARGS=…]
+test-long: $(INSTALLED) ## run the standard and the long tests (two to three hours on 2 cores) [PART=2/4 ARGS=…]
 	$(BIN)/python -m pytest --long $(IN_ORDER) $(SPLIT) $(ARGS)
 
 coverage: $(INSTALLED) ## measure what the standard tests reach, also in their ranks and servers [ARGS=--long]
