@@ -107,7 +107,7 @@ def innermost(optimizer: Optimizer) -> list[Optimizer]:
     A wrapper holds optimizers with a learning rate that train as many values as it does, or as many as are not frozen.
     Of two that hold each other, neither counts as one.
     """
-    held = [each for each in _held_by(optimizer) if optimizer not in _reachable_from(each)]
+    held = [each for each in _held_by(optimizer) if _may_update_for(optimizer, each)]
     if not held:
         return [optimizer]
     own = _tensors(optimizer)
@@ -122,13 +122,20 @@ def class_names(optimizer: Optimizer) -> set[str]:
     return {kind.__name__ for kind in _classes(optimizer)}
 
 
+def _may_update_for(holder: Optimizer, held: Optimizer) -> bool:
+    """Whether ``held`` or an optimizer within it has a learning rate, and none of them holds ``holder``."""
+    reachable = _reachable_from(held)
+    has_rate = any("lr" in group for each in reachable for group in each.param_groups)
+    return has_rate and holder not in reachable
+
+
 def _held_by(optimizer: Optimizer) -> list[Optimizer]:
-    """Return the optimizers with a learning rate in an optimizer's attributes."""
+    """Return the optimizers in an optimizer's attributes."""
     held: dict[Optimizer, None] = {}
     for value in vars(optimizer).values():
         items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
         held |= {item: None for item in items if isinstance(item, Optimizer)}
-    return [each for each in held if any("lr" in group for group in each.param_groups)]
+    return list(held)
 
 
 def _reachable_from(optimizer: Optimizer) -> list[Optimizer]:

@@ -16,6 +16,7 @@ from torch import nn, optim
 
 from lightning_gossip import DiLoCo, ElasticGossipStrategy, Gossip, LocalSGD
 from lightning_gossip.rules import adaptive_lr
+from lightning_gossip.rules.optimizer_kinds import innermost
 
 LR = 0.01
 RISE = adaptive_lr.RISE
@@ -520,6 +521,19 @@ class KnownToItsInner(Wrapper):
 
     def step(self, closure=None):
         super().step()
+
+
+class Forwards(optim.Optimizer):
+    """Has no learning rate of its own."""
+
+    def __init__(self, inner):
+        super().__init__(inner.param_groups[0]["params"], {"rho": 0.05})
+        self.inner = inner
+
+
+def test_a_wrapper_without_a_learning_rate_leads_to_its_inner_optimizer():
+    adam = optim.Adam(network().parameters(), LR)
+    assert innermost(Forwards(Forwards(adam))) == [adam]
 
 
 class Observes(optim.Optimizer):
