@@ -35,6 +35,7 @@ DEFAULTS = {
         "outer": {"outer_lr": 0.4, "outer_momentum": 0.7},
     },
 }
+DEFAULTS["0.14.0"] = DEFAULTS["0.13.0"]
 CLASSES = [getattr(lightning_gossip, name) for name in STRATEGIES.values()]
 
 
@@ -134,7 +135,7 @@ def test_a_pickle_of_a_later_release_is_refused(make, tmp_path, as_process):
 # -- LightningCLI ---------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["b0994f0f", "0.12.0", "0.13.0"])
+@pytest.fixture(params=["b0994f0f", "0.12.0", "0.13.0", "0.14.0"])
 def configs(request, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", sys.argv[:1])
     shutil.unpack_archive(STORED / f"configs_{request.param}.zip", tmp_path)
