@@ -92,6 +92,7 @@ EXAMPLES = {
     "diloco_auto": Example(
         lambda **launch: package.DiLoCoStrategy(period="auto", outer_lr=0.7, outer_momentum=0.9, **launch),
         by_clock=True,
+        saves_after=7 * STEPS,  # at the end of the epoch, a hook would see the consensus model instead of the replica
     ),
     "min_replicas": Example(
         lambda **launch: package.ElasticGossipStrategy(min_replicas=1, period=2, overlap=True, **launch)
@@ -180,12 +181,12 @@ class Saves(Callback):
     ) -> None:
         if self.after == batch_idx + 1:
             trainer.save_checkpoint(self.folder / f"{trainer.current_epoch}.ckpt")
+            if self.by_clock and trainer.current_epoch == 0:
+                self.seen["saved"] = training_state(trainer)
 
     def on_train_epoch_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
         if self.after is None:
             trainer.save_checkpoint(self.folder / f"{trainer.current_epoch}.ckpt")
-        if self.by_clock and trainer.current_epoch == 0:
-            self.seen["saved"] = training_state(trainer)
 
     def on_train_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
         self.seen["replica"] = copied(module)  # the consensus model, unless replicas are evaluated
