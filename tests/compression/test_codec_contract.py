@@ -99,9 +99,9 @@ def test_another_device_computes_the_same_bits():
         for name, codec in ALL.items():
             tensors = drawn(codec, 4, torch.float32)
             decoded = packed(tensors, codec).opened(device=where).views
-            # distinct magnitudes whose sums and quotients are exact, however a device computes them
+            # Powers of two, so that sums are exact, and it does not matter that CUDA divides through a reciprocal.
             exact = torch.zeros(40, 256)
-            exact[:, [3, 40, 77, 90, 120]] = torch.tensor([-889.0, 512, -256, 128, 64])
+            exact[:, [3, 40, 77, 90, 120]] = torch.tensor([-1024.0, 512, -256, 128, 64])
             payload = packed({"exact": exact.to(where)}, codec).storage
             found[name] = {key: value.clone() for key, value in decoded.items()} | {"payload": payload}
         return found

@@ -373,7 +373,7 @@ def test_stacks_of_blocks_leave_a_device_room_for_mixing(shape):
     def extra():
         model = nn.ParameterDict({name: torch.ones(shape) for name in ("weight", *map(str, range(40)))}).to(device())
         with Loop(model=model) as loop:
-            for _ in range(15):
+            for _ in range(31):  # to the second correction: in the first, cuBLAS allocates its workspace
                 take_peak()
                 resident = take_peak()
                 with loop.replicas.step():
