@@ -1,6 +1,5 @@
 """The benchmark of the defaults simulates what real ranks compute with default arguments, and resumes."""
 
-from collections import Counter
 from dataclasses import replace
 from functools import partial
 
@@ -57,10 +56,5 @@ def test_the_stored_rows_have_the_current_defaults():
     """The manual's table would be out of date. Delete the rows of the strategy, and run the benchmark again."""
     stored = read(RESULTS / "defaults.csv")
     current = [run.key() for run in benchmark.planned(list(benchmark.TASKS), benchmark.SEEDS)]
-    assert [key for key in current if key["seed"] == benchmark.SEEDS[0] and not find(stored, key)] == []
-    assert [key for key in current if len(find(stored, key)) > 1] == []
-    counts = Counter(
-        (key["task"], key["ranks"], key["seed"], bool(find(stored, key))) for key in current if key["settings"]
-    )
-    assert len({cell[:3] for cell in counts}) == len(counts), "the strategies of a row must have the same seeds"
+    assert [key for key in current if len(find(stored, key)) != 1] == []
     assert {row["settings"] for row in stored} == {key["settings"] for key in current}
