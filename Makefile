@@ -13,7 +13,7 @@ SPLIT = $(if $(PART),--splitting-algorithm least_duration --group $(subst /, --s
 VERSIONS := from importlib.metadata import version; names = "torch lightning torchmetrics transformers accelerate numpy"; \
   print("Testing with", ", ".join(f"{name} {version(name)}" for name in names.split()))
 MINUTES ?= 60
-RELEASE ?= f1f96e40
+RELEASE ?= e7780623
 SEEDS ?= 100
 TEST_DEVICE ?= cuda
 WINE_FOLDER ?= build/wine
