@@ -42,6 +42,8 @@ REPEATABLE = [run for run in RUNS if run not in BY_CLOCK]
 KEY = "lightning_gossip"
 VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
+TOTAL_BYTES = {"0.13.0": 2169, "0.14.0": 1887}
+"""The mean of its ranks' last `gossip/total_bytes_sent`, in the releases that log it."""
 
 
 def unpack(run, folder):
@@ -238,7 +240,8 @@ def test_the_report_reads_run_folders(tmp_path: Path) -> None:
         )
         assert row["val_loss"] == pytest.approx(VAL_LOSS)
         assert row["exchange_bytes_per_rank"] == 320
-        assert row["bytes_sent_per_rank"] == (2169 if row["traffic_is"] == COUNTED else 160)
+        version = row["run"].partition("/")[0]
+        assert row["bytes_sent_per_rank"] == (TOTAL_BYTES[version] if row["traffic_is"] == COUNTED else 160)
     assert all(len(read_run(run / "version_0").ranks) == RANKS for run in runs)
 
 
