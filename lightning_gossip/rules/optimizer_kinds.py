@@ -125,8 +125,8 @@ def class_names(optimizer: Optimizer) -> set[str]:
 def _may_update_for(holder: Optimizer, held: Optimizer) -> bool:
     """Whether ``held`` or an optimizer within it has a learning rate, and none of them holds ``holder``."""
     reachable = _reachable_from(held)
-    has_rate = any("lr" in group for each in reachable for group in each.param_groups)
-    return has_rate and holder not in reachable
+    has_lr = any("lr" in group for each in reachable for group in each.param_groups)
+    return has_lr and holder not in reachable
 
 
 def _held_by(optimizer: Optimizer) -> list[Optimizer]:
