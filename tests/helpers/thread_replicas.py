@@ -1,8 +1,11 @@
 """Custom training loops whose ranks are threads, on a quadratic loss whose minimum changes with rank and step."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from copy import deepcopy
 from datetime import timedelta
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -10,6 +13,7 @@ from torch import nn
 from torch.distributed import HashStore
 
 from helpers.waiting import LIMIT
+from lightning_gossip.membership import start
 
 LR, SHAPE = 0.3, (3, 4)
 
@@ -43,15 +47,18 @@ class Loop:
         return self.values
 
 
-def run_loops(world_size, body, kind, **options):
-    """Return the result of ``body`` for the :class:`Loop` of each rank."""
+def run_loops(world_size, body, kind, nodes=None, **options):
+    """Return the result of ``body`` for the :class:`Loop` of each rank; ``nodes`` has a letter for each rank's node."""
     store = HashStore()
+    here = threading.local()
 
     def run(rank):
+        here.rank = rank
         # as in processes, each rank has its own objects: networkx fills caches in a graph that is only read
         loop = Loop(kind, rank, world_size=world_size, store=store, **deepcopy(options))
         with loop.replicas:
             return body(loop)
 
-    with ThreadPoolExecutor(world_size) as pool:
+    on_nodes = patch.object(start, "own_node", lambda: nodes[here.rank]) if nodes else nullcontext()
+    with on_nodes, ThreadPoolExecutor(world_size) as pool:
         return list(pool.map(run, range(world_size), timeout=LIMIT))
