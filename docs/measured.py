@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[1]
 PAGES = (
     ROOT / "README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
-    *(page for page in sorted(ROOT.glob("benchmarks/*/README.md")) if page.parent.name not in ("downpour", "thesis")),
+    *(page for page in sorted(ROOT.glob("benchmarks/*/README.md")) if page.parent.name != "downpour"),
 )
 
 _CLAIM = re.compile(r"(?P<number>\d[\d,]*(?:\.\d+)?)<!-- (?P<source>[^>]+?) -->")
