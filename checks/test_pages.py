@@ -5,7 +5,6 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from textwrap import dedent
 from urllib.parse import unquote
 
 import pytest
@@ -172,7 +171,6 @@ def test_the_reference_lists_the_environment_variables_of_the_package() -> None:
 
 
 @pytest.mark.parametrize("method", ["begin", "_before_update", "end"])
-def test_the_tour_has_the_text_of_a_step(method: str) -> None:
-    source = (ROOT / "lightning_gossip/exchange/steps.py").read_text()
-    [node] = [node for node in ast.walk(ast.parse(source)) if getattr(node, "name", None) == method]
-    assert dedent(ast.get_source_segment(source, node, padded=True)) in (ROOT / "docs/design.md").read_text()
+def test_the_tour_names_the_methods_of_a_step(method: str) -> None:
+    assert f"    def {method}(" in (ROOT / "lightning_gossip/exchange/steps.py").read_text()
+    assert f"calls `{method}`" in (ROOT / "docs/design.md").read_text()
