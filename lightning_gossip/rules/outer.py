@@ -30,12 +30,23 @@ import torch
 from torch import Tensor
 
 from lightning_gossip.arguments import check_integer, check_number
+from lightning_gossip.compression.codec import Codec
 
 Rows = Mapping[str, Sequence[int]]
 """By a parameter's name, the start and the end of a range of its first dimension that is longer than 1."""
 
 _LEFT_AFTER_A_ROUND = 0.1
 """The part of an optimizer's momentum that may remain after a round, if gossip's step has a momentum too."""
+
+
+def keeps_residual(codec: Codec | None) -> bool:
+    """Return whether replicas keep what ``codec`` has not sent, so that they still differ after a round."""
+    return codec is not None and codec.error_feedback
+
+
+def is_blocking(overlap: bool, delay: int, codec: Codec | None) -> bool:
+    """Return whether replicas rest during a round of LocalSGD or DiLoCo, and are all equal after it."""
+    return not (overlap or delay or keeps_residual(codec))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,12 @@ It may import ``coordination``. Read :mod:`.interface` first: it defines what an
 * :mod:`.pairwise`: the transports of synchronous gossip; :mod:`.nccl`: transfers between GPUs
 * :mod:`.pieces`: how a large payload is cut, so that its transfer overlaps with the copies from and to a GPU
 * :mod:`.reduce_scatter` and :mod:`.all_reduce`: all-reduce of all ranks, or of those that are left
+* :mod:`.medium`: what carries its bytes: :mod:`.link_medium`, :mod:`.node_memory` or :mod:`.nccl`
 * :mod:`.downloads`: large values that one rank offers to the others
 * :mod:`.borrowed_buffer`: idle buffers that others may use; :mod:`.gpu`: calls of a GPU's runtime, and times on it
 * :mod:`.pinned_memory`: host memory that a GPU copies in the background
 
-The all-reduce is our own: it sums in ascending rank and in float32 or wider, so all ranks hold the same bits, also with
+The all-reduce is our own: it sums in a fixed order and in float32 or wider, so all ranks hold the same bits, also with
 ``wire_dtype``. Shared memory is anonymous, so that the kernel frees it however the processes end.
 
 Behaviour of gloo in torch 2.14, on Linux:

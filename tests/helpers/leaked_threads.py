@@ -3,6 +3,7 @@
 import sys
 import threading
 import time
+import traceback
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -47,4 +48,9 @@ def no_leaked_threads(seconds=SOON):
     if owners and all(owner.is_closed for owner in owners):
         threads |= package_threads() - before
     names = still_running(threads, seconds)
-    assert not names, f"a run has left threads behind: {names}"
+    assert not names, f"a run has left threads behind: {names}\n{stacks_of(threads)}"
+
+
+def stacks_of(threads):
+    frames = sys._current_frames()
+    return "\n".join("".join(traceback.format_stack(frames[each.ident])) for each in threads if each.ident in frames)

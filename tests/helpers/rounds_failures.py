@@ -41,7 +41,8 @@ OF_AN_ALL_REDUCE = (
 )
 """Points at which a rank can die in a round; only the rank that writes the decision passes the points of "the vote".
 
-The first half of an all-reduce is the reduce-scatter, the second half the all-gather.
+The first half of an all-reduce is the reduce-scatter, the second half the all-gather. A rank can also die
+"at message 1", "at message 2" and so on, which are the swaps on all of its links.
 """
 
 
@@ -107,6 +108,7 @@ class MortalVotes(Votes):
     def on(self, question: str, members: Mapping[int, int]) -> Vote:
         self.me.round_step = int(question.split(".")[1])
         self.me.swaps, self.me.half = 0, "first"
+        self.me.messages = 0
         self.me.at("before its turn")
         vote = MortalVote(self, f"vote/{question}", members)
         vote.me = self.me
@@ -117,6 +119,9 @@ class MortalReducer(AllReduce):
     me: Mortal
 
     def post(self, header: Any, sent: Any, buffer: Any, combine: Any, *rest: Any) -> Any:
+        if combine is None:
+            return super().post(header, sent, buffer, combine, *rest)
+
         def combining(*args: Any) -> None:
             self.me.at("before gather")
             combine(*args)
@@ -147,6 +152,11 @@ class MortalLinks(Links):
                 with me.lock:
                     me.swaps += 1
                     first = me.swaps == 1
+                    me.messages += 1
+                    message = me.messages
+                if me.doomed_at(f"at message {message}"):
+                    me.dying = True
+                    raise RuntimeError("killed")
                 if me.doomed_at(f"in its {me.half} half") and not first:  # with one other rank, it is complete
                     time.sleep(0.02)
                     me.dying = True
@@ -163,7 +173,7 @@ class Mortal:
     def __init__(self, run: Run, rank: int) -> None:
         self.run, self.rank = run, rank
         self.life = Life()
-        self.step = self.swaps = 0
+        self.step = self.swaps = self.messages = 0
         self.round_step = 0  # the step of the all-reduce on which the helper thread works
         self.half = "first"
         self.dying = self.dead = False
@@ -188,7 +198,7 @@ class Mortal:
         self.links = MortalLinks(run.store, end_of_rank(rank, incarnation), TIMEOUT)
         votes = MortalVotes(store, self.coordinator)
         self.links.me = votes.me = self
-        self.transport = MortalReducer(self.links, self.coordinator, votes)
+        self.transport = MortalReducer(self.links, self.coordinator, votes, run.nodes)
         self.transport.me = self
 
     def dies(self, step: int, point: str) -> bool:
@@ -307,6 +317,7 @@ class Run:
         dooms: by rank, the step of a round and the point at which it is killed.
         barriers: steps after which all ranks enter a barrier.
         early: by rank, how many steps before the others it enters every barrier.
+        nodes: the node of each rank; None if each has its own.
     """
 
     world_size: int
@@ -320,6 +331,7 @@ class Run:
     barriers: tuple[int, ...] = ()
     early: Mapping[int, int] = field(default_factory=dict)
     min_replicas: int = 1
+    nodes: Sequence[int] | None = None
 
     def __post_init__(self) -> None:
         self.store, self.gone = HashStore(), set[str]()

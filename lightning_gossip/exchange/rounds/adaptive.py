@@ -37,7 +37,6 @@ from lightning_gossip.coordination.barrier import Barrier
 from lightning_gossip.coordination.round_start import Arrival, Rendezvous, Reports, Silent
 from lightning_gossip.coordination.stop import POLL
 from lightning_gossip.exchange.interface import remedy_for_mixing
-from lightning_gossip.exchange.rounds.aggregation import aggregation_for
 from lightning_gossip.exchange.rounds.buffers import Round
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.exchange.rounds.timer import WHOLE, Timer
@@ -47,9 +46,11 @@ from lightning_gossip.replica.consensus.model import Consensus
 from lightning_gossip.replica.snapshots.chunks import beside_training
 from lightning_gossip.replica.tensors import is_unchanged
 from lightning_gossip.rules.fragments import rows_of
+from lightning_gossip.rules.outer import keeps_residual
 from lightning_gossip.rules.sync_interval import FINAL_SHARE, LEAST_STEPS, PARTS, weight_of
 from lightning_gossip.transport.gpu import Stopwatch, current_stream
 from lightning_gossip.transport.interface import Blame
+from lightning_gossip.transport.reduce_scatter import part_bytes
 
 log = logging.getLogger(__name__)
 
@@ -166,7 +167,7 @@ class AdaptiveRounds(Rounds):
     def post_blocking_sync(self) -> None:
         codec = codec_at(self._timer.request) if self._timer.request else codec_for(self.wire_dtype)
         tensors = self._tracked_parameters()
-        if tensors and not aggregation_for(codec).keeps_residual:
+        if tensors and not keeps_residual(codec):
             self._arrive(tensors, is_blocking=not (self._timer.request is None and self._timer.code))
 
     @override
@@ -285,7 +286,8 @@ class AdaptiveRounds(Rounds):
         code = 0 if is_blocking or new else self._timer.code
         samples = max(self._unsent[first:end])
         self._scale = PARTS / (end - first)
-        self._buffers = {part: kept for part, kept in self._buffers.items() if not part}  # others are from a resume
+        for part in self._runner.buffers.keys() - {0}:  # from a resume
+            del self._runner.buffers[part]
         round_ = None if new else self._prepare(0, tensors, weight_of(samples), rows, code)
         if round_ is not None:
             round_.is_blocking = is_blocking
@@ -372,7 +374,7 @@ class AdaptiveRounds(Rounds):
         received = super()._receive(round_)
         if received and reduction is not None:
             self._timer.note_transfer(reduction.seconds, self._scale)
-            self._timer.note_link((self._entry or {}).get("code", 0), *reduction.transfers.first_phase)
+            self._timer.note_link((self._entry or {}).get("code", 0), _first_bytes(round_), reduction.first_seconds)
         return received
 
     @override
@@ -392,6 +394,17 @@ class AdaptiveRounds(Rounds):
             for eighth in range(*entry.get("range", WHOLE)):
                 self._unsent[eighth] -= sent[eighth]
         self._entry = None
+
+
+def _first_bytes(round_: Round) -> int:
+    """Return the bytes of a round's first swap as the timer counts them: as if each rank were a node.
+
+    The two levels save the same share of the bytes between nodes with any code, so the link only seems faster.
+    """
+    layout = round_.buffers.layout
+    ranks = len(round_.members)
+    to_each = layout.nbytes if keeps_residual(layout.codec) else part_bytes(layout.nbytes, ranks, layout.unit)
+    return (ranks - 1) * to_each
 
 
 def _agree(reports: Reports, on: Sequence[str] = ("content", "range", "code")) -> bool:

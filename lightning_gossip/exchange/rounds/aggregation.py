@@ -4,10 +4,11 @@
 :class:`GatheredSum` serves codecs that drop most of an update, whose mean cannot be encoded a second time.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import override
+from typing import Any, override
 
 import torch
 from torch import Tensor
@@ -20,15 +21,13 @@ from lightning_gossip.host.phases import phase
 from lightning_gossip.replica.snapshots.chunks import HOST, Batch, Chunks, beside_training, empty_bytes
 from lightning_gossip.replica.snapshots.flat import FlatBuffer, FlatLayout, is_finite
 from lightning_gossip.replica.snapshots.host_copies import overlapped
+from lightning_gossip.rules.outer import keeps_residual
 from lightning_gossip.transport import reduce_scatter
 from lightning_gossip.transport.interface import Staged
 
 
 class Aggregation(ABC):
     """The computations of a round before and after its transfer. All state is in the :class:`Round`."""
-
-    keeps_residual: bool
-    """Whether replicas keep what they have not sent, so that they still differ after a round."""
 
     @abstractmethod
     def encode(self, round_: Round, global_parameters: Mapping[str, Tensor], parameters: Mapping[str, Tensor]) -> None:
@@ -37,10 +36,6 @@ class Aggregation(ABC):
     @abstractmethod
     def collective(self, round_: Round) -> tuple[Tensor, reduce_scatter.Combine | None]:
         """Return the buffer that receives the result, and the function that reduces payloads; None gathers them."""
-
-    @abstractmethod
-    def bytes_sent(self, round_: Round, rank: int) -> int:
-        """Return the number of bytes that ``rank`` sends in the round."""
 
     @abstractmethod
     def outer_step(self, round_: Round, received: Tensor, state: RoundState, rank: int) -> None:
@@ -56,8 +51,6 @@ class ReducedMean(Aggregation):
     A replica narrower than float32 starts a round from a rounded to its own dtype, and its pseudo-gradient is measured
     from there. What that rounding drops stays in a for later rounds.
     """
-
-    keeps_residual = False
 
     @override
     @torch.no_grad()
@@ -80,18 +73,12 @@ class ReducedMean(Aggregation):
         return round_.buffers.received, MeanOver(round_.buffers.layout, round_.buffers.device, round_.key)
 
     @override
-    def bytes_sent(self, round_: Round, rank: int) -> int:
-        layout = round_.buffers.layout
-        return reduce_scatter.bytes_sent(layout.nbytes, len(round_.members), round_.members.index(rank), layout.unit)
-
-    @override
     def outer_step(self, round_: Round, received: Tensor, state: RoundState, rank: int) -> None:
         buffers = round_.buffers
         layout = buffers.layout
-        ranks = len(round_.members)
         mean = received[: layout.nbytes]
-        is_marked = ranks > 1 and mean.is_cpu
-        round_.finite = _is_finite_mean(layout, mean, ranks) if is_marked else is_finite(mean, layout)
+        is_marked = round_.sections > 1 and mean.is_cpu
+        round_.finite = _is_finite_mean(layout, mean, round_.sections) if is_marked else is_finite(mean, layout)
         round_.nonfinite = not round_.finite and not is_finite(buffers.sent, layout)
         if round_.finite:
             round_.descend(FlatBuffer(layout, mean) if buffers.upload is None else buffers.rounded, state)
@@ -107,8 +94,6 @@ class GatheredSum(Aggregation):
     replica's dtype rounds away would move a again in every round.
     """
 
-    keeps_residual = True
-
     @override
     @torch.no_grad()
     @overlapped()
@@ -120,10 +105,6 @@ class GatheredSum(Aggregation):
     @override
     def collective(self, round_: Round) -> tuple[Tensor, None]:
         return empty_bytes(len(round_.members) * round_.buffers.layout.nbytes, HOST), None
-
-    @override
-    def bytes_sent(self, round_: Round, rank: int) -> int:
-        return (len(round_.members) - 1) * round_.buffers.layout.nbytes
 
     @override
     @torch.no_grad()
@@ -163,7 +144,7 @@ class GatheredSum(Aggregation):
 
 def aggregation_for(codec: Codec | None) -> Aggregation:
     """Return the aggregation that a codec needs."""
-    return GatheredSum() if codec is not None and codec.error_feedback else ReducedMean()
+    return GatheredSum() if keeps_residual(codec) else ReducedMean()
 
 
 class BackgroundStep(Staged):
@@ -229,11 +210,9 @@ class BackgroundStep(Staged):
         self.on_received(1, result)
 
 
-def _beside_training(
-    device: torch.device, combine: reduce_scatter.Combine, sections: Sequence[Tensor], begin: int, out: Tensor
-) -> None:
+def _beside_training(device: torch.device, combine: reduce_scatter.Combine, *arguments: Any) -> None:
     with beside_training(device):
-        combine(sections, begin, out)
+        combine(*arguments)
 
 
 class MeanOver:
@@ -250,19 +229,28 @@ class MeanOver:
         self._device = device
         self._key = key
 
-    def __call__(self, sections: Sequence[Tensor], begin: int, out: Tensor) -> None:
-        """Write the mean of ``sections`` (1-D, uint8), which start at byte ``begin`` of their buffers, to ``out``."""
+    def __call__(self, sections: Sequence[Tensor], ranks: Sequence[int], begin: int, out: Tensor) -> None:
+        """Write the mean of ``sections`` (1-D, uint8) to ``out``.
+
+        Args:
+            ranks: of how many ranks each section is the mean.
+            begin: the byte of their buffers at which they start.
+        """
+        common = math.gcd(*ranks)
+        weights = [count // common for count in ranks]
+        # a rank may have encoded the same bytes of its node's mean, and needs other random numbers now
+        key = self._key if max(ranks) == 1 else (*self._key, sum(ranks))
         for segment, part in self._layout.overlapping(begin, begin + out.numel()):
             within = slice(part.start - begin, part.stop - begin)
             mean, *terms = (each[within].view(segment.payload_dtype) for each in (out, *sections))
-            with encoding((*self._key, part.start)):
-                segment.mean(terms, mean, self._device)
+            with encoding((*key, part.start)):
+                segment.mean(terms, weights, mean, self._device)
 
 
-def _is_finite_mean(layout: FlatLayout, mean: Tensor, ranks: int) -> bool:
-    """Return whether a mean (1-D, uint8) is finite, of which each of ``ranks`` ranks has computed one section."""
-    for index in range(ranks):
-        section = reduce_scatter.part_of(layout.nbytes, ranks, index, layout.unit)
+def _is_finite_mean(layout: FlatLayout, mean: Tensor, sections: int) -> bool:
+    """Return whether a mean (1-D, uint8) is finite, which was computed in this number of sections."""
+    for index in range(sections):
+        section = reduce_scatter.part_of(layout.nbytes, sections, index, layout.unit)
         for segment, part in layout.overlapping(section.start, section.stop):
             if not segment.is_finite_mean(mean[part].view(segment.payload_dtype)):
                 return False

@@ -15,7 +15,7 @@ from lightning_gossip.exchange.rounds.adaptive import AdaptiveRounds
 from lightning_gossip.exchange.rounds.exchange import Rounds
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.membership.rank_layout import RankLayout
-from lightning_gossip.rules.outer import OuterStep
+from lightning_gossip.rules.outer import OuterStep, is_blocking
 from lightning_gossip.rules.sync_interval import LEAST_STEPS
 from lightning_gossip.transport.all_reduce import AllReduce
 from lightning_gossip.transport.nccl import NcclGroup
@@ -109,8 +109,7 @@ class PeriodicAveraging(Scheme):
     def refusal(self, device: torch.device, backend: str | None, world_size: int) -> str:
         """Return why replicas cannot train over ``backend``; empty if they can."""
         codec = codec_for(self.wire_dtype)
-        is_blocking = not (self.overlap or self.delay or (codec is not None and codec.error_feedback))
-        if backend == "nccl" and world_size > 1 and not is_blocking:
+        if backend == "nccl" and world_size > 1 and not is_blocking(self.overlap, self.delay, codec):
             return (
                 "NCCL serves only blocking rounds of LocalSGD and DiLoCo: without `delay`, `overlap`, `period='auto'`"
                 " and error feedback. Remove `process_group_backend='nccl'`, or that argument."
@@ -132,12 +131,13 @@ class PeriodicAveraging(Scheme):
         if self.is_adaptive:
             make = partial(AdaptiveRounds, _rendezvous(membership, rank_layout), chooses_code=self.chooses_code)
         uses_nccl = membership.backend == "nccl" and place.world_size > 1 and membership.replica_size == 1
+        nodes = _nodes(membership, rank_layout)
         return make(
             place.rank,
             place.world_size,
             self._steps,
             self.outer,
-            AllReduce(membership.links(store), coordinator, membership.make_votes(store)),
+            AllReduce(membership.links(store), coordinator, membership.make_votes(store), nodes),
             replica.parameters,
             delay=self.delay,
             fragments=self.fragments,
@@ -151,6 +151,12 @@ class PeriodicAveraging(Scheme):
             writes=replica.writes,
             nccl=NcclGroup(coordinator, replica.device) if uses_nccl else None,
         )
+
+
+def _nodes(membership: Membership, rank_layout: RankLayout) -> list[int]:
+    """Return the node of every rank. One that takes no part in this rank's rounds counts as a node of its own."""
+    exchanging = set(rank_layout.exchanging)
+    return [node if rank in exchanging else -1 - rank for rank, node in enumerate(membership.nodes)]
 
 
 def _rendezvous(membership: Membership, rank_layout: RankLayout) -> Rendezvous:

@@ -96,7 +96,7 @@ class EncodedSegment(Segment):
                 yield mixing.Chunk(stretch, theta, mine, theirs, difference)
 
     @override
-    def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
+    def mean(self, terms: Sequence[Tensor], weights: Sequence[int], out: Tensor, device: torch.device) -> None:
         nbytes = self.codec.nbytes()
         frames = len(out) // nbytes
         at_once = self._frames_at_once(device)
@@ -107,10 +107,11 @@ class EncodedSegment(Segment):
                 where = slice(first * nbytes, (first + at_once) * nbytes)
                 total, values = buffers[:, : frames - first]
                 self._decode(terms[0], where, total)
-                for term in terms[1:]:
-                    self._decode(term, where, values)
-                    total += values
-                self._encode(total.div_(len(terms)), out, where, values)
+                if weights[0] != 1:
+                    total *= weights[0]
+                for term, weight in zip(terms[1:], weights[1:], strict=True):
+                    total.add_(self._decode(term, where, values), alpha=weight)
+                self._encode(total.div_(sum(weights)), out, where, values)
 
     def _encode(self, values: Tensor, payload: Tensor, where: slice, scratch: Tensor) -> None:
         with Chunks(values.device) as chunks:

@@ -126,8 +126,11 @@ class Segment(ABC):
         """Yield chunks of ``tensors`` with the values of the payloads."""
 
     @abstractmethod
-    def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
-        """Encode the mean of ``terms``, summed in order in float32 or wider. All are whole frames on one device."""
+    def mean(self, terms: Sequence[Tensor], weights: Sequence[int], out: Tensor, device: torch.device) -> None:
+        """Encode the weighted mean of ``terms``, summed in order in float32 or wider.
+
+        There are at least two terms. They and ``out`` are whole frames on one device.
+        """
 
     def is_finite_mean(self, mean: Tensor) -> bool:
         """Return whether the result of one call of :meth:`mean` on the host is finite."""
@@ -187,7 +190,7 @@ class PlainSegment(Segment):
         return mixing.chunks_of(tensors, cut, own, received, room, Chunks(room.device).read)
 
     @override
-    def mean(self, terms: Sequence[Tensor], out: Tensor, device: torch.device) -> None:
+    def mean(self, terms: Sequence[Tensor], weights: Sequence[int], out: Tensor, device: torch.device) -> None:
         """Sum where the terms are. For those on the host, that is faster than copying them to ``device``.
 
         There, each chunk is checked while it is in the cache. A non-finite mean gets NaN as its first element, so that
@@ -198,9 +201,11 @@ class PlainSegment(Segment):
         finite = True
         for target, first, *others in zip(*[each.split(size) for each in (out, *terms)], strict=True):
             total = target.copy_(first) if target.dtype == dtype else first.to(dtype)
-            for other in others:
-                total += other
-            target.copy_(total.div_(len(terms)))
+            if weights[0] != 1:
+                total *= weights[0]
+            for other, weight in zip(others, weights[1:], strict=True):
+                total.add_(other, alpha=weight)
+            target.copy_(total.div_(sum(weights)))
             if out.is_cpu:
                 finite = finite and mixing.is_finite(total)
         if not finite:

@@ -12,6 +12,7 @@ from lightning_gossip.coordination.coordinator import Coordinator
 from lightning_gossip.transport.header import Header
 from lightning_gossip.transport.interface import Blame, BufferPool, Posted, Staged, Transferred, Transport
 from lightning_gossip.transport.link_pool import Links
+from lightning_gossip.transport.medium import Transfer
 from lightning_gossip.transport.nccl import NcclGroup
 from lightning_gossip.transport.pairwise.link_transport import LinkTransport
 
@@ -50,7 +51,10 @@ class NcclTransport(Transport):
         buffers = {partner: self._buffers[number] for number, partner in enumerate(receive_from, start=1)}
         present = self._meet(header, {*send_to, *receive_from})
         done = Transferred({k: buffers[k] for k in present if k in buffers}, [k for k in present if k in send_to])
-        works = self._group.start(dict.fromkeys(done.sent_to, self._buffers[0]), done.received)
+        own = self._buffers[0]
+        nothing = own[:0]
+        transfers = [Transfer(k, own if k in send_to else nothing, buffers.get(k, nothing)) for k in present]
+        works = self._group.start(transfers)
         return _PostedOnStream(works, done, Blame(self._coordinator, header.step), self._group)
 
     def _meet(self, header: Header, partners: Collection[int]) -> list[int]:

@@ -28,9 +28,10 @@ import mmap
 import os
 import secrets
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
+from typing import BinaryIO
 
 import numpy as np
 import torch
@@ -49,7 +50,7 @@ log = logging.getLogger(__name__)
 SLOTS = 2
 """Snapshots in a shared buffer: while a slow partner still reads one, the next can be written."""
 
-_MEMFD_NAME = "lightning_gossip"
+MEMFD_NAME = "lightning_gossip"
 _MFD_CLOEXEC = 1
 # indices of integers; there is a header per slot, then one integer per reader
 _TOKEN = 0
@@ -92,6 +93,20 @@ class Address:
     def path(self) -> str:
         """The path of the memory in the file system."""
         return f"/proc/{self.pid}/fd/{self.descriptor}"
+
+    @contextmanager
+    def open(self, nbytes: int) -> Iterator[BinaryIO]:
+        """Open the memory's file.
+
+        Raises:
+            OSError: if this process cannot, or if the path leads to anything but such memory of ``nbytes``.
+        """
+        if not os.readlink(self.path).startswith(f"/memfd:{MEMFD_NAME}"):
+            raise FileNotFoundError(self.path)
+        with open(self.path, "r+b", buffering=0) as file:
+            if os.fstat(file.fileno()).st_size != nbytes:
+                raise FileNotFoundError(self.path)
+            yield file
 
     def to_tensor(self) -> Tensor:
         """Return the address as the tensor that is sent: 1-D, uint8."""
@@ -149,7 +164,7 @@ class LocalBuffer:
 
     def __init__(self, nbytes: int, readers: int, gpu: torch.device | None = None) -> None:
         slot_bytes = -(-nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
-        descriptor = memfd_create(_MEMFD_NAME)
+        descriptor = memfd_create(MEMFD_NAME)
         self.close = weakref.finalize(self, os.close, descriptor)
         """Close the descriptor: no other process can map the buffer any more; existing mappings remain."""
         os.ftruncate(descriptor, _total_bytes(slot_bytes, readers))
@@ -230,11 +245,7 @@ class RemoteBuffer:
     def open(cls, address: Address, readers: int, gpu: torch.device | None = None) -> RemoteBuffer | None:
         """Map the buffer at ``address``; None if this process cannot access it, for example from another host."""
         try:
-            if not os.readlink(address.path).startswith(f"/memfd:{_MEMFD_NAME}"):
-                return None
-            with open(address.path, "r+b", buffering=0) as file:
-                if os.fstat(file.fileno()).st_size != _total_bytes(address.slot_bytes, readers):
-                    return None
+            with address.open(_total_bytes(address.slot_bytes, readers)) as file:
                 mapped = _Mapped(file.fileno(), address.slot_bytes, readers, gpu)
         except OSError:
             return None

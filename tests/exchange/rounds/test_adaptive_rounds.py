@@ -373,7 +373,7 @@ def test_a_consensus_model_borrows_the_buffers_of_rounds(tmp_path: Path) -> None
                 with replicas.step():
                     module.training_step(NUMBERED[rank::2][:2], 0).backward()
                     optimizer.step()
-                seen.append(replicas._run.exchange._buffers[0])
+                seen.append(replicas._run.exchange._runner.buffers[0])
                 with torch.inference_mode(), replicas.consensus():
                     lent = [reserve.is_lent for reserve in seen[-1]._reserves]
             return all(lent), seen[0] is seen[1], replicas.stats.exchanges
