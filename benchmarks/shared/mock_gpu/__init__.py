@@ -33,7 +33,7 @@ from benchmarks.shared.mock_gpu import memory, nccl, streams, tracer
 from benchmarks.shared.mock_gpu.streams import NAME, device
 from lightning_gossip.replica.consensus import compressed_mean, mean
 from lightning_gossip.replica.snapshots import chunks, host_copies
-from lightning_gossip.transport import pieces
+from lightning_gossip.transport import node_memory, pieces
 
 COMPILER = shutil.which(os.environ.get("CXX", "g++"))
 _SOURCE = Path(__file__).with_name("device.cpp")
@@ -76,6 +76,7 @@ def use_chunks_of(numel: int) -> None:
     chunks.DEVICE_CHUNK = mean.MESSAGE = compressed_mean.MESSAGE = numel
     host_copies.BUFFER_BYTES = 64 * numel
     pieces.LEAST_BYTES = 4 * numel
+    node_memory.LEAST_BYTES = numel
 
 
 def run[T](function: Callable[[], T], timeout: float = 120, traced: bool = True) -> T:
