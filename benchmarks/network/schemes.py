@@ -20,7 +20,7 @@ GOSSIP: dict[str, dict[str, Any]] = {
     "period 32": {"period": 32},
     "period 32, delay 31": {"period": 32, "delay": 31},
 }
-"""Arguments of elastic gossip, ``matching``, by name."""
+"""Arguments of elastic gossip with its default topology, by name."""
 ASYNCHRONOUS: dict[str, dict[str, Any]] = {
     "asynchronous, period 1": {"period": 1, "asynchronous": True, "load_balancing": False, "epoch_ends": "first"},
     "asynchronous, period 8": {"period": 8, "asynchronous": True, "load_balancing": False, "epoch_ends": "first"},

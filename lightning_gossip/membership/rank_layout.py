@@ -26,6 +26,12 @@ class RankLayout:
         place, size = self.membership.place, self.membership.replica_size
         return tuple(range(place.rank % size if self.sharded else 0, place.world_size, size))
 
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        """For every rank, the node of its replica's first rank. All shards of a replica thus get the same partner."""
+        nodes, size = self.membership.nodes, self.membership.replica_size
+        return tuple(nodes[rank - rank % size] for rank in range(len(nodes)))
+
     def of_replicas(self, members: MembersAt) -> MembersAt:
         """Return a function like ``members`` with only the exchanging rank of complete replicas."""
         size = self.membership.replica_size

@@ -3,6 +3,9 @@
 A rank first sends a request to the partner that the schedule draws for it at its own step. Ranks of equal speed that
 draw each other, as under ``matching``, therefore send requests to each other. If the partner is in another exchange,
 the rank tries a neighbour under the same schedule that it has not tried in this round.
+
+Under ``hierarchical``, that neighbour is on another node only if the partner is. Two ranks of different nodes may ask
+each other at different times, so a node can send a little more than one snapshot per step.
 """
 
 from collections.abc import Collection, Sequence
@@ -10,8 +13,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from lightning_gossip.rules.node_pairs import Nodes
 from lightning_gossip.rules.topologies import (
     ExponentialPeers,
+    HierarchicalPeers,
     Peers,
     RingPeers,
     Schedule,
@@ -51,7 +56,7 @@ class OwnRounds:
         return not early and not under_way, since == 0 and not under_way
 
 
-def first(schedule: Schedule, step: int, rank: int, members: Sequence[int], world_size: int) -> int:
+def first(schedule: Schedule, step: int, rank: int, members: Sequence[int], nodes: Nodes) -> int:
     """Return the rank to which ``rank`` sends its first request in its round at ``step``; -1 for none.
 
     Args:
@@ -60,17 +65,17 @@ def first(schedule: Schedule, step: int, rank: int, members: Sequence[int], worl
         rank: the requesting rank. If it is not in ``members``, because it is lost and does not know it yet, the result
             is -1.
         members: ranks that take part, in ascending order.
-        world_size: number of ranks. If the schedule does not support ``len(members)`` ranks, it draws among all.
+        nodes: the node of every rank. If the schedule does not support ``len(members)`` ranks, it draws among all.
 
     Raises:
         ValueError: if a custom :class:`~lightning_gossip.rules.topologies.Chooser` returns an invalid value.
     """
-    if len(members) == world_size or not schedule.serves(len(members)):
-        chosen = _chosen(schedule, step, world_size, rank)
+    if len(members) == len(nodes) or not schedule.serves(len(members)):
+        chosen = _chosen(schedule, step, nodes, rank)
         return chosen if chosen in members else -1
     if rank not in members:
         return -1
-    chosen = _chosen(schedule, step, len(members), members.index(rank))
+    chosen = _chosen(schedule, step, tuple(nodes[member] for member in members), members.index(rank))
     return members[chosen] if chosen >= 0 else -1
 
 
@@ -81,7 +86,7 @@ def another(
     members: Sequence[int],
     tried: Collection[int],
     without: Collection[int],
-    world_size: int,
+    nodes: Nodes,
 ) -> int:
     """Return the rank for the next request after those in ``tried`` were busy; -1 for none, or after :data:`TRIES`.
 
@@ -91,8 +96,13 @@ def another(
     peers = schedule.peers
     if not isinstance(peers, Peers) or len(tried) >= TRIES or rank not in members:
         return -1
-    among = list(members) if schedule.serves(len(members)) else list(range(world_size))
-    weights = _weights(peers, schedule.seed, among.index(rank), len(among))
+    among = list(members) if schedule.serves(len(members)) else list(range(len(nodes)))
+    index = among.index(rank)
+    weights = _weights(peers, schedule.seed, index, len(among))
+    if isinstance(peers, HierarchicalPeers):
+        round_ = schedule.round_at(step, len(among), tuple(nodes[other] for other in among))
+        busy = [k for k, other in enumerate(among) if other in tried]
+        weights *= peers.substitutes(index, busy, round_)
     may_be_asked = set(members).difference(tried, without)
     weights[[k for k, other in enumerate(among) if other not in may_be_asked]] = 0
     if not weights.any():
@@ -108,8 +118,8 @@ def neighbours(schedule: Schedule, rank: int, world_size: int) -> list[int]:
     return np.flatnonzero(_weights(schedule.peers, schedule.seed, rank, world_size)).tolist()
 
 
-def _chosen(schedule: Schedule, step: int, size: int, rank: int) -> int:
-    choices = schedule.choices(step, size)
+def _chosen(schedule: Schedule, step: int, nodes: Nodes, rank: int) -> int:
+    choices = schedule.choices(step, len(nodes), nodes)
     if choices.ndim > 1:
         raise ValueError(
             f"`peers` must choose at most one peer per rank with `asynchronous=True`, but"

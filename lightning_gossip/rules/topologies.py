@@ -1,4 +1,4 @@
-"""Gossip topologies (``peers``): each rank's partners, as pure functions of seed, step and world size.
+"""Gossip topologies (``peers``): each rank's partners, as pure functions of seed, step and the ranks' nodes.
 
 Every rank computes the choices of all ranks from the same numbers. Ranks therefore need no message to agree on them,
 and a resumed run continues the schedule.
@@ -6,7 +6,7 @@ and a resumed run continues the schedule.
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from lightning_gossip.arguments import check_choice, check_integer, check_number
 from lightning_gossip.rules.graphs import Choices, as_choices, spectral_limit
+from lightning_gossip.rules.node_pairs import Nodes, crossing_interval, groups, pairs_across, pairs_within
 
 
 @runtime_checkable
@@ -39,12 +40,17 @@ class Chooser(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """Inputs of a selector: number of the round (1, 2, …), number of ranks, probability and seed of the run."""
+    """Inputs of a selector: number of the round (1, 2, …), number of ranks, the run's probability, seed and period.
+
+    ``nodes`` has a number for each rank, which is equal for the ranks of a node. It is empty if nodes play no part.
+    """
 
     number: int
     world_size: int
     probability: float
     seed: int
+    period: int = 1
+    nodes: Nodes = ()
 
 
 class Peers(ABC):
@@ -66,6 +72,30 @@ class MatchingPeers(Peers):
         order = rng.permutation(round_.world_size)
         paired = round_.world_size - round_.world_size % 2
         return _pair_up(order[0:paired:2], order[1:paired:2], rng, round_)
+
+
+class HierarchicalPeers(MatchingPeers):
+    """Random pairs, mostly within nodes, so that a node sends at most one snapshot per step to other nodes.
+
+    With G ranks on a node, one round in G steps pairs ranks of different nodes. Where ``"matching"`` cannot exceed that
+    traffic, as with one node or one rank on each, its pairs are drawn.
+    """
+
+    def draw(self, rng: np.random.Generator, round_: Round) -> Choices:
+        """See :meth:`Peers.draw`."""
+        interval = crossing_interval(round_.nodes, round_.period, round_.probability)
+        if interval == 1:
+            return super().draw(rng, round_)
+        pairs = pairs_across if round_.number % interval == 0 else pairs_within
+        return _pair_up(*pairs(round_.nodes, rng), rng, round_)
+
+    def substitutes(self, rank: int, partners: Sequence[int], round_: Round) -> NDArray[np.bool_]:
+        """Return for each rank whether ``rank`` may take it in place of busy ``partners``, for the same traffic."""
+        if crossing_interval(round_.nodes, round_.period, round_.probability) == 1:
+            return np.ones(round_.world_size, dtype=np.bool_)
+        group_of = groups(round_.nodes)
+        is_near: NDArray[np.bool_] = group_of == group_of[rank]
+        return is_near if is_near[list(partners)].all() else ~is_near
 
 
 class UniformPeers(Peers):
@@ -147,6 +177,7 @@ class ExponentialPeers(Peers):
 
 
 SELECTORS: dict[str, type[Peers]] = {
+    "hierarchical": HierarchicalPeers,
     "matching": MatchingPeers,
     "uniform": UniformPeers,
     "weighted": WeightedPeers,
@@ -203,10 +234,15 @@ class Schedule:
         """Whether ``step`` (counted from 1) has a round, in which ranks choose partners."""
         return step % self.period == 0
 
-    def choices(self, step: int, world_size: int) -> Choices:
+    def round_at(self, step: int, world_size: int, nodes: Nodes = ()) -> Round:
+        """Return the round of ``step`` among ``world_size`` ranks on these ``nodes``."""
+        return Round(step // self.period, world_size, self.probability, self.seed, self.period, nodes)
+
+    def choices(self, step: int, world_size: int, nodes: Nodes = ()) -> Choices:
         """Return the choice of each of ``world_size`` ranks at ``step`` (counted from 1): a rank, or -1 for none.
 
-        If a custom topology gives a rank several neighbors, each rank has a row that is padded with -1.
+        If a custom topology gives a rank several neighbors, each rank has a row that is padded with -1. For ``nodes``,
+        see :class:`Round`.
 
         Raises:
             ValueError: if a custom topology returns an invalid value, or the world size is not supported.
@@ -216,7 +252,7 @@ class Schedule:
         if not isinstance(self.peers, Peers):
             return _checked(self.peers.choices(step, world_size), self.peers, step, world_size)
         self._rewind(step)
-        drawn = self.peers.draw(self._rng, Round(step // self.period, world_size, self.probability, self.seed))
+        drawn = self.peers.draw(self._rng, self.round_at(step, world_size, nodes))
         return _checked(drawn, self.peers, step, world_size) if self.is_custom else drawn
 
     def check_world_size(self, world_size: int) -> None:

@@ -52,8 +52,10 @@ class ElasticGossipStrategy(ReplicaStrategy):
         overlap: if False, replicas step first and then mix. If True, the snapshot is taken before the step and sent
             during it, as in the paper. That hides up to one step of communication, but needs a lower learning rate with
             a short period. None means True with ``delay`` or ``asynchronous=True``, which requires it, and else False.
-        peers: the topology: ``"matching"``, ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, or your own
-            object with a method ``choices(step, world_size)``, which returns a peer or a list of peers for each rank.
+        peers: the topology. ``"hierarchical"`` draws random pairs, mostly within nodes, so that a node sends at most
+            one copy of the model per step to other nodes. ``"matching"`` draws random pairs regardless of nodes. The
+            others are ``"uniform"``, ``"weighted"``, ``"ring"``, ``"exponential"``, and your own object with a method
+            ``choices(step, world_size)``, which returns a peer or a list of peers for each rank.
         probability: probability that a pair exchanges in a round, in (0, 1]. With the ``"uniform"`` and ``"weighted"``
             topologies, it is the probability that a rank chooses a peer.
         seed: random seed of the topology. Must be the same on all ranks.
@@ -76,7 +78,7 @@ class ElasticGossipStrategy(ReplicaStrategy):
         outer_warmup: int = 0,
         asynchronous: bool = False,
         overlap: bool | None = None,
-        peers: str | Peers | Chooser = "matching",
+        peers: str | Peers | Chooser = "hierarchical",
         probability: float = 1.0,
         seed: int = 0,
         mixing: MixingRule | None = None,

@@ -31,7 +31,7 @@ def test_choices_are_other_ranks(peers, world_size, probability, seed, step):
     choices = Schedule(peers, probability, seed=seed).choices(step, world_size)
     assert -1 <= choices.min() <= choices.max() < world_size
     assert (choices != np.arange(world_size)).all()
-    if in_pairs := peers in ("matching", "ring", "exponential"):
+    if in_pairs := peers in ("hierarchical", "matching", "ring", "exponential"):
         paired = np.flatnonzero(choices >= 0)
         assert (choices[choices[paired]] == paired).all(), "pairs choose each other"
     idle = Schedule(peers, seed=seed).choices(step, world_size) < 0
@@ -191,7 +191,7 @@ def test_choices_of_custom_peers_are_checked(choices: Any) -> None:
 @pytest.mark.parametrize(
     ("kwargs", "message"),
     [
-        ({"peers": "nearest"}, "`peers` must be one of 'matching', .* got 'nearest'"),
+        ({"peers": "nearest"}, "`peers` must be one of 'hierarchical', 'matching', .* got 'nearest'"),
         ({"peers": 3}, "`peers` must be one of"),
         ({"peers": Given}, r"`peers` must be one of .* or an object with `choices\(.*\)`; got <class '.*Given'>"),
         ({"peers": WeightedPeers}, "`peers` must be one of .* got <class '.*WeightedPeers'>"),

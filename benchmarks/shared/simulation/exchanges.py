@@ -33,6 +33,7 @@ class Method:
         codec: compresses rounds and gossip.
         outer: the outer step of rounds and gossip.
         peers: the topology of gossip.
+        hosts: for each simulated node, the host that it shares with others, as the topology sees it.
         seed: the seed of the topology.
         orthogonalization: the settings of that rule, or None to train without it.
         adaptive_lr_scale: the factor on the learning rate.
@@ -47,7 +48,8 @@ class Method:
     delay: int = 0
     codec: Codec | None = None
     outer: OuterStep = field(default_factory=OuterStep)
-    peers: str = "matching"
+    peers: str = "hierarchical"
+    hosts: tuple[int, ...] = ()
     seed: int = 0
     orthogonalization: Orthogonalization | None = None
     adaptive_lr_scale: float = 1.0
@@ -147,7 +149,7 @@ class Gossip(Exchange):
         return {node: start - node.weights for node, (start, _) in self._outer_states.items()}
 
     def _mix(self, step: int, snapshots: list[Tensor]) -> Moves:
-        choices, rule = self._schedule.choices(step, len(self.nodes)), ElasticMixing(0.5)
+        choices, rule = self._schedule.choices(step, len(self.nodes), self.method.hosts), ElasticMixing(0.5)
         sent = list(map(self._received, snapshots))
         moves = {node: torch.zeros_like(node.weights) for node in self.nodes}
         for rank, node in enumerate(self.nodes):

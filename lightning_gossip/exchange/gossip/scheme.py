@@ -17,6 +17,7 @@ from lightning_gossip.exchange.settings import NOTE
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.membership.rank_layout import RankLayout
 from lightning_gossip.rules.mixing import ElasticMixing, MixingRule, PullMixing, PushMixing, checked_weights
+from lightning_gossip.rules.node_pairs import Nodes, crossing_interval
 from lightning_gossip.rules.outer import OuterStep
 from lightning_gossip.rules.topologies import (
     Chooser,
@@ -136,6 +137,12 @@ class PairwiseGossip(Scheme):
             samples["mixing (first weight)"] = float(f"{weight:.9g}")  # math libraries differ in the last bits
         return samples
 
+    def equivalents(self, nodes: Nodes) -> dict[str, Any]:
+        """Return the other name for ``peers`` if ``"hierarchical"`` and ``"matching"`` draw the same pairs here."""
+        other = {"hierarchical": "matching", "matching": "hierarchical"}.get(str(self._arguments["peers"]))
+        interval = crossing_interval(nodes, self.schedule.period, self.schedule.probability)
+        return {"peers": other} if other and interval == 1 else {}
+
     def check_backend(self, backend: str | None) -> None:
         """Raise ``ValueError`` if the scheme does not support the requested backend."""
 
@@ -202,6 +209,7 @@ class PairwiseGossip(Scheme):
         return {
             "rank": membership.place.rank,
             "world_size": membership.place.world_size,
+            "nodes": RankLayout(membership, replica.sharded).nodes,
             "schedule": self.schedule,
             "rule": self.rule,
             "parameters": replica.parameters,
