@@ -306,7 +306,7 @@ def test_the_command_prints_a_table_and_writes_files(
     assert main(["plan", "--parameters", "2.9M", *OPTIONS, "--out", str(tmp_path / "new")]) == 0
     table, _, rest = capsys.readouterr().out.partition("\n\n")
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
-    assert rows[0] == ["scheme", "steps/s", "waited, %", "GB/rank/day", "distance", "memory, MB", "GPU, MB"]
+    assert rows[0] == ["scheme", "steps/s", "waited, %", "GB/node/day", "distance", "memory, MB", "GPU, MB"]
     assert [row[0] for row in rows[2:]] == [scheme.name for scheme in SCHEMES]
     assert rows[2] == ["DDP", "1.33", "94.5", "2,002", "0.00", "11.6", "11.6"]
     assert rows[-1][4] == "-", "the distance of Downpour is unknown"

@@ -119,7 +119,7 @@ def test_no_scheme_is_recommended_if_replicas_hardly_hear_of_each_other(plan):
         ("--step-ms 100 --ranks 2 --validations 3", "`steps` is needed"),
         ("--step-ms 100 --ranks 2 --wire-dtype auto", "`steps` is needed with `wire_dtype='auto'`"),
         ("--step-ms 100 --steps 10", "`ranks` is needed"),
-        ("--step-ms 100 300 --ranks 3 --steps 10", "`step_ms` must have one value, or one for each of 3 ranks, got 2"),
+        ("--step-ms 100 300 --ranks 3 --steps 10", "`step_ms` must have one value, or one for each of 3 nodes, got 2"),
         ("--step-ms 100 300 --straggler 2 --steps 10", "`straggler` must be 1"),
         ("--step-ms 100 nan --steps 10", "`step_ms` must be a number"),
         ("--step-ms 100 300 --steps 0", "`steps` must be an integer from 1"),

@@ -36,11 +36,10 @@ def run_plan(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> 
 
 def _workload(arguments: argparse.Namespace) -> Workload:
     step_ms = arguments.step_ms or [1.0]
-    ranks = len(step_ms) if arguments.ranks is None else arguments.ranks
-    if arguments.ranks is None and ranks == 1:
+    per_node = check_integer("ranks_per_node", arguments.ranks_per_node, low=1)
+    ranks = len(step_ms) * per_node if arguments.ranks is None else arguments.ranks
+    if arguments.ranks is None and len(step_ms) == 1:
         raise ValueError("`ranks` is needed. Give it, or a value of `step_ms` for each node.")
-    if len(step_ms) not in (1, ranks):
-        raise ValueError(f"`step_ms` must have one value, or one for each of {ranks} ranks, got {len(step_ms)}")
     if len(step_ms) > 1 and arguments.straggler != 1:
         raise ValueError(f"`straggler` must be 1 with a `step_ms` for each node, got {arguments.straggler:g}")
     if arguments.checkpoint is None:
@@ -52,7 +51,11 @@ def _workload(arguments: argparse.Namespace) -> Workload:
     if arguments.wire_dtype is not None:
         dtype = arguments.wire_dtype.lower().removeprefix("torch.")
         given["wire_dtype"] = NICKNAMES.get(dtype, dtype)
-    workload = Workload(parameters, ranks, nbytes=nbytes, step_ms=min(step_ms), **given)
+    workload = Workload(parameters, ranks, nbytes=nbytes, step_ms=min(step_ms), ranks_per_node=per_node, **given)
+    if len(step_ms) not in (1, workload.nodes):
+        raise ValueError(
+            f"`step_ms` must have one value, or one for each of {workload.nodes} nodes, got {len(step_ms)}"
+        )
     return replace(workload, step_ms=plan_inputs.measure_step(parameters)) if arguments.measure else workload
 
 
@@ -66,9 +69,9 @@ def _training(arguments: argparse.Namespace, workload: Workload) -> speedup.Trai
         if workload.wire_dtype == "auto":
             raise ValueError("`steps` is needed with `wire_dtype='auto'`. Give the length of the run, or a dtype.")
         return None
-    check_integer("ranks", workload.ranks, low=2, high=speedup.MOST_NODES, why="with `steps`")
+    check_integer("ranks", workload.ranks, low=2, high=speedup.MOST_NODES * workload.ranks_per_node, why="with `steps`")
     if len(step_ms) <= 1:
-        step_ms = [workload.step_ms] * (workload.ranks - 1) + [workload.step_ms * workload.straggler]
+        step_ms = [workload.step_ms] * (workload.nodes - 1) + [workload.step_ms * workload.straggler]
     return speedup.Training(step_ms, arguments.steps, **given)
 
 

@@ -99,7 +99,9 @@ def speedups(workload: Workload, training: Training) -> list[Speedup]:
     steps = [ms / 1e3 for ms in sorted(training.step_ms)]
     seconds = training.steps * steps[0] + training.validations * training.validation_seconds
     counts = [n for n in range(2, len(steps) + 1) if n <= 8 or n == len(steps) or n.bit_count() == 1]
-    together = [_gain(replace(workload, ranks=n), training, steps[:n], seconds) for n in counts]
+    together = [
+        _gain(replace(workload, ranks=n * workload.ranks_per_node), training, steps[:n], seconds) for n in counts
+    ]
     return [Speedup(1, 1e3 * steps[0], None, seconds), *together]
 
 
@@ -108,11 +110,11 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     slowest = steps[-1]
     transfer, own = workload.round_transfer, workload.round_work
     between = seconds_between_rounds(steps, transfer, own)
-    ranks = len(steps)
+    nodes = len(steps)
     once = workload.hardware.transfer
-    code = code_for(ranks, workload.parameters, once / (8 * workload.payload), fastest, own)
+    code = code_for(nodes, workload.parameters, once / (8 * workload.payload), fastest, own)
     if has_signs := workload.wire_dtype == "auto" and code:
-        transfer = once * bits_sent(code, ranks) / bits_sent(0, 2) + 2 * workload.hardware.latency
+        transfer = once * bits_sent(code, nodes) / bits_sent(0, 2) + 2 * workload.hardware.latency
         between = PARTS * seconds_between_rounds(steps, transfer, own, PARTS)
     stepping = training.steps * fastest * (1 + own / between)  # the fastest node's, if it made all steps
     pauses = max(1, training.validations) * (transfer + own + (slowest - fastest) / 2)
@@ -127,7 +129,7 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
         return speedup
     equal = np.interp(math.log(period), np.log(_PERIODS), _BY_PERIOD) * (1 - _BY_OVERLAP * transfer / between)
     if has_signs:
-        equal = np.interp((ranks - 1) * once / fastest, _TRANSFERS, _BY_TRANSFER)
+        equal = np.interp((nodes - 1) * once / fastest, _TRANSFERS, _BY_TRANSFER)
     worth = 1 + float(equal * np.interp([fastest / step for step in steps[1:]], _SPEEDS, _BY_SPEED).sum())
     is_bound = len(steps) > 2 or round(period) > _PERIODS[-1] or rounds < _ROUNDS
     return replace(speedup, same_loss=alone / (stepping / worth + pauses), is_bound=is_bound)
@@ -164,8 +166,9 @@ def _advice(workload: Workload, training: Training, found: Sequence[Speedup]) ->
         balancing = ", load_balancing=True" if best.slowest_ms > found[0].slowest_ms else ""
         code = with_wire_dtype(f'LocalSGDStrategy(period="auto"{balancing})', workload)
         memory = workload.memory("rounds", fragments=1, period="auto")
+        who = "Each" if workload.ranks_per_node == 1 else "Each rank"
         text = (
-            f"recommended: {best.nodes} nodes with {code}. Each needs {short(memory.training / 1e6)} MB more host"
+            f"recommended: {best.nodes} nodes with {code}. {who} needs {short(memory.training / 1e6)} MB more host"
             f" memory, and up to {short(memory.checkpoint / 1e6)} MB for a checkpoint."
         )
         if left := sorted(training.step_ms)[best.nodes :]:
