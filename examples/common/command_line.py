@@ -107,8 +107,8 @@ def make_parser(description: str | None, **defaults: Any) -> argparse.ArgumentPa
     add("--probability", type=float, default=1.0, help="probability that a rank or pair takes part in a round")
     add(
         "--peers",
-        choices=("matching", "uniform", "weighted", "ring", "exponential"),
-        default="matching",
+        choices=("hierarchical", "matching", "uniform", "weighted", "ring", "exponential"),
+        default="hierarchical",
         help="gossip topology",
     )
     add(

@@ -20,7 +20,7 @@ VALUES = {
     "--alpha": (0.5, 0.25),
     "--variant": ("pull", "push"),
     "--probability": (1.0, 0.5),
-    "--peers": ("matching", "ring"),
+    "--peers": ("hierarchical", "ring"),
     "--delay": (0, 1),
     "--wire-dtype": ("float32", "int8"),
     "--outer-lr": (0.5, 0.6),
