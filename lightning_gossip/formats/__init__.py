@@ -15,8 +15,8 @@ Tests: ``tests/formats/``, ``tests/compatibility/``.
 from collections.abc import Mapping
 from typing import Any
 
-FORMAT = 2
-"""The number of today's format. Releases up to 0.11 wrote none, which counts as 0, and 0.12 wrote 1."""
+FORMAT = 3
+"""The number of today's format. Releases up to 0.11 wrote none (0), 0.12 wrote 1, and 0.13 and 0.14 wrote 2."""
 
 NUMBERED = {"format": FORMAT}
 """The item that marks a mapping as one of today's format."""

@@ -10,6 +10,7 @@ _GOSSIP: Defaults = {"overlap": (False, True)}
 _LOCAL_SGD = _GOSSIP | {"period": (8, 32)}
 _DILOCO = _GOSSIP | {"outer_lr": (0.4, 0.7), "outer_momentum": (0.7, 0.9)}
 _DOWNPOUR: Defaults = {"reduction": ("mean", "sum")}
+_UP_TO_0_14: Defaults = {"peers": ("hierarchical", "matching")}
 _DILOCO_UP_TO_0_3: Defaults = {"period": (15, 100), "wire_dtype": ("int4", None), "outer_warmup": (300, 0)}
 
 _ADVICE = (
@@ -30,15 +31,18 @@ def arguments_of(stored: Mapping[str, Any], present: Mapping[str, Any], advice: 
     """
     state = stored.get("state", stored)
     if "arguments" in state:
-        return state["arguments"], advice
-    defaults = _changed_defaults(state, present)
-    assumed = {name: earlier for name, (today, earlier) in defaults.items() if present.get(name) == today}
+        return _assumed(_UP_TO_0_14, present) | state["arguments"], advice
+    assumed = _assumed(_changed_defaults(state, present) | _UP_TO_0_14, present)
     return assumed | ({"load_balancing": True} if stored.get("dealing") else {}), _ADVICE
 
 
 def predates_lr_scale(stored: Mapping[str, Any]) -> bool:
     """Whether ``stored`` is of 0.12 or earlier, which did not scale the steps of adaptive optimizers."""
     return "adaptive_lr_scale" not in stored.get("state", stored).get("arguments", {})
+
+
+def _assumed(defaults: Defaults, present: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: earlier for name, (today, earlier) in defaults.items() if present.get(name) == today}
 
 
 def _changed_defaults(state: Mapping[str, Any], present: Mapping[str, Any]) -> Defaults:

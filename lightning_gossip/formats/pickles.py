@@ -69,6 +69,8 @@ def strategy_state(state: Mapping[str, Any], accepted: Collection[str]) -> State
         is_diloco = "fragments" in accepted and "outer_lr" in accepted
         defaults = {"adaptive_lr_scale": 1} | ({"outer_lr": 0.7, "outer_momentum": 0.5} if is_diloco else {})
         result["arguments"] = defaults | result["arguments"]
+    if number < 3 and "peers" in accepted:
+        result["arguments"] = {"peers": "matching"} | result["arguments"]
     return result | NUMBERED
 
 

@@ -13,7 +13,15 @@ from helpers.schemes import strategy_of
 from helpers.thread_replicas import run_loops
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from lightning_gossip import DiLoCo, DiLoCoStrategy, DownpourStrategy, ElasticGossipStrategy, Gossip, LocalSGD
+from lightning_gossip import (
+    DiLoCo,
+    DiLoCoStrategy,
+    DownpourStrategy,
+    ElasticGossipStrategy,
+    Gossip,
+    LocalSGD,
+    WeightedPeers,
+)
 from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.exchange.resumed_arguments import how_to_continue
 
@@ -70,6 +78,39 @@ def test_a_round_in_flight_is_applied_once_in_the_other_order(kind, caplog):
     assert named(caplog.messages) == ["overlap=True"]
 
 
+@pytest.mark.parametrize(
+    ("nodes", "before", "after", "expected"),
+    [
+        ("aabb", {}, {}, []),
+        ("aabb", {"peers": "matching"}, {}, ["peers='matching'"]),
+        ("aabb", {}, {"peers": "matching"}, ["peers='hierarchical'"]),
+        ("aabb", {"peers": "matching", "period": 2}, {"period": 2}, []),
+        ("aaaa", {"peers": "matching"}, {}, []),
+        ("abcd", {}, {"peers": "matching"}, []),
+        ("aaaa", {"peers": "ring"}, {}, ["peers='ring'"]),
+        ("aabb", {"peers": WeightedPeers(2.0)}, {}, []),
+    ],
+)
+def test_a_topology_is_named_if_it_gives_other_partners(nodes, before, after, expected, caplog):
+    states = run_loops(4, lambda loop: loop.replicas.state_dict(), Gossip, nodes, **before)
+    run_loops(4, lambda loop: loop.replicas.load_state_dict(states[loop.rank]), Gossip, nodes, **after)
+    assert named(caplog.messages) == expected
+
+
+@pytest.mark.parametrize("version", ["0.11.0", "0.14.0"])
+@pytest.mark.parametrize(
+    ("nodes", "peers", "is_named"),
+    [((0, 0, 0, 3, 3, 3), {}, True), ((0, 0, 0, 3, 3, 3), {"peers": "matching"}, False), ((0,) * 6, {}, False)],
+)
+def test_the_topology_of_an_earlier_release_is_named_if_the_partners_change(version, nodes, peers, is_named, tmp_path):
+    shutil.unpack_archive(STORED / f"runs_{version}.zip", tmp_path)
+    [file] = (tmp_path / "min_replicas").glob("middle.ckpt.replicas/*/rank_0.pt")
+    strategy = ElasticGossipStrategy(period=2, **peers)
+    present = {"strategy": "ElasticGossipStrategy", **strategy.hyperparameters}
+    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present, strategy.scheme.equivalents(nodes))
+    assert ("peers='matching'" in line) == is_named
+
+
 class Lines(Recorder):
     def setup(self, trainer, module, stage):
         handler = logging.Handler()
@@ -117,7 +158,8 @@ def test_a_checkpoint_of_an_earlier_release_names_its_defaults(run, kind, argume
     version, name = run.split("/")
     shutil.unpack_archive(STORED / f"runs_{version}.zip", tmp_path)
     [file] = (tmp_path / name).glob("middle.ckpt.replicas/*/rank_0.pt")
-    present = {"strategy": kind.__name__, **kind(**arguments).hyperparameters}
-    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present)
+    strategy = kind(**arguments)
+    present = {"strategy": kind.__name__, **strategy.hyperparameters}
+    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present, strategy.scheme.equivalents((0, 0)))
     assert named([line]) == expected
     assert not line or "If your script relied on them" in line

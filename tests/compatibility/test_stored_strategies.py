@@ -62,6 +62,7 @@ def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(v
             sends_during_step = has(strategy, period="auto") or strategy.hyperparameters.get("asynchronous", False)
             assert has(strategy, overlap=defaults["overlap"] or sends_during_step)
         assert pickle.loads(pickle.dumps(strategy)).hyperparameters == strategy.hyperparameters
+        assert strategy.hyperparameters.get("peers") != "hierarchical"
         if isinstance(strategy, DiLoCoStrategy):
             assert has(strategy, **defaults["outer"])
     for strategy in everything.get("connected", ()):
