@@ -70,3 +70,10 @@ def test_ranks_must_fill_their_nodes(ranks, per_node, message, capsys):
     with pytest.raises(SystemExit):
         main(["plan", *f"--parameters 1M --mbit 100 --step-ms 9 --ranks {ranks} --ranks-per-node {per_node}".split()])
     assert message in capsys.readouterr().err
+
+
+def test_the_signs_of_each_rank_cross_the_link():
+    slow = replace(TWO_OF_FOUR, parameters=10**8, mbit=4, wire_dtype="auto")
+    one_each = replace(slow, ranks=2, ranks_per_node=1)
+    several, one = (speedups(workload, Training([100, 100], 10**5))[1] for workload in (slow, one_each))
+    assert several.between == pytest.approx(4 * one.between, rel=0.01)

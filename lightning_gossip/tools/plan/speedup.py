@@ -110,11 +110,12 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
     slowest = steps[-1]
     transfer, own = workload.round_transfer, workload.round_work
     between = seconds_between_rounds(steps, transfer, own)
-    nodes = len(steps)
-    once = workload.hardware.transfer
-    code = code_for(nodes, workload.parameters, once / (8 * workload.payload), fastest, own)
+    ranks = workload.ranks
+    # a node's ranks share its link, and each reaches the other nodes in place of all other ranks
+    once = workload.hardware.transfer * workload.ranks_per_node * (len(steps) - 1) / (ranks - 1)
+    code = code_for(ranks, workload.parameters, once / (8 * workload.payload), fastest, own)
     if has_signs := workload.wire_dtype == "auto" and code:
-        transfer = once * bits_sent(code, nodes) / bits_sent(0, 2) + 2 * workload.hardware.latency
+        transfer = once * bits_sent(code, ranks) / bits_sent(0, 2) + 2 * workload.hardware.latency
         between = PARTS * seconds_between_rounds(steps, transfer, own, PARTS)
     stepping = training.steps * fastest * (1 + own / between)  # the fastest node's, if it made all steps
     pauses = max(1, training.validations) * (transfer + own + (slowest - fastest) / 2)
@@ -129,7 +130,7 @@ def _gain(workload: Workload, training: Training, steps: Sequence[float], alone:
         return speedup
     equal = np.interp(math.log(period), np.log(_PERIODS), _BY_PERIOD) * (1 - _BY_OVERLAP * transfer / between)
     if has_signs:
-        equal = np.interp((nodes - 1) * once / fastest, _TRANSFERS, _BY_TRANSFER)
+        equal = np.interp((ranks - 1) * once / fastest, _TRANSFERS, _BY_TRANSFER)
     worth = 1 + float(equal * np.interp([fastest / step for step in steps[1:]], _SPEEDS, _BY_SPEED).sum())
     is_bound = len(steps) > 2 or round(period) > _PERIODS[-1] or rounds < _ROUNDS
     return replace(speedup, same_loss=alone / (stepping / worth + pauses), is_bound=is_bound)
