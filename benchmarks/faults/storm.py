@@ -31,12 +31,12 @@ from typing import Any
 
 from benchmarks import RESULTS, ROOT
 from benchmarks.faults import storm_report as report
-from benchmarks.faults.process_numbers import OWN_PROC, ProcessNumbers, own_number
 from benchmarks.faults.storm_leaks import Holding, Watch
 from benchmarks.faults.storm_report import Fault, Step
 from benchmarks.faults.storm_schemes import DEFAULT, LOST_AFTER, SCHEMES, WATCHED, Launch, launch_of
 from benchmarks.shared.namespaces import ENVIRONMENT, Network, exiting
 from benchmarks.shared.options import listed, make_parser, one_of
+from benchmarks.shared.process_numbers import OWN_PROC, ProcessNumbers, own_number
 from benchmarks.shared.results_dir import add_results_dir, report_if_all_skipped
 
 FAULTS_AN_HOUR = 125

@@ -16,8 +16,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from benchmarks.faults.process_numbers import ProcessNumbers, mount_own_proc
 from benchmarks.shared.namespaces import Network, NetworkUnavailable, check_requirements
+from benchmarks.shared.process_numbers import ProcessNumbers, mount_own_proc
 from helpers.forked_ranks import set_launch_variables
 from helpers.schemes import SCHEMES
 from helpers.waiting import LIMIT, until
