@@ -36,5 +36,10 @@ class InterfaceMeter(Meter):
 
 
 def _sent() -> int:
-    lines = Path("/proc/net/dev").read_text().splitlines()[2:]
-    return sum(int(line.partition(":")[2].split()[8]) for line in lines)
+    return sum(sent_by_interface().values())
+
+
+def sent_by_interface() -> dict[str, int]:
+    """Return the bytes that each network interface of this process's namespace has sent."""
+    lines = (line.partition(":") for line in Path("/proc/net/dev").read_text().splitlines()[2:])
+    return {name.strip(): int(counters.split()[8]) for name, _, counters in lines}

@@ -85,8 +85,8 @@ def test_invalid_lists_are_refused(convert: Callable[[str], list[object]], text:
 
 
 def test_environment_of_ranks_on_two_nodes() -> None:
-    third = environment(rank=2, ranks=4, on_a_node=2, address="10.0.0.1", port=29500)
-    assert [third[name] for name in ("RANK", "LOCAL_RANK", "GROUP_RANK", "LOCAL_WORLD_SIZE")] == ["2", "0", "1", "2"]
+    third = environment(rank=2, sizes=(2, 3), address="10.0.0.1", port=29500)
+    assert [third[name] for name in ("RANK", "LOCAL_RANK", "GROUP_RANK", "LOCAL_WORLD_SIZE")] == ["2", "0", "1", "3"]
 
 
 @pytest.mark.long
