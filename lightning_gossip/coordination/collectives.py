@@ -1,11 +1,12 @@
 """Collectives of the current process group: torch's default one, or another within :func:`over`.
 
 gloo gathers and reduces in a ring, with a round trip for each rank, and the source of its broadcast sends log2(n)
-copies. Large groups use its all-to-all instead, which sends to all ranks at once.
+copies. Large groups use its all-to-all instead, which sends to all ranks at once. Neither knows which ranks share a
+node, so large tensors take :mod:`.two_levels` within :func:`on_nodes`.
 """
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -17,6 +18,7 @@ from torch import Tensor
 from lightning_gossip.coordination.arrivals import as_text, from_text
 from lightning_gossip.coordination.scaling import is_large
 from lightning_gossip.coordination.traffic import OF_PROCESS, all_reduce_bytes, broadcast_copies
+from lightning_gossip.coordination.two_levels import TwoLevels, has_two_levels
 
 GatherBytes = Callable[[bytes], list[bytes]]
 """Does what :func:`gathered_bytes` does."""
@@ -110,6 +112,26 @@ def over(group: dist.ProcessGroup | None) -> Iterator[None]:
         _group.reset(token)
 
 
+NodesOfGroups = Mapping[dist.ProcessGroup | None, Sequence[int]]
+"""The node of each rank of some groups."""
+
+_nodes: ContextVar[NodesOfGroups | None] = ContextVar("nodes", default=None)
+
+
+@contextmanager
+def on_nodes(nodes: NodesOfGroups) -> Iterator[None]:
+    """Return a context in which collectives know these ``nodes``, which must be the same on all ranks of a group."""
+    with _nodes.set(nodes):
+        yield
+
+
+def two_levels() -> TwoLevels | None:
+    """Return the group's collectives by node; None with one node, with one rank on each, or if they are unknown."""
+    group = current_group()
+    nodes = (_nodes.get() or {}).get(group, ())
+    return TwoLevels(group, nodes) if group is not None and has_two_levels(nodes) else None
+
+
 def current_group() -> dist.ProcessGroup | None:
     """Return the group that the collectives of this module use; None if there is none."""
     return _group.get() or dist.group.WORLD
@@ -143,7 +165,11 @@ def avoids_rings() -> bool:
 
 def broadcast_(tensor: Tensor, source: int = 0) -> None:
     """Replace ``tensor`` (contiguous) by that of the group's rank ``source``."""
-    if tensor.is_cpu and avoids_rings() and tensor.nbytes >= _SMALLEST_PART * group_size():
+    may_scatter = tensor.is_cpu and tensor.nbytes >= _SMALLEST_PART * group_size()  # NCCL knows the nodes by itself
+    levels = two_levels()
+    if may_scatter and levels is not None:
+        levels.broadcast_(tensor.view(-1), source)
+    elif may_scatter and avoids_rings():
         _scatter_and_gather_(tensor.view(-1), source)
     else:
         dist.broadcast(tensor, group=_group.get(), group_src=source)

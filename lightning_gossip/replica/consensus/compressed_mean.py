@@ -3,6 +3,9 @@
 Two ranks send each other their differences. Of more ranks, each sums one part and sends the rounded sum to all, so that
 the bytes of a rank do not grow with their number; signs go from each to all. All ranks compute the result from the
 same bytes, in the same order and without fused operations. So it is equal bit for bit, also on different devices.
+
+On nodes with several ranks, each node's mean is rounded once more, and only that leaves the node. Signs would not
+survive another rounding, so those of each rank cross once to each other node.
 """
 
 import math
@@ -17,7 +20,8 @@ from torch import Tensor
 
 from lightning_gossip.compression.codec import Codec
 from lightning_gossip.compression.select import finer_codec
-from lightning_gossip.coordination.collectives import all_to_all, group_size, start_all_gather
+from lightning_gossip.coordination.collectives import all_to_all, group_size, start_all_gather, two_levels
+from lightning_gossip.coordination.two_levels import Average
 from lightning_gossip.replica.consensus.mean import Message, average_, for_collective, messages, no_squares, squares_to
 from lightning_gossip.replica.snapshots.chunks import HOST
 from lightning_gossip.replica.snapshots.host_copies import overlapped, to_device, to_host
@@ -94,23 +98,29 @@ def average_differences(
     everything = list(messages(own, max(1, MESSAGE // codec.frame_size) * codec.frame_size, codec.block_size))
     to_all = ranks == 2 or codec.error_feedback
     shares = weights or [1 / ranks] * ranks
+    levels = two_levels()
+    parts = ranks if levels is None else levels.parts
     results: list[tuple[Tensor, Tensor]] = []  # of each message: its squares, and the range of its mean differences
 
     def read(message: Message) -> tuple[Tensor, Tensor]:
         return message.read(own, device), message.read(reference, device, wide(message.dtype))
 
     def round_one(message: Message) -> Tensor:
-        message.size += -message.size % (unit if codec.error_feedback else ranks * unit)
+        message.size += -message.size % (unit if codec.error_feedback else parts * unit)
         return _rounded(torch.sub(*read(message)), codec)
 
     def post(some: list[Message]) -> Callable[[], None]:
         rounded = list(map(round_one, some))
         sizes = list(map(len, rounded))
         sent = for_collective(torch.cat(rounded))
-        if not to_all:
-            like = rounded[0].new_empty(0, dtype=wide(some[0].dtype))
-            sent = for_collective(_rounded(_sum(all_to_all(sent), shares, like, codec), codec))
-        return partial(receive, some, sizes, start_all_gather(sent))
+        like = rounded[0].new_empty(0, dtype=wide(some[0].dtype))
+        return partial(receive, some, sizes, send(sent, partial(_rounded_sum, like=like, codec=codec)))
+
+    def send(sent: Tensor, average: Average) -> Callable[[], Tensor]:
+        if levels is None:
+            return start_all_gather(sent if to_all else average(all_to_all(sent), shares))
+        received = levels.gather(sent) if to_all else levels.mean(sent, shares, average)
+        return lambda: received
 
     def receive(some: list[Message], sizes: list[int], wait: Callable[[], Tensor]) -> None:
         for message, rows in zip(some, wait().view(ranks if to_all else 1, -1).split(sizes, dim=1), strict=True):
@@ -155,6 +165,10 @@ def _opened(rounded: Tensor, like: Tensor, codec: Codec) -> Tensor:
     values = like.new_empty(len(rounded) // codec.nbytes(), codec.frame_size)
     codec.decode_into(rounded.view(len(values), -1), values)
     return values.view(-1)
+
+
+def _rounded_sum(rows: Tensor, weights: Sequence[float], like: Tensor, codec: Codec) -> Tensor:
+    return for_collective(_rounded(_sum(rows, weights, like, codec), codec))
 
 
 def _sum(rows: Iterable[Tensor], weights: Sequence[float], like: Tensor, codec: Codec) -> Tensor:

@@ -1,5 +1,6 @@
 """What crosses the link for a consensus model, with ranks as threads: nothing, rounded differences, or the tensors."""
 
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -12,7 +13,7 @@ from torch import nn
 
 from lightning_gossip.compression.select import codec_for
 from lightning_gossip.compression.sparse_sign import SparseSign
-from lightning_gossip.coordination.collectives import over
+from lightning_gossip.coordination.collectives import broadcast_, on_nodes, over
 from lightning_gossip.replica.consensus import compressed_mean, mean
 from lightning_gossip.replica.consensus.averaging import Averaging
 from lightning_gossip.replica.consensus.model import Consensus
@@ -29,7 +30,7 @@ def counting(monkeypatch):
     count_collectives(monkeypatch)
 
 
-def on_ranks(ranks, body):
+def on_ranks(ranks, body, nodes=()):
     store = dist.HashStore()
 
     def rank(number):
@@ -40,7 +41,7 @@ def on_ranks(ranks, body):
         backend = dist.ProcessGroupGloo(store, number, ranks, options)
         group._set_default_backend(group.BackendType.GLOO)
         group._register_backend(torch.device("cpu"), group.BackendType.GLOO, backend)
-        with over(group):
+        with over(group), on_nodes({group: nodes}):
             return body(number)
 
     with ThreadPoolExecutor(ranks) as pool:
@@ -221,3 +222,126 @@ def test_a_kept_model_is_used_only_if_nothing_happened_on_any_rank(event):
 def test_the_hash_sees_changed_signs():
     values = torch.randn(2**16, dtype=torch.float64)
     assert digest(values) != digest(-values)
+
+
+# -- nodes with several ranks -----------------------------------------------------------------------------------------
+
+LAYOUTS = ["aabb", "aaaabb", "abbcacc", "aaab"]
+MODEL = sum(4 * tensor.numel() for tensor in drawn(0).values())
+
+
+@pytest.fixture
+def across(monkeypatch):
+    """Return a function that runs ranks on nodes; it returns their results, and the most bytes that left one node.
+
+    Ranks may only use collectives that name their receivers.
+    """
+    swap = dist.all_to_all_single
+
+    def run(layout, body):
+        left = [Counter() for _ in layout]
+
+        def counted(received, sent, sizes_from=None, sizes_to=None, group=None):
+            sizes = sizes_to or [len(sent) // len(layout)] * len(layout)
+            for node, size in zip(layout, sizes, strict=True):
+                left[group.rank()][layout[group.rank()]] += size * sent.itemsize * (node != layout[group.rank()])
+            swap(received, sent, sizes_from, sizes_to, group)
+
+        with monkeypatch.context() as patches:
+            patches.setattr(dist, "all_to_all_single", counted)
+            for name in ("all_reduce", "all_gather", "broadcast"):
+                patches.setattr(dist, name, None)
+            return on_ranks(len(layout), body, list(map(layout.index, layout))), max(sum(left, Counter()).values())
+
+    return run
+
+
+def ring_of_nodes(layout):
+    return 2 - 2 / len(set(layout))
+
+
+@pytest.mark.parametrize("is_weighted", [False, True])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_the_exact_mean_leaves_a_node_as_in_a_ring_of_nodes(across, layout, is_weighted):
+    weights = [0, 0, 3, 1, 2, 5, 1][: len(layout)] if is_weighted else [1] * len(layout)
+    results, left = across(layout, lambda rank: built(builder(replica(rank), None, weights[rank])))
+    values, _ = common(results)
+    for name in SHAPES:
+        np.testing.assert_allclose(values[name], exact(name, weights), atol=5e-7)
+    assert left / MODEL == pytest.approx(ring_of_nodes(layout), abs=0.1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.complex64])
+def test_equal_elements_stay_unchanged_on_nodes(across, dtype):
+    same = torch.tensor([-0.0, torch.inf, -torch.inf, 0.1, 1e-40, 3e38]).to(dtype)
+
+    def body(rank):
+        flat = torch.full((50_001,), float(rank)).to(dtype)
+        flat[: len(same)] = flat[-len(same) :] = same
+        mean.average_(flat)
+        return flat
+
+    for flat in across("aaabbcc", body)[0]:
+        assert mean.same(flat[: len(same)], same)
+        assert mean.same(flat[-len(same) :], same)
+        torch.testing.assert_close(flat[len(same) : -len(same)].real.unique(), torch.tensor([3.0]).to(dtype).real)
+
+
+@pytest.mark.parametrize(("wire_dtype", "payload", "error"), [(torch.int4, 0.133, 1e-3), (torch.int8, 0.258, 6e-5)])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_rounded_differences_leave_a_node_as_in_a_ring_of_nodes(across, layout, wire_dtype, payload, error):
+    weights = [2, 0, 3, 1, 2, 5, 1][: len(layout)]
+    results, left = across(layout, lambda rank: built(builder(replica(rank), wire_dtype, weights[rank])))
+    values, _ = common(results)
+    assert np.std(values["wide"].numpy() - exact("wide", weights)) < 1.5 * error
+    assert left / MODEL == pytest.approx(payload * ring_of_nodes(layout), rel=0.2)
+
+
+def test_an_infinite_difference_gets_the_exact_mean_on_nodes(across):
+    def body(rank):
+        module, reference = replica(rank), drawn(100)
+        module["wide"].data[0, 1] = reference["wide"][0, 1] = -np.inf
+        return built(builder(module, reference=reference))
+
+    values, _ = common(across("aabb", body)[0])
+    expected = exact("wide", [1] * 4)[0]
+    expected[1] = -np.inf
+    np.testing.assert_allclose(values["wide"][0], expected, atol=5e-7)
+
+
+@pytest.mark.parametrize("layout", [*LAYOUTS, "aaabbb"])
+def test_signs_cross_once_to_each_node_and_give_the_same_bits(across, layout):
+    def body(rank):
+        out = drawn(0)
+        here.sent = 0
+        compressed_mean.average_differences(dict(replica(rank)), drawn(100), SparseSign(3), None, out)
+        return out, here.sent
+
+    expected, payload = common(on_ranks(len(layout), body))
+    results, left = across(layout, body)
+    common([(expected, 0), *results])
+    assert left / payload == pytest.approx(max(Counter(layout).values()) * (len(set(layout)) - 1), rel=0.01)
+
+
+@pytest.mark.parametrize("source", [0, 2, 3])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_broadcast_leaves_a_node_as_in_a_ring_of_nodes(across, layout, source):
+    def body(rank):
+        flat = drawn(rank)["wide"].view(-1)[:10_007]
+        broadcast_(flat, source)
+        return flat
+
+    results, left = across(layout, body)
+    assert all(torch.equal(flat, drawn(source)["wide"].view(-1)[:10_007]) for flat in results)
+    assert left / results[0].nbytes == pytest.approx(ring_of_nodes(layout), abs=0.01)
+
+
+@pytest.mark.parametrize("wire_dtype", [None, torch.int4])
+@pytest.mark.parametrize("nodes", [(0, 0, 0), (0, 1, 2)])
+def test_one_node_or_one_rank_on_each_has_one_level(nodes, wire_dtype):
+    def body(rank):
+        return built(builder(replica(rank), wire_dtype))
+
+    unknown, known = on_ranks(3, body), on_ranks(3, body, nodes)
+    common(unknown + known)
+    assert [sent for _, sent in known] == [sent for _, sent in unknown]
