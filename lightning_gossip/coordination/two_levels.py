@@ -55,26 +55,32 @@ class TwoLevels:
             weights: those of all ranks.
             average: computes the mean of a node, and that of the nodes.
         """
-        lanes = _cut(_padded(flat, self.parts), self._holders)
-        lane_size = len(lanes[self._holders[0]])
-        part = flat.new_empty(lane_size * len(self._lanes) // self.parts)
-        rows = self._swap(lanes, self._served, lane_size, flat)
-        if not self._lane:
+        padded = _padded(flat, self.parts)
+        lane_size = len(padded) // len(self._lanes)
+        part = flat.new_empty(len(padded) // self.parts)
+        rows = self._swap(_cut(padded, self._holders), self._served, lane_size, flat)
+        if self._lane:
+            of_node = average(rows, _shares([weights[rank] for rank in self._served]))
+            rows = self._swap(_cut(of_node, self._lane), self._lane, len(part), of_node)
+            part.copy_(average(rows, _shares([self._weight_of_node(rank, weights) for rank in self._lane])))
+        else:
             self._swap({}, [], 0, flat)
-            return self._spread(part)[: len(flat)]
-        of_node = average(rows, _shares([weights[rank] for rank in self._served]))
-        rows = self._swap(_cut(of_node, self._lane), self._lane, len(part), of_node)
-        part.copy_(average(rows, _shares([self._weight_of_node(rank, weights) for rank in self._lane])))
-        return self._spread(part)[: len(flat)]
+        lane = self._swap(dict.fromkeys(self._lane, part), self._lane, len(part), flat).view(-1)
+        return self._share(lane, lane_size).view(-1)[: len(flat)]
 
     def broadcast_(self, flat: Tensor, source: int) -> None:
-        """Replace ``flat`` by that of the rank ``source``, which sends each part to its owner."""
-        part_size = -(-len(flat) // self.parts)
-        owners = [rank for lane in self._lanes for rank in lane]
-        parts = _cut(_padded(flat, self.parts), owners) if self._group.rank() == source else {}
-        rows = self._swap(parts, [source] if self._lane else [], part_size, flat)
-        part = rows[0] if self._lane else flat.new_empty(part_size)
-        flat.copy_(self._spread(part)[: len(flat)])
+        """Replace ``flat`` by that of the rank ``source``. One copy leaves its node, and one enters each other node."""
+        rank = self._group.rank()
+        remote = {other for other, node in enumerate(self._nodes) if node != self._nodes[source]}
+        lanes = _padded(flat, self.parts - len(self._lanes)).view(len(self._lanes), -1)
+        portions: dict[int, Tensor] = {}  # a whole lane on the source's node, and elsewhere a part of it
+        for lane, holders in zip(lanes, self._lanes, strict=True):
+            portions |= dict.fromkeys(holders, lane) | _cut(lane, [other for other in holders if other in remote])
+        size = len(portions[rank]) if self._lane else 0
+        own = self._swap(portions if rank == source else {}, [source] if self._lane else [], size, flat).view(-1)
+        peers = [other for other in self._lane if other in remote and rank in remote]
+        parts = self._swap(dict.fromkeys(peers, own), peers, size, flat).view(-1)
+        flat.copy_(self._share(parts if peers else own, lanes.shape[1]).view(-1)[: len(flat)])
 
     def gather(self, flat: Tensor) -> Tensor:
         """Return the tensor of each rank as a row. It crosses once to each other node."""
@@ -87,11 +93,6 @@ class TwoLevels:
 
     def _weight_of_node(self, rank: int, weights: Sequence[float]) -> float:
         return sum(weight for weight, node in zip(weights, self._nodes, strict=True) if node == self._nodes[rank])
-
-    def _spread(self, part: Tensor) -> Tensor:
-        """Return the parts of all owners. Of other ranks, ``part`` gives only the size and the dtype."""
-        lane = self._swap(dict.fromkeys(self._lane, part), self._lane, len(part), part)
-        return self._share(lane.view(-1), len(part) * self.parts // len(self._lanes)).view(-1)
 
     def _share(self, lane: Tensor, size: int) -> Tensor:
         """Return the ``lane`` of each holder on this node as a row."""

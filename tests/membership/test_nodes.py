@@ -5,9 +5,12 @@ import pytest
 from helpers.forked_fit import Linear, regression
 from helpers.own_nodes import run_nodes
 from helpers.thread_replicas import run_loops
+from helpers.threaded_loops import Loops, check, has_joined
 from torch.utils.data import DataLoader
 
 from lightning_gossip import Gossip, LocalSGDStrategy
+from lightning_gossip.membership import start
+from lightning_gossip.replica.consensus import mean
 
 
 def test_the_ranks_of_a_loop_agree_on_their_nodes():
@@ -36,3 +39,13 @@ def test_a_strategy_takes_the_nodes_from_its_launcher(tmp_path, min_replicas):
         return module.nodes
 
     assert run_nodes(tmp_path, "aab", body) == [(0, 0, 2)] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.faults
+def test_a_rank_that_rejoins_knows_the_nodes_of_the_members(monkeypatch):
+    loops = Loops(monkeypatch, 5, {1: [(5, "posted"), None]}, lambda loops: has_joined(loops, 1))
+    monkeypatch.setattr(start, "own_node", lambda: "aabbb"[loops.here.stay.rank])
+    monkeypatch.setattr(mean, "_SMALL", 0)  # the consensus model takes two levels
+    stays = check(loops.go())
+    assert {(stay.members, stay.gossip._membership.nodes) for stay in stays} == {((0, 2, 3, 4, 1), (0, 0, 2, 2, 2))}

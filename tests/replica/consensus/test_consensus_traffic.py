@@ -325,7 +325,7 @@ def test_signs_cross_once_to_each_node_and_give_the_same_bits(across, layout):
 
 @pytest.mark.parametrize("source", [0, 2, 3])
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_a_broadcast_leaves_a_node_as_in_a_ring_of_nodes(across, layout, source):
+def test_one_copy_of_a_broadcast_leaves_a_node(across, layout, source):
     def body(rank):
         flat = drawn(rank)["wide"].view(-1)[:10_007]
         broadcast_(flat, source)
@@ -333,7 +333,7 @@ def test_a_broadcast_leaves_a_node_as_in_a_ring_of_nodes(across, layout, source)
 
     results, left = across(layout, body)
     assert all(torch.equal(flat, drawn(source)["wide"].view(-1)[:10_007]) for flat in results)
-    assert left / results[0].nbytes == pytest.approx(ring_of_nodes(layout), abs=0.01)
+    assert left / results[0].nbytes == pytest.approx(1, abs=0.01)
 
 
 @pytest.mark.parametrize("wire_dtype", [None, torch.int4])
