@@ -20,8 +20,9 @@ from benchmarks.shared.workloads import Batch, Model, nesterov
 SETUPS = ("ddp", "post-local-sgd", "gossip", "local-sgd", "diloco", "downpour")
 HEAD = "set-up", "layout", "a step", "÷ DDP's", "a validation", "the start"
 
-_GOSSIP_STEPS = 120  # its partners are random, and it may cross between the nodes only once in several steps
 _ROUNDS = 3
+_STEPS = dict.fromkeys(("gossip", "gossip-matching", "downpour"), 120)
+"""These need more steps: gossip's partners are random, and a push may be in flight when the counter is read."""
 _AFTER = 2  # steps between the last round and the validation, in which the replicas move apart
 
 
@@ -65,7 +66,7 @@ def count(setup: str) -> dict[str, float]:
     torch.set_num_threads(1)
     torch.manual_seed(int(os.environ["RANK"]))  # the start sends nothing if all ranks have the same weights
     period = SCHEMES[setup].period
-    steps = _GOSSIP_STEPS if setup.startswith("gossip") else _ROUNDS * period
+    steps = _STEPS.get(setup, _ROUNDS * period)
     first = period + 2  # between two rounds, or after DDP has rebuilt its buckets
     model = Counted(first, first + steps)
     batches = [random_batch() for _ in range(first + steps + _AFTER)]
