@@ -24,6 +24,7 @@ _OF_A_PROCESS = {
     "start_method",
     "min_replicas",
     "shard_addresses",
+    "max_gpu_state_mb",
 }
 """Arguments that are not compared."""
 

@@ -149,7 +149,7 @@ class Steps:
             closing.callback(self.buffers.close)
         if run.exchanges and is_on_one_gpu(replica):
             self.placement = Placement(scheme, exchange, replica, membership, self._keep_on)
-            closing.callback(self.placement.close)
+            closing.enter_context(self.placement.growth)
         if replica.writes.is_on:  # the exchange or one of the options above asks it
             self.writes = replica.writes
         closing.callback(self.forget_writes)
@@ -257,6 +257,11 @@ class Steps:
         """Give the optimizers the script's learning rates back, in case an update has raised."""
         if self.lr_scaler is not None:
             self.lr_scaler.restore()
+
+    def explain(self, error: BaseException) -> None:
+        """Add a note to an error of this rank if an option may have caused it."""
+        if self.placement is not None:
+            self.placement.explain(error)
 
     @contextmanager
     def moving(self, moved: Moved) -> Iterator[Move]:

@@ -23,7 +23,7 @@ class LocalSGD(Replicas):
         period, delay, fragments, wire_dtype, overlap: same as in :class:`~lightning_gossip.LocalSGDStrategy`.
         options: same as in :class:`~lightning_gossip.Gossip`: ``timeout``, ``nonfinite``, ``on_heal``,
             ``process_group``, ``min_replicas``, ``lost_after``, ``state``, ``store``, ``rank``, ``world_size``,
-            ``replica_size``, ``orthogonalize``, ``adaptive_lr_scale`` and ``progress_timeout``.
+            ``replica_size``, ``orthogonalize``, ``adaptive_lr_scale``, ``max_gpu_state_mb`` and ``progress_timeout``.
 
     Raises:
         ValueError, RuntimeError, RunStopped, SystemExit: as :class:`~lightning_gossip.Gossip`.

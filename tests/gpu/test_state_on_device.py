@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.shared import mock_gpu
 from lightning_gossip import DownpourStrategy, ElasticGossipStrategy
-from lightning_gossip.exchange.placement import room_on
+from lightning_gossip.exchange.placement import growth_within, room_on
 from lightning_gossip.exchange.steps import Steps
 from lightning_gossip.replica.snapshots import chunks
 from lightning_gossip.rules import orthogonal
@@ -218,11 +218,19 @@ def test_ranks_divide_a_device_whether_or_not_the_others_have_reached_their_peak
     ("room", "numel", "size"),
     [(0, 2**30, 2**20), (2**27 - 1, 2**30, 2**20), (2**28, 2**30, 2**22), (2**40, 2**30, 2**24), (2**40, 2**21, 2**21)],
 )
-def test_chunks_grow_with_the_room_up_to_the_model(monkeypatch, room, numel, size):
-    monkeypatch.setattr(chunks, "_growth", {})
+def test_chunks_grow_with_the_room_up_to_the_model(room, numel, size):
     gpu = torch.device("cuda", 0)
-    chunks.grow_stretches(gpu, room, numel)
-    assert (chunks.stretch_size(gpu), chunks.chunk_size(gpu)) == (size, 2**20)
+    with chunks.Growth(gpu, growth_within(room, numel, gpu)):
+        assert (chunks.stretch_size(gpu), chunks.chunk_size(gpu)) == (size, 2**20)
+    assert chunks.stretch_size(gpu) == 2**20
+
+
+def test_replicas_of_one_process_keep_their_own_growth():
+    gpu = torch.device("cuda", 0)
+    with chunks.Growth(gpu, 4), chunks.Growth(torch.device("cuda", 1)):
+        with chunks.Growth(gpu, 2):
+            assert chunks.stretch_size(gpu) == 2**21
+        assert chunks.stretch_size(gpu) == 2**22
 
 
 def test_the_state_stays_on_the_host_if_the_allocator_has_no_statistics(tmp_path):

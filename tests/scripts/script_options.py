@@ -56,12 +56,12 @@ _STRATEGY = _SHARED | {
     "checkpoint_io": [OBJECT],
     "precision_plugin": [OBJECT],
 }
-_LATER = {"replicas_per_node": [OBJECT], "adaptive_lr_scale": [1.5]}
+_LATER = {"replicas_per_node": [OBJECT], "adaptive_lr_scale": [1.5], "max_gpu_state_mb": [0]}
 """Arguments that are added to the drawn scripts, which therefore stay as they were without them."""
 _STRATEGY |= _LATER
 _WITH_DDP = _STRATEGY | {"ddp": [{"find_unused_parameters": True}, {"gradient_as_bucket_view": True}]}
 _LOOP = _SHARED | {name: [OBJECT] for name in ("on_heal", "process_group", "state", "store", "rank", "world_size")}
-_LOOP["adaptive_lr_scale"] = _LATER["adaptive_lr_scale"]
+_LOOP |= {name: _LATER[name] for name in ("adaptive_lr_scale", "max_gpu_state_mb")}
 ARGUMENTS = {
     "ElasticGossipStrategy": _WITH_DDP | _ELASTIC,
     "GossipStrategy": _WITH_DDP | _GOSSIP | {"variant": ["push"]},

@@ -439,6 +439,7 @@ def test_hyperparameters_hold_every_argument() -> None:
         "replicas_per_node": None,
         "orthogonalize": False,
         "progress_timeout": None,
+        "max_gpu_state_mb": None,
         "lost_after": 30.0,
         "nonfinite": "error",
         "load_balancing": False,

@@ -14,6 +14,7 @@ to stay in its cache.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache, partial
 from math import prod
 from operator import attrgetter
@@ -40,17 +41,26 @@ CPU_CHUNK = 2**19
 DEVICE_CHUNK = 2**20
 """Number of elements of a chunk off the CPU: 4 MB of float32. A computation holds fewer than ten at a time."""
 
-CHUNKS_HELD = 16
-"""A round needs at most the GPU memory of this many chunks of float32, beside its buffers and its state."""
-
-MOST_GROWTH = 16
-"""The largest factor by which a round's chunks grow. With 64 MB, a kernel takes longer than its launch on any GPU."""
-
 _ALIGNMENT = 2**21  # bytes of a huge page; the memory before the first one is never touched
 _LARGE = 2**22  # bytes from which NumPy asks for huge pages
 
 _idle: list[Tensor] = []  # see `borrowed`
-_growth: dict[torch.device, int] = {}  # see `grow_stretches`
+_growths: list[Growth] = []  # those whose context lasts
+
+
+@dataclass(eq=False)
+class Growth:
+    """The factor by which one replica lets the chunks of rounds grow on its GPU. It counts while its context lasts."""
+
+    device: torch.device
+    factor: int = 1
+
+    def __enter__(self) -> Growth:
+        _growths.append(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _growths.remove(self)
 
 
 def chunk_size(device: torch.device) -> int:
@@ -62,19 +72,10 @@ def stretch_size(device: torch.device) -> int:
     """Return the number of elements that ``device`` processes at a time in a round.
 
     It depends on this rank's free memory. So it serves only computations whose bits do not depend on the cut, and no
-    message to another rank.
+    message to another rank. If the process has several replicas on the device, the smallest :class:`Growth` counts.
     """
-    return chunk_size(device) * _growth.get(device, 1)
-
-
-def grow_stretches(device: torch.device, room: float, numel: int) -> None:
-    """Let rounds take ``room`` bytes of a GPU for their chunks, if that is more than usual, for ``numel`` weights."""
-    growth = 1
-    while growth < MOST_GROWTH and growth * DEVICE_CHUNK < numel:
-        if 2 * growth * DEVICE_CHUNK * 4 * CHUNKS_HELD > room:
-            break
-        growth *= 2
-    _growth[device] = growth
+    factors = [growth.factor for growth in _growths.copy() if growth.device == device]
+    return chunk_size(device) * min(factors, default=1)
 
 
 def ranges(numel: int, device: torch.device, size: int = 0) -> list[slice]:

@@ -40,6 +40,7 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
         if isinstance(error, NotFinite):
             _advise_on_early_stopping(error, trainer)  # before the other ranks are told the message
         if (run := strategy.current_run) is not None:
+            run.steps.explain(error)
             strategy.checkpoints.emergency.before_hooks(error)
             run.closing.enter_context(announcing_save())
             if has_hooks:
