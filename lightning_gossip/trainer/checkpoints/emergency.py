@@ -182,7 +182,7 @@ class EmergencySaver:
             if files is None or callback is None:
                 return
             path = os.path.join(str(callback.dirpath), name)
-            trainer.save_checkpoint(path)
+            trainer.save_checkpoint(path, weights_only=False)
         if PluginDisk(strategy.checkpoint_io).writes_later:
             strategy.checkpoint_io.teardown()  # waits for the write
         strategy.wait("the checkpoint after a signal")
