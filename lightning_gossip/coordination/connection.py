@@ -151,7 +151,7 @@ class RunConnection(Stoppable):
             log.debug("rank %d left a run whose store is gone: %s", self.rank, error)
         if not self.rank:
             self._end_threads()
-        self._store_watch.close()
+        self._store_watch.close(*self.stopped.origin if self.stopped else ())
 
     def _end_threads(self) -> None:
         self._closing.set()

@@ -38,6 +38,17 @@ class Stop:
         """Whether the cause is a signal or a lost process, and not an exception on the rank that wrote it."""
         return self.kind != "error" or self.rank < 0 or self.lost >= 0
 
+    @property
+    def origin(self) -> tuple[int, str]:
+        """The rank at which the end began, or -1, and what has happened to it in a few words."""
+        if self.lost >= 0:
+            return self.lost, "was lost"
+        if self.kind == "lost":
+            return -1, ""
+        if self.kind in ("SIGTERM", "SIGINT"):
+            return self.rank, f"has received {self.kind}"
+        return self.rank, "has failed" if self.kind == "error" else "has stopped the run"
+
     def __str__(self) -> str:
         return self.cause if self.rank < 0 else f"rank {self.rank} stopped at step {self.step}: {self.cause}"
 

@@ -114,10 +114,10 @@ class TrainingWatch:
             return json.loads(self._launcher.recv(1 << 16, socket.MSG_PEEK))[0]
         return ""
 
-    def close(self) -> None:
-        """Report that this rank has left training."""
+    def close(self, origin: int = -1, event: str = "") -> None:
+        """Report that this rank has left training; if the run has stopped, the rank at which that began, and how."""
         with self._launcher, suppress(OSError):
-            self._launcher.sendall(b'["done"]\n')
+            self._launcher.sendall(f"{json.dumps(['done', origin, event])}\n".encode())
 
 
 def may_use_nccl(size: int) -> bool:

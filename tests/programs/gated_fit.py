@@ -1,6 +1,7 @@
 """A training script with a logger, a progress bar and a loader's worker: STRATEGY. Files steer it as staged_rank.py."""
 
 import os
+import signal
 import sys
 import time
 from datetime import timedelta
@@ -26,6 +27,9 @@ def phase(name):
     if (failure := Path(f"fail_{name}_{rank}")).exists():
         failure.unlink()
         raise MemoryError
+    if (terminate := Path(f"terminate_{name}_{rank}")).exists():
+        terminate.unlink()
+        os.kill(os.getpid(), signal.SIGTERM)
 
 
 class Regression(pl.LightningModule):
@@ -56,6 +60,9 @@ trainer = pl.Trainer(
     logger=CSVLogger("logs"),
 )
 loader = DataLoader(torch.linspace(0, 1, 10_007)[:, None], num_workers=1, multiprocessing_context="fork")
-trainer.fit(module := Regression(), loader)
+try:
+    trainer.fit(module := Regression(), loader)
+finally:
+    phase("exit")
 phase("export")
 torch.save(module.layer.weight.item(), f"exported_{rank}")

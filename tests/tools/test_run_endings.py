@@ -76,6 +76,25 @@ def test_a_trainers_export_outlasts_the_failure_of_another_node(run):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("event", "cause"),
+    [("terminate", "rank 3 has received SIGTERM on node 1"), ("fail", "rank 3 has failed on node 1")],
+)
+def test_the_launchers_name_the_rank_that_has_stopped_the_run_and_not_the_first_to_exit(run, event, cause):
+    run.touch(f"{event}_train_3", "hold_exit_2", "hold_exit_3")
+    program = ("--nproc-per-node", 2, GATED, "lg.LocalSGDStrategy(period=2)")
+    leader, member = run.lead(*program), run.join(*program)
+    member.await_text("Waiting for this node's ranks", 4 * LIMIT)
+    for rank in (2, 3):
+        (run.folder / f"hold_exit_{rank}").unlink()
+    for command in (leader, member):
+        assert (command.wait(), command.last_line()) == (1, cause)
+        assert command.output().count("ending: rank 3 stopped") == command.output().count("ending: ")
+        assert command.output().count("ending: ") == (event == "terminate")
+        assert "`weights_only` was not set" not in command.output()
+
+
+@pytest.mark.long
 def test_a_trainer_learns_of_a_lost_node_without_an_exchange(run):
     program = (*IMPATIENT, GATED, "lg.LocalSGDStrategy(period=5000)")
     leader, member = run.lead(*program), run.join(*program)

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 
 from lightning_gossip.host import forwarding
 from lightning_gossip.tools.run.direct import DirectPaths
-from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, tell
+from lightning_gossip.tools.run.messages import PATIENCE, RankStatus, State, node_of, tell
 from lightning_gossip.tools.run.ranks import GRACE, LocalRanks, Rank
 from lightning_gossip.tools.run.sessions import RETRY, Opening, Session, Sessions
 from lightning_gossip.tools.run.streams import HANDSHAKE, Stream, is_refusal, spawn, stream_pair, until
@@ -265,7 +265,10 @@ class Launcher:
     async def _report_failure(self, rank: Rank) -> None:
         """Tell the relay of a rank's exit, after its last message, which distinguishes an exception from a kill."""
         await until(lambda: not rank.watches, _LAST_MESSAGE, look=0.002)
-        self._control.say("failed", f"{rank.failure} on node {self._state.node}", rank.status.is_training)
+        cause = f"{rank.failure} on node {self._state.node}"
+        if rank.stopped_by and not self._state.tolerates_failures:  # any rank may be the first to exit
+            cause = rank.stopped_by
+        self._control.say("failed", cause, rank.status.is_training)
 
     async def _answer(self, stream: Stream) -> None:
         """Serve a request of :mod:`~lightning_gossip.host.forwarding`."""
@@ -300,8 +303,11 @@ class Launcher:
             await asyncio.wait([leaving], timeout=_POLL)
         if not leaving.done():
             stream.say(self.cause)
-        if await leaving:
-            rank.trainings -= 1
+        match await leaving:
+            case ["done", origin, event]:
+                rank.trainings -= 1
+                node = node_of(origin, self._state.sizes)
+                rank.stopped_by = "" if node is None else f"rank {origin} {event} on node {node}"
         rank.watches -= 1
 
     # -- endings ------------------------------------------------------------------------------------------------

@@ -85,6 +85,11 @@ def ranks_of(node: int, sizes: Sequence[int]) -> range:
     return range(sum(sizes[:node]), sum(sizes[: node + 1]))
 
 
+def node_of(rank: int, sizes: Sequence[int]) -> int | None:
+    """Return the node of a global rank; None if the run has no such rank."""
+    return next((node for node in range(len(sizes)) if rank in ranks_of(node, sizes)), None)
+
+
 def tell(text: str) -> None:
     """Print a line for the user."""
     with suppress(OSError):  # such as a full disk

@@ -43,6 +43,7 @@ class Rank:
         is_connected: whether it has passed a start-up stage with the other ranks.
         runs: the number of training runs that it has entered and not left.
         watches: the number of those whose connection has not closed, and may hold an unread message.
+        stopped_by: what has stopped its last training run, with the rank and its node; empty if nothing has.
         restarts, max_restarts: how often the rank has been restarted, and how often it may be.
         restart_at: when it is due to be restarted, after a failure.
     """
@@ -54,6 +55,7 @@ class Rank:
     is_connected: bool = False
     trainings: int = 0
     watches: int = 0
+    stopped_by: str = ""
     restarts: int = 0
     max_restarts: int = 0
     restart_at: float | None = None
@@ -118,8 +120,8 @@ class LocalRanks:
 
     @property
     def failure(self) -> str:
-        """How the lowest failed rank has failed; empty if all have succeeded or are running."""
-        return next((rank.failure for rank in self.by_number.values() if rank.failure), "")
+        """Why the lowest failed rank has failed; empty if all have succeeded or are running."""
+        return next((rank.stopped_by or rank.failure for rank in self.by_number.values() if rank.failure), "")
 
     @property
     def were_terminated(self) -> bool:

@@ -1,11 +1,13 @@
 """Calls of the Trainer in a rank's process: what happens between an exception and ``Strategy.on_exception``."""
 
+import logging
 import math
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from lightning_gossip.coordination.stop import DeclaredLost, RunStopped
+from lightning_gossip.coordination.stop import DeclaredLost, RunStopped, Stop
 from lightning_gossip.exchange.failure import logging_errors
 from lightning_gossip.exchange.stats import NotFinite
 from lightning_gossip.host.shutdown import announcing_save
@@ -13,6 +15,8 @@ from lightning_gossip.trainer.internals import counters, interruptions
 from lightning_gossip.trainer.internals.hooks import is_fitting
 from lightning_gossip.trainer.internals.names import SIGTERMException, _TunerExitException, pl
 from lightning_gossip.trainer.launch.blocked_ranks import interrupting
+
+log = logging.getLogger(__name__)
 
 
 def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience: float = math.inf) -> Any:
@@ -42,12 +46,24 @@ def call_in_rank(function: partial[Any], trainer: Any, has_hooks: bool, patience
         if (run := strategy.current_run) is not None:
             run.steps.explain(error)
             strategy.checkpoints.emergency.before_hooks(error)
+            _tell_of_sigterm(run.membership.coordinator.stopped, strategy)
             run.closing.enter_context(announcing_save())
             if has_hooks:
                 interruptions.handle_failing_hooks(trainer, run.closing, partial(_end, strategy, error))
         if not has_hooks:
             _end(strategy, error)
         raise
+
+
+def _tell_of_sigterm(stop: Stop | None, strategy: Any) -> None:
+    """Say once on each node which rank has received SIGTERM, because Lightning's exception for it shows nothing."""
+    if stop is None or stop.kind != "SIGTERM":
+        return
+    first = strategy.global_rank - strategy.local_rank
+    on_this_node = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", strategy.num_processes)))
+    speaker = stop.rank if stop.rank in on_this_node else first
+    if speaker == strategy.global_rank:
+        log.warning("ending: %s", stop)
 
 
 def _advise_on_early_stopping(error: NotFinite, trainer: Any) -> None:

@@ -159,6 +159,7 @@ def assert_sigterm_ended_both(ended: Ended, rank: int) -> None:
     assert len(found) == 2
     # the signal comes in step 11; the other rank may be one step ahead, and promises the end of its next one
     assert re.search(f"rank {rank} stopped at step 1[123]: it received SIGTERM", ended.printed)
+    assert ended.printed.count("ending: ") == 1
 
 
 @pytest.mark.long
