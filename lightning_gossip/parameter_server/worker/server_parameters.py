@@ -57,7 +57,7 @@ class ServerParameters:
             raise ValueError("`parameters` must have at least one that requires a gradient")
         self.trained = Trained(optimizers=optimizers)
         self.trained.load_state_dict({"trained": self.layout.shapes, "owned": ()})
-        self._warned: set[str] = set()
+        self._has_warned = False
         self._checked: Mapping[str, Tensor] | None = None  # trained parameters, all of which are on the server
 
     def state_dict(self) -> dict[str, Any]:
@@ -65,7 +65,9 @@ class ServerParameters:
         return {"layout": self.layout.fingerprint, "names": list(self.layout.shapes), "averaged": sorted(self.averaged)}
 
     def check(self, parameters: Mapping[str, Tensor]) -> None:
-        """Check that the trained ones among ``parameters`` are on the server; for those in no optimizer, only warn.
+        """Check that the trained ones among ``parameters`` are on the server.
+
+        One in none of the known optimizers only gets a warning, and none if nothing trains it, as in a weight average.
 
         Raises:
             RuntimeError: if the server lacks a trained parameter, or the replica lacks one of the server's.
@@ -90,12 +92,13 @@ class ServerParameters:
                     f"parameter '{owned[0]}' is trained now, but was not when the training started, and is not on the"
                     " server. Train it from the start or in a separate `fit`, or use gossip."
                 )
-        if unnamed := [name for name in new if name not in self._warned]:
-            self._warned.update(unnamed)
+        used = [name for name in new if name in self.trained.owned or parameters[name].grad is not None]
+        if used and not self._has_warned:
+            self._has_warned = True
             log.warning(
-                "parameter '%s' requires a gradient, but is not on the server: each worker keeps its own. To exchange"
-                " it, start a new `fit` in which it is not frozen.",
-                unnamed[0],
+                "parameter '%s' gets gradients, but is not on the server: each worker keeps its own. To exchange it,"
+                " create or unfreeze it before `fit`.",
+                used[0],
             )
 
     def _owned(self, parameters: Mapping[str, Tensor]) -> set[str]:
