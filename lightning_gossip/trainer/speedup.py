@@ -46,7 +46,6 @@ class RankTimes:
 
     Attributes:
         seconds: its time by kind, for each of ``KINDS``.
-        round_trips, round_trip_seconds: its requests to the store at barriers.
         skipped, failed_in_a_row: its exchanges that did not take place, in all and since the last one that did.
     """
 
@@ -54,8 +53,6 @@ class RankTimes:
     samples: float
     batches: float
     seconds: dict[str, float]
-    round_trips: float
-    round_trip_seconds: float
     skipped: int = 0
     failed_in_a_row: int = 0
 
@@ -71,8 +68,6 @@ class RankTimes:
             samples=self.samples - earlier.samples,
             batches=self.batches - earlier.batches,
             seconds={kind: self.seconds[kind] - earlier.seconds[kind] for kind in KINDS},
-            round_trips=self.round_trips - earlier.round_trips,
-            round_trip_seconds=self.round_trip_seconds - earlier.round_trip_seconds,
         )
 
 
@@ -92,13 +87,10 @@ def metrics_of(ranks: Sequence[RankTimes], kinds: Sequence[str] = KINDS) -> dict
     total = sum(samples.values())
     fastest = max(speeds, key=lambda node: speeds[node])
     speed = total / max(sum(times.seconds[kind] for kind in kinds) for times in ranks)
-    farthest = max(ranks, key=lambda times: times.round_trip_seconds)
     on_fastest = next(times for times in ranks if times.node == fastest)
     return {
         **{f"share_of_machine_{node}": samples[node] / total for node in sorted(samples)},
         **{f"seconds_{kind}": on_fastest.seconds[kind] for kind in KINDS},
-        "round_trips": farthest.round_trips,
-        "seconds_round_trips": farthest.round_trip_seconds,
         "fastest_machine": fastest,
         "samples_per_second": speed,
         "samples_per_second_alone": speeds[fastest],
@@ -125,8 +117,7 @@ def summary(metrics: Mapping[str, float]) -> str:
         speedup = f"{metrics['speedup']:.2f} times the {alone} (estimated)"
     skipped = metrics.get("skipped_exchanges")
     return (
-        f"Samples: {', '.join(shares)}.\nTime on {fastest}: {', '.join(seconds)}."
-        f" {metrics['round_trips']:,.0f} round trips at barriers took {metrics['seconds_round_trips']:,.1f} s.\n"
+        f"Samples: {', '.join(shares)}.\nTime on {fastest}: {', '.join(seconds)}.\n"
         f"Speed: {metrics['samples_per_second']:,.1f} samples/s, {speedup}."
     ) + (f"\nSkipped exchanges: up to {skipped:,.0f} per rank." if skipped else "")
 
@@ -238,15 +229,12 @@ class SpeedupMeter:
         self._since = now
 
     def _times(self) -> RankTimes:
-        coordinator = self._run.membership.coordinator
         stats = self._run.exchange.stats
         return RankTimes(
             node=self._node,
             samples=self._totals["samples"],
             batches=self._totals["batches"],
             seconds={kind: self._totals[kind] for kind in KINDS},
-            round_trips=coordinator.round_trips,
-            round_trip_seconds=coordinator.round_trip_seconds,
             skipped=getattr(stats, "skipped", 0),
             failed_in_a_row=getattr(stats, "failed_in_a_row", 0),
         )

@@ -24,12 +24,11 @@ from lightning_gossip.trainer.speedup import KINDS, RankTimes, metrics_of, summa
 
 def test_the_three_lines_for_a_machine_of_two_ranks_and_one_of_one() -> None:
     pauses = {"validations": 15, "checkpoints": 5}
-    near = RankTimes(0, 300, 75, {"steps": 75, "waiting": 5} | pauses, round_trips=90, round_trip_seconds=0.1)
-    far = RankTimes(1, 900, 75, {"steps": 72, "waiting": 8} | pauses, round_trips=90, round_trip_seconds=3.6)
+    near = RankTimes(0, 300, 75, {"steps": 75, "waiting": 5} | pauses)
+    far = RankTimes(1, 900, 75, {"steps": 72, "waiting": 8} | pauses)
     assert speedup.summary(speedup.metrics_of([near, near, far])).splitlines() == [
         "Samples: node 0 40%, node 1 60%.",
-        "Time on node 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s."
-        " 90 round trips at barriers took 3.6 s.",
+        "Time on node 1: steps 72.0 s, waiting 8.0 s, validations 15.0 s, checkpoints 5.0 s.",
         "Speed: 15.0 samples/s, 1.20 times the 12.5 of node 1 alone (estimated).",
     ]
 
@@ -76,14 +75,14 @@ def test_a_run_that_waits_for_a_slow_machine_says_so(tmp_path: Path, monkeypatch
     logged = {tag.removeprefix("gain/"): events.Scalars(tag)[-1].value for tag in events.Tags()["scalars"]}
     assert logged["speedup"] < 1
     assert logged["seconds_waiting"] > logged["seconds_steps"] > 0
-    assert min(logged["seconds_validations"], logged["seconds_checkpoints"], logged["seconds_round_trips"]) > 0
-    assert 20 < logged["round_trips"] < 60
+    assert min(logged["seconds_validations"], logged["seconds_checkpoints"]) > 0
+    assert "round trips" not in said
 
 
 @pytest.mark.parametrize("in_a_row", [0, 3])
 def test_the_summary_names_skipped_exchanges_and_has_no_speedup_if_they_stopped(in_a_row):
     seconds = dict.fromkeys(KINDS, 1.0)
-    ranks = [RankTimes(k, 1, 1, seconds, 1, 1, skipped=5 * k, failed_in_a_row=in_a_row * k) for k in range(2)]
+    ranks = [RankTimes(k, 1, 1, seconds, skipped=5 * k, failed_in_a_row=in_a_row * k) for k in range(2)]
     text = summary(with_misses(metrics_of(ranks), ranks))
     assert "Skipped exchanges: up to 5" in text
     assert ("times the" in text, "no speedup" in text) == (not in_a_row, bool(in_a_row))
