@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import numpy as np
 import pandas as pd
@@ -44,7 +44,8 @@ class Run:
         prefix: what :meth:`for_report` has removed from the start of the tags.
         model: the evaluated model, if the logger has recorded the same one for all scalars.
         parts: if it has recorded several, a run for each; see :meth:`by_model`.
-        hparams: content of its ``hparams.yaml``, with every value as text; empty if there is none.
+        hparams: content of its ``hparams.yaml``, with every value as text; empty if there is none. A module is a dict
+            of its class under the key ``""``, its public attributes and its children.
         unread: a sentence for each file of which a part, or all, could not be read.
         fits: those that the logger has recorded.
     """
@@ -366,10 +367,22 @@ def _read_metadata(file: Path) -> dict[str, Any]:
     return metadata if isinstance(metadata, dict) else {}
 
 
+class _HparamsLoader(yaml.BaseLoader):
+    """Lightning writes tags of Python objects. This loader constructs none, and leaves out the state of modules."""
+
+    @override
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
+        values = super().construct_mapping(node, deep)
+        children = values.get("_modules")
+        if children is None or "training" not in values:
+            return values
+        public = {name: value for name, value in values.items() if not name.startswith("_") and name != "training"}
+        return {"": node.tag.rpartition(".")[2], **public, **(children if isinstance(children, dict) else {})}
+
+
 def _read_hparams(file: Path, unread: list[str]) -> dict[str, Any]:
     try:
-        # Lightning writes tags of Python objects. This loader ignores them, and constructs nothing.
-        hparams = yaml.load(file.read_bytes(), yaml.BaseLoader)
+        hparams = yaml.load(file.read_bytes(), _HparamsLoader)
     except FileNotFoundError:
         return {}
     except (OSError, yaml.YAMLError) as error:

@@ -386,6 +386,12 @@ def test_missing_folders_and_missing_ranks_are_named(
     ]
 
 
+def test_ddp_sends_no_logs_between_nodes_so_none_are_missing(tmp_path, capsys):
+    write_run(tmp_path, [{"val_loss": [(10, 1.0)]}], strategy={"class": "x.DDPStrategy"}, world_size=2)
+    [run] = read_runs([tmp_path]).values()
+    assert (run.world_size, capsys.readouterr().err) == (2, "")
+
+
 # Units and scales
 
 

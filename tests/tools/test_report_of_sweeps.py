@@ -8,7 +8,9 @@ import subprocess
 import numpy as np
 import pandas as pd
 import pytest
+import yaml
 from helpers.waiting import LIMIT
+from torch import nn
 from written_runs import DOWNPOUR, write_rank, write_run
 
 from lightning_gossip.__main__ import main
@@ -133,6 +135,29 @@ def test_the_user_chooses_settings_and_labels(tmp_path, report, capsys):
     assert re.search("no run has the setting 'perod'; there are: .*period, job", capsys.readouterr().err)
     assert main(["report", str(logs), "--label", "elsewhere", "DDP"]) == 1
     assert "none of the runs lies in that folder" in capsys.readouterr().err
+
+
+def hooked(module):
+    module.register_forward_hook(print)
+    return module
+
+
+@pytest.mark.parametrize(
+    ("modules", "labels"),
+    [
+        pytest.param([nn.GELU(), nn.GELU().eval(), hooked(nn.GELU())], [""], id="flags"),
+        pytest.param([nn.Sequential(nn.GELU()), nn.Sequential(nn.GELU().eval())], [""], id="flags of a child"),
+        pytest.param([nn.ReLU(), nn.SiLU(), nn.GELU()], [", net ReLU", ", net SiLU", ", net GELU"], id="class"),
+        pytest.param([nn.Dropout(0.1), nn.Dropout(0.2).eval()], [", net.p 0.1", ", net.p 0.2"], id="argument"),
+        pytest.param(
+            [nn.Sequential(nn.ReLU()), nn.Sequential(nn.ReLU(), nn.GELU())], ["", ", net.1 GELU"], id="children"
+        ),
+    ],
+)
+def test_the_settings_of_a_module_are_its_class_and_its_arguments(tmp_path, modules, labels):
+    for seed, module in enumerate(modules):
+        run(tmp_path / f"version_{seed}", seed, hparams=yaml.dump({"net": module}))
+    assert list(groups_in(tmp_path)) == [f"Elastic gossip{label}" for label in labels]
 
 
 def test_hyperparameters_run_no_code_and_a_damaged_file_is_named(tmp_path, capsys):

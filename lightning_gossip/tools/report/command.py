@@ -21,7 +21,7 @@ from lightning_gossip.tools.event_files import (
 from lightning_gossip.tools.extras import without_missing
 from lightning_gossip.tools.report import curves
 from lightning_gossip.tools.report.baseline import compared, target_of
-from lightning_gossip.tools.report.groups import group_runs
+from lightning_gossip.tools.report.groups import arguments_of, group_runs
 from lightning_gossip.tools.report.numbers import table_of_groups, table_of_runs
 from lightning_gossip.tools.report.pairing import pairing_of
 from lightning_gossip.tools.report.ranges import Axes, zoomed
@@ -153,7 +153,8 @@ def read_runs(paths: Sequence[Path], settings: Sequence[str] | None = None) -> d
             for loss in run.unread:
                 _complain(f"{folder}: {loss}")
             expected = run.metadata.get("world_size")
-            if isinstance(expected, int) and expected > len(run.ranks):
+            sends_logs = "evaluate" in arguments_of(run)  # under Lightning's strategies, each node keeps its own
+            if sends_logs and isinstance(expected, int) and expected > len(run.ranks):
                 _complain(f"{folder}: found logs of only {len(run.ranks)} of {expected} ranks")
             runs[folder.resolve()] = run
     runs = {chain[0].path.resolve(): _joined(chain) for chain in chains_of(runs.values(), settings)}

@@ -270,12 +270,14 @@ def _consensus_distance(runs: Mapping[str, Run]) -> Plot:
 
 
 def _averages_all_replicas(run: Run) -> bool:
-    """Whether a run has rounds, as LocalSGD and DiLoCo do, or is one pair that meets halfway after several steps."""
+    """Whether a run has rounds, as LocalSGD and DiLoCo do, or is one pair that meets halfway."""
     arguments = arguments_of(run)
     if run.strategy in ("LocalSGDStrategy", "DiLoCoStrategy") or "fragments" in arguments:  # or a subclass
         return True
     is_one_pair = "peers" in arguments and run.world_size == 2 * arguments.get("replica_size", 1)
-    return is_one_pair and arguments.get("alpha", 0.5) == 0.5 and arguments.get("period", 1) != 1
+    meets_halfway = arguments.get("alpha", 0.5) == 0.5 and arguments.get("mixing") is None
+    is_always_apart = arguments.get("period", 1) == 1 and any(map(arguments.get, ("overlap", "delay", "asynchronous")))
+    return is_one_pair and meets_halfway and not is_always_apart
 
 
 def as_percent(curve: pd.DataFrame) -> pd.DataFrame:

@@ -115,8 +115,9 @@ def _recorded(run: Run) -> Settings:
     values = {"prefix": run.prefix[:-1], "ranks": run.world_size, "seed": run.metadata.get("seed")}
     values |= {f"strategy.{name}" if name in values else name: value for name, value in arguments.items()}
     values.pop("replicas_per_node", None)  # `ranks` says it
-    for name, value in pd.json_normalize(run.hparams).to_dict("list").items():
-        values[f"hparams.{name}" if name in values else str(name)] = value[0]
+    for key, value in pd.json_normalize(run.hparams).to_dict("list").items():
+        name = str(key).removesuffix(".")  # that of a module's class
+        values[f"hparams.{name}" if name in values else name] = value[0]
     return {name: "" if value in (None, "null") else str(value) for name, value in values.items()}
 
 
@@ -158,7 +159,15 @@ def _differing(names: Iterable[str], runs: Mapping[str, Run], settings: Mapping[
         is_unset_elsewhere = any(own.get(name) == "" and runs[label].strategy for label, own in settings.items())
         if len(values) + is_unset_elsewhere > 1:
             differing.append(name)
-    return differing
+    return [name for name in differing if not _follows_from_class(name, differing, settings.values())]
+
+
+def _follows_from_class(name: str, differing: Sequence[str], settings: Iterable[Settings]) -> bool:
+    """Whether a setting is an attribute of a module, and differs only between the module's classes."""
+    owners = [other for other in differing if name.startswith(f"{other}.")]
+    values = {tuple(own.get(each) for each in (name, *owners)) for own in settings}
+    classes = {row[1:] for row in values}
+    return bool(owners) and len(values) == len(classes)
 
 
 def _given_labels(runs: Mapping[str, Run], labels: Sequence[tuple[Path, str]]) -> dict[str, str]:
