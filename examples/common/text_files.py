@@ -122,6 +122,8 @@ class Texts:
                 texts = (found + record_end for found in self._texts(path, records, chat))
                 note = f"read as records in {encoding}"
             first = next(texts, "")
+            if not first and self._without_text[path]:
+                return  # the report counts its records
             if not first.strip():
                 raise LeftOut("empty")
             self._notes[note].append(path)
@@ -158,7 +160,7 @@ class Texts:
                     yield text
                 else:
                     self._without_text[path] += 1
-                    self._first_without_text.setdefault(path, f"{place} {self._fields.lack(entries) or 'is empty'}")
+                    self._first_without_text.setdefault(path, f"{place} {self._fields.why_no_text(entries)}")
         except ValueError as error:
             if has_text or not lack:
                 raise

@@ -66,7 +66,7 @@ def table_records(text: str, suffix: str, fields: Fields, tsv_quotes: str | None
         raise LeftOut(fields.lack([(first_line, None)]))
     quotes = "csv"
     if suffix == ".tsv" or delimiter == "\t":
-        quotes = tsv_quotes or _meaning_of_quotes(text, delimiter, len(names))
+        quotes = tsv_quotes or _meaning_of_quotes(text, delimiter, len(names), skipped)
     quoting = csv.QUOTE_MINIMAL if quotes == "csv" else csv.QUOTE_NONE
     # People type a space after a comma. After a tab, and in a table of one column, it belongs to the text.
     skips = delimiter != "\t" and len(names) > 1
@@ -95,20 +95,23 @@ def _header(text: str, delimiter: str, fields: Fields) -> tuple[int, list[str]]:
     return 0, []
 
 
-def _meaning_of_quotes(text: str, delimiter: str, columns: int) -> str:
+def _meaning_of_quotes(text: str, delimiter: str, columns: int, header: int) -> str:
     """Return ``"csv"`` or ``"text"`` for a TSV file; raise ``ValueError`` if both fit, and give different rows."""
     try:
         doubtful = list(_lines_that_quotes_join(text, delimiter, columns))
     except csv.Error:
         return "text"
+    why = "and a later one would merge several cells or rows into one"
+    if not doubtful:
+        doubtful = _line_with_needless_quotes(text, delimiter, header)
+        why = "around a cell that needs no quotes"
     if not doubtful:
         return "csv"
     if columns > 1 and any(_has_more(line.split(delimiter), columns) for line in text.split("\n")):
         return "csv"  # as text, a row would be too long
     raise ValueError(
-        f"line {doubtful[0]}: a double quote opens here, and a later one would merge several cells or rows into one."
-        " Pass `--tsv-quotes text` if quotes belong to the text, or `--tsv-quotes csv` if they enclose cells, as a"
-        " spreadsheet or pandas writes them."
+        f"line {doubtful[0]}: a double quote opens here, {why}. Pass `--tsv-quotes text` if quotes belong to the text,"
+        " or `--tsv-quotes csv` if they enclose cells, as a spreadsheet or pandas writes them."
     )
 
 
@@ -121,6 +124,20 @@ def _lines_that_quotes_join(text: str, delimiter: str, columns: int) -> Iterator
         if any(boundary in cell for cell in row):
             yield line
         line = rows.line_num + 1
+
+
+def _line_with_needless_quotes(text: str, delimiter: str, header: int) -> list[int]:
+    """Return the first line with a plain cell in quotes; none if the header or an escaped quote shows a CSV writer."""
+
+    def cell(content: str) -> re.Match[str] | None:
+        boundary = re.escape(delimiter)
+        return re.search(f'(?<![^{boundary}\n])"{content}"(?![^{boundary}\n])', text)
+
+    plain = cell('[^"\n]++')
+    if plain is None or cell('[^"]*+(?:""[^"]*+)++'):
+        return []
+    line = text.count("\n", 0, plain.start()) + 1
+    return [] if line <= header else [line]
 
 
 def _has_more(cells: list[str], columns: int) -> bool:

@@ -37,14 +37,23 @@ class Fields:
     def text_of(self, entries: Entries, chat: Chat) -> str:
         """Return the text in the first fields that are filled. In an export, each record has all fields.
 
+        A completion may stand alone, but a prompt without one is no text: it would teach the model not to answer.
+
         Raises:
             ValueError: if one of them occurs twice, or is neither text nor a list of messages.
         """
         for fields in self.among([name for name, _ in entries]):
             values = [_value(entries, field) for field in fields]
-            if filled := list(filter(_is_filled, values)):
-                return _joined(filled, fields[0], chat)
+            if _is_filled(values[-1]):
+                return _joined(list(filter(_is_filled, values)), fields[0], chat)
         return ""
+
+    def why_no_text(self, entries: Entries) -> str:
+        """Return why :meth:`text_of` has found nothing in a record."""
+        if lack := self.lack(entries):
+            return lack
+        has_prompt = self.named is None and any(name == "prompt" and _is_filled(value) for name, value in entries)
+        return "has no `completion`" if has_prompt else "is empty"
 
 
 def as_lines(messages: list[dict[str, Any]]) -> str:

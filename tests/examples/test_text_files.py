@@ -68,6 +68,8 @@ FILES = {
     "tabs.tsv": ('text\tid\n"Hi," she said\t1\n', '"Hi," she said\n\n'),
     "column.tsv": ('text\n"Hi", she said\n', '"Hi", she said\n\n'),
     "spreadsheet.tsv": ('id\ttext\n1\t"a\n""b"""\n2\tc\n', 'a\n"b"\n\nc\n\n'),
+    "excel.tsv": ('id\ttext\n1\t"a, b"\n2\t"Say ""c"""\n', 'a, b\n\nSay "c"\n\n'),
+    "all quoted.tsv": ('"id"\t"text"\n"1"\t"a"\n', "a\n\n"),
     "code.tsv": ('id\ttext\n1\t"if a:\n\t\tb"\n', "if a:\n\t\tb\n\n"),
     "schema.jsonl": (
         lines(SCHEMA | PAIR, SCHEMA | {"text": "a"}, SCHEMA | {"messages": CHAT[:1]}),
@@ -75,6 +77,7 @@ FILES = {
     ),
     "blanks.jsonl": (lines(PAIR | {"text": " ", "messages": []}, PAIR | {"text": float("nan")}), 2 * "Who?\nZoë\n\n"),
     "schema.csv": ("text,messages,prompt,completion\n,[],Who?,Zoë\na,,,\n", "Who?\nZoë\n\na\n\n"),
+    "no prompt.jsonl": (lines({"prompt": "", "completion": "a"}), "a\n\n"),
     "zero.jsonl": (lines({"prompt": "1 - 1?", "completion": 0}), "1 - 1?\n0\n\n"),
     "heading.jsonl": (lines({"exported": "today"}, {"text": "a"}), "a\n\n"),
     "heading.json": (json.dumps([None, {"text": "a"}]), "a\n\n"),
@@ -162,10 +165,12 @@ def test_a_broken_file_is_named_with_its_line(tmp_path, name, content, message):
         ('id\ttext\n1\t"a\n2\tb\n3\tc"\n', ['"a', "b", 'c"'], ["a\n2\tb\n3\tc"]),
         ('text\tid\n"a\t1\nb\nc"\t3\n', ['"a', "b", 'c"'], ["a\t1\nb\nc"]),
         ('text\n"a\nb\nc"\n', ['"a', "b", 'c"'], ["a\nb\nc"]),
-        ('prompt\tcompletion\n"a\tb"\n', ['"a\nb"'], ["a\tb"]),
+        ('id\ttext\n1\t"Come back soon."\n2\tx = ""\n', ['"Come back soon."', 'x = ""'], ["Come back soon.", 'x = ""']),
+        ('text\n"Come back soon."\n', ['"Come back soon."'], ["Come back soon."]),
+        ('completion\tprompt\n"a\tb"\n', ['b"\n"a'], ["a\tb"]),
     ],
 )
-def test_quotes_that_may_be_text_merge_no_rows_or_cells_unasked(tmp_path, content, as_text, as_csv):
+def test_quotes_that_may_be_text_change_no_rows_or_cells_unasked(tmp_path, content, as_text, as_csv):
     folder = folder_of(tmp_path, {"a.tsv": content})
     with pytest.raises(ValueError, match=r"a\.tsv, line 2: .*--tsv-quotes"):
         read(folder)
@@ -188,6 +193,16 @@ def test_records_without_text_are_counted_wherever_they_are(tmp_path):
     assert "left out, records without text: a.jsonl (2, first: line 1 has body instead of `text`" in report
     assert "b.csv (1, first: line 5 is empty)" in report
     assert "log.jsonl" in report
+
+
+def test_a_prompt_without_its_completion_is_skipped_and_counted(tmp_path):
+    unanswered = [{"prompt": "Why?", "completion": value} for value in (None, float("nan"), " ")]
+    files = {"a.jsonl": lines(PAIR, *unanswered), "b.csv": "prompt,completion\nWhy?,\nWho?,Zoë\n"}
+    texts = text_files.Texts(folder_of(tmp_path, files | {"c.jsonl": lines(*unanswered)}))
+    assert list(texts.documents(None)) == 2 * ["Who?\nZoë".encode()]
+    assert "a.jsonl (3, first: line 2 has no `completion`), b.csv (1, first: line 2 has no" in texts.report()
+    assert "c.jsonl (3, first: line 1 has no `completion`)" in texts.report()
+    assert "empty" not in texts.report()
 
 
 def test_hidden_and_binary_files_are_left_out_and_too_little_text_is_reported_first(tmp_path, monkeypatch, capsys):
