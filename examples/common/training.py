@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import logging
 import os
 import shlex
 import sys
@@ -195,6 +196,7 @@ def shared_options(args: argparse.Namespace, costs: Costs | None = None, epoch_l
     warnings.filterwarnings("ignore", message=".*isinstance\\(treespec, LeafSpec\\)")  # of Lightning's own calls
     warnings.filterwarnings("ignore", message=".*sync_dist=True")  # each replica's metrics are its own
     warnings.filterwarnings("ignore", message=".*does not have many workers")  # the data is in memory
+    logging.getLogger("lightning.pytorch.utilities.rank_zero").addFilter(_is_no_advertisement)
     on_terminal = sys.stderr.isatty()
     callbacks: list[Callback] = [costs or Costs(args.strategy)]
     callbacks.append(CompactBar(refresh_rate=args.log_every) if on_terminal else StepLines(args.log_every))
@@ -212,6 +214,10 @@ def shared_options(args: argparse.Namespace, costs: Costs | None = None, epoch_l
         "log_every_n_steps": args.log_every,
         "num_sanity_val_steps": 0,
     }
+
+
+def _is_no_advertisement(record: logging.LogRecord) -> bool:
+    return "Tip: For seamless cloud" not in record.getMessage()
 
 
 def prepare_before_launch(data: pl.LightningDataModule) -> None:

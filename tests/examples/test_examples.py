@@ -1,6 +1,7 @@
 """The examples' command line, networks, augmentation and reports."""
 
 import json
+import logging
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 from helpers.fake_images import EXAMPLES, idx_files
@@ -249,6 +251,17 @@ def test_crops_and_flips_are_uniform() -> None:
     sign = (models.crop_and_flip(ramp)[:, 1, 4, 5].int() - models.crop_and_flip(ramp)[:, 1, 4, 3].int()).sign()
     flipped = int((sign < 0).sum()) / int((sign != 0).sum())  # border columns do not show the direction
     assert flipped == pytest.approx(0.5, abs=0.02)
+
+
+def test_the_trainer_of_an_example_prints_no_advertisement(monkeypatch, caplog) -> None:
+    log = logging.getLogger("lightning.pytorch.utilities.rank_zero")
+    monkeypatch.setattr(log, "filters", [])
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    args: Any = SimpleNamespace(strategy="none", log_every=10, data_shares="equal")
+    with caplog.at_level(logging.INFO, log.name):
+        pl.Trainer(accelerator="cpu", **training.shared_options(args))
+    assert "GPU available" in caplog.text
+    assert "Tip" not in caplog.text
 
 
 def test_a_summary_is_written_atomically(tmp_path: Path) -> None:
