@@ -2,6 +2,8 @@
 
 The parameter groups hold the scaled values only during the update itself: after the optimizer's pre-hooks and its
 closure, and before its post-hooks. Schedulers, loggers and checkpoints therefore see the script's own values.
+
+An optimizer within whose update another one steps is a wrapper. It leaves the factor to that one from then on.
 """
 
 import logging
@@ -20,14 +22,12 @@ from lightning_gossip.exchange.interface import Exchange, Replica, Scheme
 from lightning_gossip.exchange.optimizer_copies import rounded
 from lightning_gossip.membership.fixed import Membership
 from lightning_gossip.replica.comparison import ignored_names
-from lightning_gossip.replica.sharding import local
+from lightning_gossip.replica.sharding import local, whole
 from lightning_gossip.replica.updates import Arguments, around_closure, parameter_ids
 from lightning_gossip.rules import adaptive_lr
-from lightning_gossip.rules.optimizer_kinds import Group, Kind, innermost, kind_of
+from lightning_gossip.rules.optimizer_kinds import Kind, has_torchs_step, kind_of
 
 log = logging.getLogger(__name__)
-
-PowersOf = Callable[[Optimizer, Group], adaptive_lr.Powers]
 
 
 class _Scaled(NamedTuple):
@@ -40,25 +40,19 @@ class _Scaled(NamedTuple):
 
 
 class _ScaledOptimizer:
-    """The hooks of one adaptive optimizer. They stay out of the graph of a compiled ``step``.
+    """The hooks of one optimizer. They stay out of the graph of a compiled ``step``.
 
     Args:
-        scale: returns the factor, given whether it may still be rising.
-        powers_of: returns the entries of a group that the factor changes.
-        updating: the replica's optimizers that are within an update, with their hooks.
+        originals: the ids of the parameters of which the optimizer trains copies.
     """
 
-    def __init__(
-        self,
-        optimizer: Optimizer,
-        scale: Callable[[bool], float],
-        powers_of: PowersOf,
-        updating: dict[_ScaledOptimizer, Optimizer],
-    ) -> None:
-        self._updating = updating
-        self._scale = scale
-        self._powers_of = powers_of
-        self._powers: list[adaptive_lr.Powers] = []  # by group
+    def __init__(self, optimizer: Optimizer, scaler: LearningRateScaler, originals: set[int]) -> None:
+        self.powers: list[adaptive_lr.Powers] = []  # by group
+        self.is_wrapper = False  # whether another optimizer of the replica has stepped within an update
+        self._scaler = scaler
+        self._updating = scaler.updating
+        self._originals = originals
+        self._has_updated = False
         self._name = type(optimizer).__name__
         self._may_rise = adaptive_lr.may_rise(optimizer)
         self._entries: list[_Scaled] = []
@@ -74,8 +68,8 @@ class _ScaledOptimizer:
         """Run after the pre-hooks that the script has registered so far."""
         self._before.hooks_dict_ref().move_to_end(self._before.id)
 
-    def restore(self, *_hook_arguments: Any) -> None:
-        """Put the script's values back."""
+    def restore(self, updated: Optimizer | None = None, *_hook_arguments: Any) -> None:
+        """Put the script's values back. As a hook, it gets the optimizer that has ``updated`` its parameters."""
         self._updating.pop(self, None)
         while self._entries:
             entry = self._entries.pop()
@@ -83,6 +77,9 @@ class _ScaledOptimizer:
                 entry.group[entry.key] = entry.own
             else:
                 self._give_up(entry)
+        if updated is not None and not self._has_updated:
+            self._has_updated = True
+            self._scaler.announce(updated, any(self.powers), self.is_wrapper)
 
     def remove(self) -> None:
         """Leave the optimizer as the script has made it."""
@@ -98,16 +95,16 @@ class _ScaledOptimizer:
     def _begin(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         """Take over from the optimizers within whose step this one is called, and scale after the closure."""
         wrappers = [(hooks, wrapper) for hooks, wrapper in list(self._updating.items()) if hooks is not self]
-        have_scaled = [hooks._leave_to(optimizer, wrapper) for hooks, wrapper in wrappers]
+        have_scaled = [hooks._leave_to(self, optimizer, wrapper) for hooks, wrapper in wrappers]
         self._is_scaled_outside = any(have_scaled)
         self._updating[self] = optimizer
         return around_closure(partial(self._apply, optimizer), args, kwargs)
 
     def _update_powers(self, optimizer: Optimizer) -> None:
         groups = optimizer.param_groups
-        if len(groups) < len(self._powers):
-            self._powers = []
-        self._powers += [self._powers_of(optimizer, group) for group in groups[len(self._powers) :]]
+        if len(groups) < len(self.powers):
+            self.powers = []
+        self.powers += [self._scaler.powers_of(optimizer, group) for group in groups[len(self.powers) :]]
 
     def _apply(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
         """Scale the groups after the ``closure``, and return its result."""
@@ -119,24 +116,27 @@ class _ScaledOptimizer:
         return result
 
     def _scale_groups(self, optimizer: Optimizer) -> None:
-        if len(optimizer.param_groups) != len(self._powers):
+        if len(optimizer.param_groups) != len(self.powers):
             self._update_powers(optimizer)
         self._updating[self] = optimizer
-        scale = self._scale(self._may_rise)
+        scale = self._scaler.scale(self._may_rise)
         if scale != 1 and not (self._entries or self._sets_own_rate or self._is_scaled_outside):
-            for group, powers in zip(optimizer.param_groups, self._powers, strict=True):
+            for group, powers in zip(optimizer.param_groups, self.powers, strict=True):
                 for key, value in adaptive_lr.scaled_settings(group, scale, powers).items():
                     self._entries.append(_Scaled(group, key, group[key], value))
                     group[key] = value
 
-    def _leave_to(self, inner: Optimizer, wrapper: Optimizer) -> bool:
-        """Stop scaling the groups that ``inner`` updates within this step; return whether this step has scaled any."""
+    def _leave_to(self, hooks: _ScaledOptimizer, inner: Optimizer, wrapper: Optimizer) -> bool:
+        """Stop scaling the groups that ``inner`` updates with the factor; return whether this step has scaled any."""
         self._update_powers(wrapper)
-        scaled = [index for index, powers in enumerate(self._powers) if powers]
-        updated = set(parameter_ids(inner)) if scaled else set()
-        shared = [index for index in scaled if not updated.isdisjoint(map(id, wrapper.param_groups[index]["params"]))]
+        hooks._update_powers(inner)
+        if not any(hooks.powers) or not (any(self.powers) or self._entries):
+            return False
+        updated = hooks._originals.union(parameter_ids(inner))
+        groups = enumerate(wrapper.param_groups)
+        shared = [index for index, group in groups if not updated.isdisjoint(map(id, group["params"]))]
         for index in shared:
-            self._powers[index] = {}
+            self.powers[index] = {}
         return bool(shared and self._entries)
 
     def _give_up(self, entry: _Scaled) -> None:
@@ -181,9 +181,9 @@ class LearningRateScaler:
         self._amplification = math.inf if replica.orthogonalize else scheme.amplification  # it has its own gain
         self._seen: WeakKeyDictionary[Optimizer, _ScaledOptimizer | None] = WeakKeyDictionary()
         self._is_default = replica.adaptive_lr_scale == "auto"
-        self._powers_of: PowersOf = adaptive_lr.default_powers if self._is_default else adaptive_lr.given_powers
+        self.powers_of = adaptive_lr.default_powers if self._is_default else adaptive_lr.given_powers
         self._announced: set[str] = set()
-        self._updating: dict[_ScaledOptimizer, Optimizer] = {}
+        self.updating: dict[_ScaledOptimizer, Optimizer] = {}  # the optimizers that are within an update
 
     def scale(self, may_rise: bool) -> float:
         """Return the factor of this step, for the replicas that train now."""
@@ -200,16 +200,19 @@ class LearningRateScaler:
         return self._scale_of(len(self._membership.members) // self._membership.replica_size)
 
     def has_optimizer(self) -> bool:
-        """Whether the factor applies to one of the optimizers that the front end knows."""
-        return any(self._is_scaled(each) and self._trains_replica(each) for each in self._known())
+        """Whether the factor applies to an optimizer that the front end knows, or to one that has stepped."""
+        known = (self._is_scaled(each) and self._originals(each) is not None for each in self._replica.optimizers())
+        return any(known) or any(any(scaled.powers) for scaled in filter(None, self._seen.values()))
+
+    def start(self) -> None:
+        """Announce the factor before the progress bar appears, for the optimizers that cannot be wrappers."""
+        for optimizer in filter(has_torchs_step, self._replica.optimizers()):
+            self.watch(optimizer)
 
     def watch(self, optimizer: Optimizer) -> None:
         """Scale this optimizer from now on, if that applies to it; called before its own hooks."""
         if optimizer not in self._seen:
-            self._seen[optimizer] = None  # a wrapper leaves the factor to the optimizers within it
-            for each in innermost(optimizer):
-                if self._seen.get(each) is None and self._trains_replica(each):
-                    self._seen[each] = self._add(each)
+            self._seen[optimizer] = self._add(optimizer)
         if (scaled := self._seen[optimizer]) is not None:
             scaled.follow_other_hooks()
 
@@ -224,41 +227,51 @@ class LearningRateScaler:
             scaled.remove()
         self._seen.clear()
 
-    def _known(self) -> list[Optimizer]:
-        """Return the front end's optimizers, without their wrappers."""
-        return [each for optimizer in self._replica.optimizers() for each in innermost(optimizer)]
-
     def _is_scaled(self, optimizer: Optimizer) -> bool:
-        return any(self._powers_of(optimizer, group) for group in optimizer.param_groups)
+        return any(self.powers_of(optimizer, group) for group in optimizer.param_groups)
 
-    def _trains_replica(self, optimizer: Optimizer) -> bool:
-        """Whether an optimizer trains the replica or copies of it, not a tensor of this rank such as a latent code."""
+    def _originals(self, optimizer: Optimizer) -> set[int] | None:
+        """Return the ids of the parameters of which an optimizer trains wider copies, as float32 ones of bfloat16.
+
+        Return None if it trains neither the replica nor copies of it, but a tensor of this rank such as a latent code.
+        """
         module = self._replica.module
         updated = {id(p): p for group in optimizer.param_groups for p in group["params"]}
-        names = {name for name, p in module.named_parameters() if id(p) in updated}
-        if names:
-            return not names <= ignored_names(module)
-        if optimizer in self._known():
-            return True
+        if names := {name for name, p in module.named_parameters() if id(p) in updated}:
+            return None if names <= ignored_names(module) else set()
+        if any(not updated.keys().isdisjoint(parameter_ids(known)) for known in self._replica.optimizers()):
+            return set()
         if not self._is_own_thread():  # the copies of another replica in this process may have the same values
-            return False
+            return None
         trained = [local(p) for p in module.parameters() if p.requires_grad and not is_lazy(p)]
-        return bool(rounded(list(map(local, updated.values())), trained))  # float32 copies of bfloat16 weights
+        return {id(whole(p)) for p in rounded(list(map(local, updated.values())), trained).values()} or None
 
     def _scale_of(self, replicas: int) -> float:
         given = self._replica.adaptive_lr_scale
         return adaptive_lr.default_scale(replicas, self._amplification) if given == "auto" else given
 
     def _add(self, optimizer: Optimizer) -> _ScaledOptimizer | None:
-        is_scaled = self._is_scaled(optimizer)
+        if (originals := self._originals(optimizer)) is None:
+            return None
+        for outer in list(self.updating):
+            outer.is_wrapper = True
+        if has_torchs_step(optimizer):
+            is_scaled = self._is_scaled(optimizer)
+            self.announce(optimizer, is_scaled)
+            if not is_scaled:
+                return None
+        return _ScaledOptimizer(optimizer, self, originals)
+
+    def announce(self, optimizer: Optimizer, is_scaled: bool, is_wrapper: bool = False) -> None:
+        """Say once for each class whether it gets the factor."""
         name = type(optimizer).__name__
         is_first = self._membership.place.rank == self._membership.members[0]
         if is_first and name not in self._announced and self.agreed_scale() != 1:
             self._announced.add(name)
             if is_scaled:
                 self._announce_factor(name)
-            self._announce_unscaled(optimizer)
-        return _ScaledOptimizer(optimizer, self.scale, self._powers_of, self._updating) if is_scaled else None
+            if not is_wrapper:
+                self._announce_unscaled(optimizer)
 
     def _announce_factor(self, name: str) -> None:
         scale = f"{self.agreed_scale():.3g}"
@@ -277,7 +290,7 @@ class LearningRateScaler:
     def _announce_unscaled(self, optimizer: Optimizer) -> None:
         """Say why groups of an optimizer get no factor, and what to do if they need one."""
         name = type(optimizer).__name__
-        kinds = {kind_of(optimizer, group) for group in optimizer.param_groups if not self._powers_of(optimizer, group)}
+        kinds = {kind_of(optimizer, group) for group in optimizer.param_groups if not self.powers_of(optimizer, group)}
         if Kind.OWN_RATE in kinds:
             self._replica.announce(f"{name} finds its own learning rate, so its steps are not scaled.")
         if Kind.PROPORTIONAL in kinds and self._replica.clips_gradients:

@@ -157,8 +157,7 @@ class Steps:
     def start(self) -> None:
         """Start the exchange, which may wait for another rank's warm-up and replace the parameters."""
         if self.lr_scaler is not None:
-            for optimizer in self.replica.optimizers():  # so that the factor is announced before the progress bar
-                self.lr_scaler.watch(optimizer)
+            self.lr_scaler.start()
         self.exchange.start()
         if self._first_step is not None and self.exchange.step == 0:
             self._first_step.record_start()

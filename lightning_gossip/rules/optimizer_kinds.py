@@ -101,48 +101,14 @@ def has_fixed_constants(optimizer: Optimizer) -> bool:
     return is_capturable or "torchao" in _libraries(optimizer)
 
 
-def innermost(optimizer: Optimizer) -> list[Optimizer]:
-    """Return the optimizers that make a wrapper's updates, or else the optimizer itself.
-
-    A wrapper holds optimizers with a learning rate that train as many values as it does, or as many as are not frozen.
-    Of two that hold each other, neither counts as one.
-    """
-    held = [each for each in _held_by(optimizer) if _may_update_for(optimizer, each)]
-    if not held:
-        return [optimizer]
-    own = _tensors(optimizer)
-    sizes = sum(p.numel() for p in own), sum(p.numel() for p in own if p.requires_grad)
-    if sum(p.numel() for inner in held for p in _tensors(inner)) not in sizes:
-        return [optimizer]
-    return [each for inner in held for each in innermost(inner)]
+def has_torchs_step(optimizer: Optimizer) -> bool:
+    """Whether the ``step`` is one of ``torch.optim``, which updates the groups' tensors and calls no other one."""
+    return bool(type(optimizer).step.__module__.startswith("torch.optim."))
 
 
 def class_names(optimizer: Optimizer) -> set[str]:
     """Return the names of an optimizer's class and of its parents."""
     return {kind.__name__ for kind in _classes(optimizer)}
-
-
-def _may_update_for(holder: Optimizer, held: Optimizer) -> bool:
-    """Whether ``held`` or an optimizer within it has a learning rate, and none of them holds ``holder``."""
-    reachable = _reachable_from(held)
-    has_lr = any("lr" in group for each in reachable for group in each.param_groups)
-    return has_lr and holder not in reachable
-
-
-def _held_by(optimizer: Optimizer) -> list[Optimizer]:
-    """Return the optimizers in an optimizer's attributes."""
-    held: dict[Optimizer, None] = {}
-    for value in vars(optimizer).values():
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-        held |= {item: None for item in items if isinstance(item, Optimizer)}
-    return list(held)
-
-
-def _reachable_from(optimizer: Optimizer) -> list[Optimizer]:
-    found = [optimizer]
-    for each in found:  # it grows
-        found += [other for other in _held_by(each) if other not in found]
-    return found
 
 
 def _records_normalization(optimizer: Optimizer, group: Group) -> bool:
@@ -174,7 +140,3 @@ def _library(kind: type) -> str:
 
 def _libraries(optimizer: Optimizer) -> set[str]:
     return set(map(_library, _classes(optimizer)))
-
-
-def _tensors(optimizer: Optimizer) -> list[Any]:
-    return [p for group in optimizer.param_groups for p in group["params"]]

@@ -16,7 +16,6 @@ from torch import nn, optim
 
 from lightning_gossip import DiLoCo, ElasticGossipStrategy, Gossip, LocalSGD
 from lightning_gossip.rules import adaptive_lr
-from lightning_gossip.rules.optimizer_kinds import innermost
 
 LR = 0.01
 RISE = adaptive_lr.RISE
@@ -530,10 +529,53 @@ class Forwards(optim.Optimizer):
         super().__init__(inner.param_groups[0]["params"], {"rho": 0.05})
         self.inner = inner
 
+    def step(self):
+        self.inner.step()
 
-def test_a_wrapper_without_a_learning_rate_leads_to_its_inner_optimizer():
-    adam = optim.Adam(network().parameters(), LR)
-    assert innermost(Forwards(Forwards(adam))) == [adam]
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
+def test_a_wrapper_without_a_learning_rate_leads_to_its_inner_optimizer(options, capsys):
+    def make(parameters, lr):
+        return Forwards(Forwards(optim.Adam(parameters, lr)))
+
+    assert lengths_of(make, 2, **options) == pytest.approx([2, 2])
+    assert [line.split()[0] for line in capsys.readouterr().err.splitlines()] == ["Adam's"]
+
+
+def test_a_wrapper_of_sgd_is_not_called_unknown(capsys):
+    assert lengths_of(lambda *arguments: Forwards(optim.SGD(*arguments)), 2) == pytest.approx([1, 1])
+    assert not capsys.readouterr().err
+
+
+class StepsItsSide(optim.Adam):
+    def step(self):
+        self.side.step()
+        super().step()
+
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
+@pytest.mark.parametrize("hold", [lambda side: side, Forwards], ids=["directly", "in a wrapper"])
+@pytest.mark.parametrize("kind", [optim.Adam, StepsItsSide])
+def test_an_optimizer_that_holds_another_of_its_size_keeps_the_factor(kind, hold, options):
+    def make(parameters, lr):
+        adam = kind(parameters, lr)
+        adam.side = hold(optim.SGD([p.detach().clone() for p in adam.param_groups[0]["params"]], lr))
+        return adam
+
+    assert lengths_of(make, 2, **options) == pytest.approx([2, 2])
+
+
+class Splits(optim.Optimizer):
+    """Passes the rate of its one group on to an Adam for each parameter."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr} | ADAMS)
+        self.inners = [optim.Adam([p], lr) for p in self.param_groups[0]["params"]]
+
+    def step(self, closure=None):
+        for inner in self.inners:
+            inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+            inner.step()
 
 
 class Observes(optim.Optimizer):
@@ -558,7 +600,7 @@ class HasObserver(optim.Adam):
 
 @pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=["default", "given"])
 @pytest.mark.parametrize("closure", [None, list], ids=["without a closure", "with one"])
-@pytest.mark.parametrize("kind", [Syncs, Shares, KnownToItsInner, HasObserver])
+@pytest.mark.parametrize("kind", [Syncs, Shares, Splits, KnownToItsInner, HasObserver])
 def test_an_optimizer_that_steps_within_another_gets_the_factor_once(kind, closure, options):
     def body(rank, create):
         module = network()
