@@ -156,10 +156,52 @@ class MasterWeights(torch.optim.Optimizer):
             p.data.copy_(master)
 
 
-def test_an_inner_optimizer_of_copies_is_scaled(tmp_path, monkeypatch):
+class PassesItsRate(MasterWeights):
+    """Has Adam's entries itself."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.param_groups[0].update(betas=(0.9, 0.999), eps=1e-8)
+
+    def step(self, closure):
+        closure()
+        self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        super().step(list)
+
+
+class Offloads(torch.optim.Optimizer):
+    """Shows the groups of an Adam that trains copies of the same dtype, and lacks torch's hooks, as in torchao."""
+
+    def __init__(self, parameters, lr):
+        self.pairs = [(p, p.detach().clone()) for p in parameters]
+        self.inner = torch.optim.Adam([copied for _, copied in self.pairs], lr)
+        self.param_groups, self.state, self.defaults = self.inner.param_groups, self.inner.state, self.inner.defaults
+
+    def step(self, closure):
+        closure()
+        for p, copied in self.pairs:
+            copied.grad = p.grad
+            copied.copy_(p.detach())
+        self.inner.step()
+        for p, copied in self.pairs:
+            p.data.copy_(copied)
+
+
+def adam_with_a_side(parameters, lr):
+    adam = torch.optim.Adam(parameters, lr)
+    adam.side = torch.optim.SGD([p.detach().clone() for p in parameters], lr)
+    return adam
+
+
+@pytest.mark.cases("MasterWeights", "PassesItsRate")
+@pytest.mark.parametrize("kind", [MasterWeights, PassesItsRate, Offloads, adam_with_a_side])
+def test_an_optimizer_that_holds_one_of_copies_gets_the_factor_once_and_logs_it(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(adaptive_lr, "RISE", 0)
-    for seen in fit(tmp_path, Constant(MasterWeights).float(), ElasticGossipStrategy(**FORKED), max_epochs=1):
+    logger = RankTensorBoardLogger(tmp_path, version=0)
+    options = {"max_epochs": 1, "logger": logger, "log_every_n_steps": 1}
+    for seen in fit(tmp_path, Constant(kind).float(), ElasticGossipStrategy(**FORKED), **options):
         assert [length for [length] in seen["lengths"][:3]] == pytest.approx([math.sqrt(2)] * 3, rel=1e-4)
+    assert json.loads(Path(logger.log_dir, "metadata.json").read_text())["adaptive_lr_scale"] == math.sqrt(2)
 
 
 @pytest.mark.parametrize(("kind", "clip"), [(torch.optim.SGD, 1.0), (torch.optim.SGD, None), (torch.optim.Adam, 1.0)])
