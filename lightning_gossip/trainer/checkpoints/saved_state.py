@@ -4,12 +4,28 @@ from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 STATE = "state_dict"
 
 CURRENT_STATE = "current_model_state"
 """Key under which Lightning's ``WeightAveraging`` saves the model's state if ``state_dict`` contains its average."""
+
+
+def shapes_of(module: nn.Module) -> dict[str, list[int]]:
+    """Return the shapes of the parameters by name, which a checkpoint records because hooks may leave some out."""
+    return {name: list(p.shape) for name, p in module.named_parameters() if not is_lazy(p)}
+
+
+def other_model(entry: Mapping[str, Any], module: Any) -> str:
+    """Return why the exchange's state in a checkpoint does not fit a module that loads it anyway; else nothing."""
+    if not module.strict_loading and (saved := entry.get("shapes")):
+        present = shapes_of(module) | {name: saved.get(name) for name, p in module.named_parameters() if is_lazy(p)}
+        for name in [*saved, *(name for name, p in module.named_parameters() if p.requires_grad)]:
+            if saved.get(name) != present.get(name):
+                return f"the model's `{name}` was added, removed or resized since"
+    return ""
 
 
 class Dumped:
