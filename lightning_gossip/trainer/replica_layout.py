@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from lightning_gossip.checkpointing.references import Reference
 from lightning_gossip.checkpointing.trees import Keys
 from lightning_gossip.replica.checks.unsupported import sharding_refusal
+from lightning_gossip.trainer.internals import hooks
 from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.run_strategy import RunStrategy
 
@@ -43,6 +44,10 @@ class SingleRank:
                 " them."
             )
         self._check_shards()
+
+    def wrap(self) -> None:
+        """Make ``strategy.model`` ready for training."""
+        hooks.offer_no_sync(self.strategy.module, self.strategy.running.closing)
 
     def _check_shards(self) -> None:
         if why := sharding_refusal(self.strategy.module):

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 import torch
 from helpers.faulty_fits import Fault
-from helpers.forked_fit import Linear, Recorder, fit
+from helpers.forked_fit import Linear, Recorder, fit, regression
 from lightning.pytorch.callbacks import Callback
+from torch.utils.data import DataLoader
 
 import lightning_gossip
 from lightning_gossip import ElasticGossipStrategy
@@ -58,13 +59,17 @@ def _no_hooks_of_earlier_tests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(updates, "_called", updates._called and ())
 
 
-def calls(folder: Path, *callbacks: Callback, module: Any = None, **arguments: Any) -> Counter[tuple[str, str]]:
+def calls(
+    folder: Path, *callbacks: Callback, module: Any = None, devices: int = 2, **arguments: Any
+) -> Counter[tuple[str, str]]:
     recorder = Recorder(folder)
     strategy = ElasticGossipStrategy(start_method="fork", **arguments)
     ranks = fit(
         folder,
         module or Linear(),
         strategy,
+        devices=devices,
+        train=DataLoader(regression(24 * devices), 4),
         recorder=recorder,
         callbacks=[CountsCalls(recorder), *callbacks],
         max_epochs=1,
@@ -93,6 +98,15 @@ def test_the_calls_in_a_step_with_an_exchange_do_not_grow_with_the_model(tmp_pat
         found = calls(tmp_path, StartsTogether(), module=module, adaptive_lr_scale=1)
         own = sum(count for (file, _), count in found.items() if file.startswith(("/replica", "/exchange", "/rules")))
         assert own <= 85, found
+
+
+@pytest.mark.long
+def test_the_calls_in_a_replica_of_several_ranks_do_not_grow_with_frozen_parameters(tmp_path: Path) -> None:
+    larger = Linear()
+    larger.more = torch.nn.ParameterList(torch.zeros(2) for _ in range(20)).requires_grad_(False)
+    few, many = (calls(tmp_path, module=module, devices=4, replica_size=2, period=100) for module in (Linear(), larger))
+    assert (many - few).total() < 20, many - few
+    assert sum(count for (file, _), count in many.items() if file == "/replica/late_gradients.py") == 1, many
 
 
 @pytest.mark.long

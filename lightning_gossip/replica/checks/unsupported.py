@@ -42,6 +42,15 @@ def refusal(module: nn.Module, optimizers: Iterable[Optimizer], replica_size: in
     return ""
 
 
+def ddp_wrappers(module: nn.Module) -> list[DistributedDataParallel]:
+    """Return the DDP wrappers in this process that have one of the trainable parameters of ``module``."""
+    own = {id(p) for p in module.parameters() if p.requires_grad}
+    kinds = DistributedDataParallel, *DistributedDataParallel.__subclasses__()
+    found = gc.get_referrers(*kinds) if dist.is_initialized() else ()  # an object refers to its class
+    wrappers = [each for each in found if type(each) in kinds and hasattr(each, "reducer")]
+    return [wrapper for wrapper in wrappers if not own.isdisjoint(map(id, wrapper.parameters()))]
+
+
 @contextmanager
 def warning_of_ddp(module: nn.Module, replica_size: int) -> Iterator[None]:
     """Warn once if a DDP wrapper, which ``module`` cannot see, averages its gradients over several replicas."""
@@ -56,13 +65,10 @@ def warning_of_ddp(module: nn.Module, replica_size: int) -> Iterator[None]:
             )
 
     warned: list[bool] = []
-    own = {id(p) for p in module.parameters() if p.requires_grad}
-    kinds = DistributedDataParallel, *DistributedDataParallel.__subclasses__()
     with ExitStack() as hooks:
-        for found in gc.get_referrers(*kinds) if dist.is_initialized() else ():  # an object refers to its class
-            spans = type(found) in kinds and hasattr(found, "reducer") and found.process_group.size() > replica_size
-            if spans and not own.isdisjoint(map(id, found.parameters())):
-                hooks.enter_context(found.register_forward_pre_hook(check))
+        for wrapper in ddp_wrappers(module):
+            if wrapper.process_group.size() > replica_size:
+                hooks.enter_context(wrapper.register_forward_pre_hook(check))
         yield
 
 

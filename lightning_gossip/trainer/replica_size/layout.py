@@ -11,8 +11,9 @@ import torch
 from lightning_gossip.coordination.collectives import gathered_plain
 from lightning_gossip.membership.replica_group import create_group
 from lightning_gossip.membership.replica_size import ReplicaGroup, ranks_per_replica
+from lightning_gossip.replica.late_gradients import LateGradients
 from lightning_gossip.replica.sharding import sharded_layers
-from lightning_gossip.trainer.internals import patches
+from lightning_gossip.trainer.internals import hooks, patches
 from lightning_gossip.trainer.internals.names import MisconfigurationException
 from lightning_gossip.trainer.replica_layout import SingleRank
 from lightning_gossip.trainer.replica_size import materialize
@@ -65,6 +66,17 @@ class SeveralRanks(SingleRank):
         if self.strategy.options.elastic and self.strategy.ranks_per_replica > 1:
             self._join(self.strategy.ranks_per_replica)
         super().setup()
+
+    def wrap(self) -> None:
+        """Wrap the module in DDP, unless it is sharded."""
+        strategy = self.strategy
+        if strategy.running.ranks is None or sharded_layers(strategy.module):
+            super().wrap()
+            return
+        strategy.configure_ddp()
+        wrapper: Any = strategy.model
+        late = LateGradients(wrapper)
+        hooks.before_backward(strategy, strategy.running.closing, partial(late.before_backward, wrapper))
 
     def _check_shards(self) -> None:
         strategy = self.strategy

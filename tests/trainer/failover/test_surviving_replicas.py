@@ -65,6 +65,26 @@ def test_a_replica_returns_after_it_has_lost_one_or_all_of_its_ranks(
         assert other["losses"][-1] == seen[0]["losses"][-1]
 
 
+class Unfreezes(Synchronous):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer.weight.requires_grad_(False)
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        self.layer.weight.requires_grad_(self.global_step > 0)
+
+
+@pytest.mark.long
+def test_a_replica_that_returns_trains_an_unfrozen_parameter_together(tmp_path: Path) -> None:
+    fault = OnceOnly(3, hook="on_train_batch_end", batch=2)
+    module = Unfreezes()
+    start = module.layer.weight.detach().clone()
+    options: dict[str, Any] = {"lost": (), "module": module, "train": DataLoader(regression(480), 4)}
+    for seen in run(tmp_path, Pace(), fault, strategy=machines(restarts=1), **options):
+        assert seen["members"][-1] == (0, 1, 2, 3)
+        assert not torch.equal(seen["state"]["layer.weight"], start)
+
+
 @pytest.mark.long
 def test_the_others_finish_without_a_replica_that_does_not_return(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
