@@ -401,3 +401,19 @@ def test_a_fault_in_one_shard_ends_the_run(tmp_path, fault):
     ):
         # not a hang guard
         train(tmp_path, Network(), "diloco", {"timeout": timedelta(seconds=10)}, callbacks=callbacks)
+
+
+class Unfreezes(Network):
+    def configure_model(self):
+        self.layer[0].requires_grad_(False)
+        super().configure_model()
+
+    def on_train_epoch_start(self):
+        self.layer[0].requires_grad_(self.current_epoch > 0)
+
+
+@pytest.mark.long
+def test_an_unfrozen_layer_trains_as_with_ddp_within_the_replica(tmp_path):
+    ranks = train(tmp_path, Unfreezes(), "local sgd")
+    assert_alike(ranks, train(tmp_path, Unfreezes(shards=False), "local sgd"))
+    assert not torch.equal(ranks[0]["state"]["layer.0.weight"], ranks[0]["steps"][0]["layer.0.weight"])
