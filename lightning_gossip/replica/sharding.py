@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal, TypeGuard
 from weakref import WeakValueDictionary
 
+import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
@@ -112,8 +113,10 @@ def assembled(state: Mapping[str, Any], module: nn.Module) -> dict[str, Any]:
 
     def assemble(tensor: DTensor) -> Tensor | None:
         # after `fit` the shards are on the CPU, which NCCL does not serve
-        there: Any = with_shard(tensor, tensor.to_local().detach().to(tensor.device_mesh.device_type))
+        kind = tensor.device_mesh.device_type
+        there: Any = with_shard(tensor, tensor.to_local().detach().to(kind))
         values = there.full_tensor()
+        torch.get_device_module(kind).synchronize(values.device)  # a forked rank ends next, and would cut it short
         return kept.setdefault((local(tensor).data_ptr(), tensor.shape), values.cpu()) if keeps else None
 
     return dict(tree_map_only(is_distributed, assemble, state))

@@ -12,9 +12,11 @@ from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT
 from lightning.pytorch.callbacks import LambdaCallback
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 
-from benchmarks.shared.mock_gpu import nccl
+from benchmarks.shared.mock_gpu import nccl, streams
 from benchmarks.shared.trainer import make_trainer
+from lightning_gossip.replica.sharding import assembled
 
 pytestmark = pytest.mark.device
 
@@ -181,6 +183,45 @@ def test_forked_ranks_return_a_sharded_module(tmp_path, backend):
         return module.state_dict()
 
     torch.testing.assert_close(on_device(lambda: returned(Accelerator(), backend)), returned("cpu"))
+
+
+@pytest.mark.long
+@needs_mock_gpu
+def test_a_rank_that_keeps_no_whole_tensors_waits_for_their_gathering(tmp_path):
+    """A forked rank ends right afterwards, and NCCL's all-gather does not block the host."""
+
+    def gather(trainer, module):
+        def slowly(tensor):
+            values = full_tensor(tensor)
+            streams.busy(0.1)
+            return values
+
+        full_tensor, DTensor.full_tensor = DTensor.full_tensor, slowly
+        assembled(module.state_dict(), module)
+        DTensor.full_tensor = full_tensor
+        assert streams.current_stream().query()
+
+    options = {"rows": 96, "devices": 4, "recorder": Nothing(tmp_path), "max_epochs": 1}
+    on_device(
+        lambda: train(tmp_path, in_pairs(), Sharded(), callbacks=[LambdaCallback(on_train_end=gather)], **options)
+    )
+
+
+class Unfreezes(Network):
+    def setup(self, stage):
+        self.layer[0].requires_grad_(False)
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.layer[0].requires_grad_(self.global_step > 0)
+
+
+@pytest.mark.long
+@needs_nccl(4)
+def test_a_replica_of_two_ranks_trains_an_unfrozen_layer_as_on_the_cpu(tmp_path):
+    def run(**options):
+        return states(train(tmp_path, in_pairs(), Unfreezes(), rows=96, devices=4, **options))
+
+    torch.testing.assert_close(on_device(run), run(accelerator="cpu"))
 
 
 @pytest.mark.long
