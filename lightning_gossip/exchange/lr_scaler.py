@@ -160,7 +160,6 @@ class LearningRateScaler:
     """Scales the steps of the adaptive optimizers that train a replica.
 
     Args:
-        resumes_unscaled: returns whether the run continues one of a release that had no such factor.
         is_own_thread: returns whether the calling thread trains this replica.
     """
 
@@ -170,13 +169,11 @@ class LearningRateScaler:
         exchange: Exchange,
         replica: Replica,
         membership: Membership,
-        resumes_unscaled: Callable[[], bool],
         is_own_thread: Callable[[], bool],
     ) -> None:
         self._exchange = exchange
         self._replica = replica
         self._membership = membership
-        self._resumes_unscaled = resumes_unscaled
         self._is_own_thread = is_own_thread
         self._amplification = math.inf if replica.orthogonalize else scheme.amplification  # it has its own gain
         self._seen: WeakKeyDictionary[Optimizer, _ScaledOptimizer | None] = WeakKeyDictionary()
@@ -280,12 +277,6 @@ class LearningRateScaler:
         else:
             how = f"{scale}, as you have set"
         self._replica.announce(f"{name}'s steps are multiplied by {how}. `adaptive_lr_scale=1` turns that off.")
-        if self._is_default and self._resumes_unscaled():
-            log.warning(
-                "The checkpoint was written by a release that did not scale %s's steps. To continue as before, pass"
-                " `adaptive_lr_scale=1`.",
-                name,
-            )
 
     def _announce_unscaled(self, optimizer: Optimizer) -> None:
         """Say why groups of an optimizer get no factor, and what to do if they need one."""

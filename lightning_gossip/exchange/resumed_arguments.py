@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from typing import Any
 
-from lightning_gossip.formats.defaults import arguments_of
 from lightning_gossip.rules.topologies import SELECTORS
 
 _RECORDED = (
@@ -12,7 +11,6 @@ _RECORDED = (
 )
 _CUSTOM = {"peers": "custom"}
 """The record of a topology that is an object, which a message cannot name."""
-_ADVICE = "The checkpoint was written with other arguments. To continue as before, pass `{}`."
 
 
 def recorded(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -31,10 +29,10 @@ def how_to_continue(stored: Mapping[str, Any], present: Mapping[str, Any], equiv
         present: the arguments of the resumed run.
         equivalents: other values of these arguments, with which that run would be the same.
     """
-    saved, advice = arguments_of(stored, present, _ADVICE)
+    saved = stored.get("state", stored).get("arguments", {})
     unnamed = (*present.items(), *equivalents.items(), *_CUSTOM.items())
     other = {name: value for name, value in saved.items() if name in present and (name, value) not in unnamed}
     if not other or "strategy" in other:  # no argument makes one algorithm continue another
         return ""
     listed = ", ".join(f"{name}={value!r}" for name, value in other.items())
-    return advice.format(listed)
+    return f"The checkpoint was written with other arguments. To continue as before, pass `{listed}`."

@@ -49,7 +49,6 @@ class BetweenSteps(Protocol):
     averaging: Averaging
     untrained: Untrained
     closing: ExitStack
-    resumes_unscaled: bool
 
     @property
     def exchanges(self) -> bool: ...  # noqa: D102
@@ -127,8 +126,9 @@ class Steps:
 
             reconnect_partners(exchange, membership)
         if replica.adaptive_lr_scale != 1:
-            facts = (lambda: run.resumes_unscaled), (lambda: self._thread == threading.get_ident())
-            self.lr_scaler = LearningRateScaler(scheme, exchange, replica, membership, *facts)
+            self.lr_scaler = LearningRateScaler(
+                scheme, exchange, replica, membership, lambda: self._thread == threading.get_ident()
+            )
             closing.callback(self.lr_scaler.close)
         if replica.orthogonalize and run.exchanges:
             from lightning_gossip.exchange.orthogonalizer import Orthogonalizer

@@ -3,7 +3,6 @@
 * :mod:`.checkpoints`: this package's entry in checkpoints and replica files, and the files of Hugging Face's Trainer
 * :mod:`.exchanges`: the state of a rank's exchange, which custom loops can also store themselves
 * :mod:`.arguments`: the arguments of a strategy, in LightningCLI's ``config.yaml`` or in a pickle
-* :mod:`.defaults`: the defaults with which a checkpoint that records no arguments was written
 * :mod:`.pickles`: pickled strategies and loggers; :mod:`.modules`: the module paths in them
 * :mod:`.run_folders`: logged values
 
@@ -35,7 +34,7 @@ def format_of(stored: Mapping[str, Any], what: str) -> int:
     number = stored.get("format", 0)
     if number not in range(FORMAT + 1):
         raise NewerFormat(
-            f"{what} has format {number!r}, but this version of lightning-gossip reads formats up to {FORMAT}. Upgrade"
-            " it with `pip install --upgrade lightning-gossip`."
+            f"{what} has format {number!r}, but this version of lightning-gossip reads formats up to {FORMAT}. Install"
+            " a later release on all nodes."
         )
     return int(number)

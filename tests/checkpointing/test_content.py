@@ -86,7 +86,9 @@ def test_the_record_of_0_12_is_migrated_to_todays(monkeypatch):
 @pytest.mark.parametrize("number", [FORMAT + 1, "2.0"])
 def test_a_newer_format_is_refused_with_the_path(tmp_path, number):
     torch.save({KEY: {"format": number}}, tmp_path / "a.ckpt")
-    with pytest.raises(ValueError, match=rf"a\.ckpt has format {number!r}, .* up to {FORMAT}\. Upgrade"):
+    with pytest.raises(
+        ValueError, match=rf"a\.ckpt has format {number!r}, .* up to {FORMAT}\. Install a later release"
+    ):
         read_checkpoint(Disk(), str(tmp_path / "a.ckpt"))
 
 

@@ -13,15 +13,7 @@ from helpers.schemes import strategy_of
 from helpers.thread_replicas import run_loops
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from lightning_gossip import (
-    DiLoCo,
-    DiLoCoStrategy,
-    DownpourStrategy,
-    ElasticGossipStrategy,
-    Gossip,
-    LocalSGD,
-    WeightedPeers,
-)
+from lightning_gossip import DiLoCo, ElasticGossipStrategy, Gossip, LocalSGD, WeightedPeers
 from lightning_gossip.checkpointing.disk import KEY
 from lightning_gossip.exchange.resumed_arguments import how_to_continue
 
@@ -97,20 +89,6 @@ def test_a_topology_is_named_if_it_gives_other_partners(nodes, before, after, ex
     assert named(caplog.messages) == expected
 
 
-@pytest.mark.parametrize("version", ["0.11.0", "0.14.0"])
-@pytest.mark.parametrize(
-    ("nodes", "peers", "is_named"),
-    [((0, 0, 0, 3, 3, 3), {}, True), ((0, 0, 0, 3, 3, 3), {"peers": "matching"}, False), ((0,) * 6, {}, False)],
-)
-def test_the_topology_of_an_earlier_release_is_named_if_the_partners_change(version, nodes, peers, is_named, tmp_path):
-    shutil.unpack_archive(STORED / f"runs_{version}.zip", tmp_path)
-    [file] = (tmp_path / "min_replicas").glob("middle.ckpt.replicas/*/rank_0.pt")
-    strategy = ElasticGossipStrategy(period=2, **peers)
-    present = {"strategy": "ElasticGossipStrategy", **strategy.hyperparameters}
-    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present, strategy.scheme.equivalents(nodes))
-    assert ("peers='matching'" in line) == is_named
-
-
 class Lines(Recorder):
     def setup(self, trainer, module, stage):
         handler = logging.Handler()
@@ -134,32 +112,11 @@ def test_a_fit_names_the_arguments_of_its_checkpoint_on_one_rank(has_replicas, t
     torch.testing.assert_close(ranks[0]["state"], ranks[1]["state"], rtol=0, atol=0)
 
 
-DILOCO = {"period": 4, "delay": 3, "fragments": 2}
-
-
-@pytest.mark.parametrize(
-    ("run", "kind", "arguments", "expected"),
-    [
-        ("0.11.0/min_replicas", ElasticGossipStrategy, {"period": 2}, ["overlap=True"]),
-        ("0.11.0/min_replicas", ElasticGossipStrategy, {"period": 2, "overlap": True}, []),
-        ("0.11.0/elastic_gossip", ElasticGossipStrategy, {"period": 4, "delay": 3}, []),
-        ("0.11.0/dealt", ElasticGossipStrategy, {"period": 2, "overlap": True}, ["load_balancing=True"]),
-        ("0.11.0/diloco_unrounded", DiLoCoStrategy, DILOCO, ["outer_lr=0.7, outer_momentum=0.9"]),
-        (
-            "0.3.0/diloco",
-            DiLoCoStrategy,
-            DILOCO | {"outer_momentum": 0.4},
-            ["outer_lr=0.7, wire_dtype=None, outer_warmup=0"],
-        ),
-        ("0.2.0/downpour", DownpourStrategy, {}, ["reduction='sum', load_balancing=True"]),
-    ],
-)
-def test_a_checkpoint_of_an_earlier_release_names_its_defaults(run, kind, arguments, expected, tmp_path):
-    version, name = run.split("/")
+@pytest.mark.parametrize("version", ["0.11.0", "0.14.0"])
+def test_an_argument_that_a_checkpoint_does_not_record_is_not_named(version, tmp_path):
     shutil.unpack_archive(STORED / f"runs_{version}.zip", tmp_path)
-    [file] = (tmp_path / name).glob("middle.ckpt.replicas/*/rank_0.pt")
-    strategy = kind(**arguments)
-    present = {"strategy": kind.__name__, **strategy.hyperparameters}
-    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present, strategy.scheme.equivalents((0, 0)))
-    assert named([line]) == expected
-    assert not line or "If your script relied on them" in line
+    [file] = (tmp_path / "min_replicas").glob("middle.ckpt.replicas/*/rank_0.pt")
+    present = {"strategy": "ElasticGossipStrategy", **ElasticGossipStrategy().hyperparameters}
+    line = how_to_continue(torch.load(file, weights_only=True)[KEY], present, {})
+    assert "peers" not in line
+    assert ("period=2" in line) == (version == "0.14.0")

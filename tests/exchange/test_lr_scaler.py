@@ -342,29 +342,6 @@ def test_the_factor_follows_the_replicas_that_are_left():
         assert lengths == pytest.approx([2, math.sqrt(3)], rel=1e-4)
 
 
-@pytest.mark.parametrize("kind", [optim.Adam, optim.SGD])
-@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 1}], ids=str)
-@pytest.mark.parametrize("is_earlier", [False, True])
-def test_a_resumed_run_of_an_earlier_release_is_told_how_to_continue(kind, options, is_earlier, caplog):
-    def save(rank, create):
-        with create(network()) as replicas:
-            return replicas.state_dict()
-
-    def resume(rank, create):
-        module = network()
-        with create(module) as replicas:
-            replicas.load_state_dict(states[rank])
-            first_step(replicas, module, kind(module.parameters(), LR))
-
-    states = in_threads(save, ranks=2, **options)
-    if is_earlier:
-        for state in states:
-            del state["arguments"]["adaptive_lr_scale"]
-    in_threads(resume, ranks=2, **options)
-    is_told = is_earlier and kind is optim.Adam and not options
-    assert caplog.text.count("To continue as before, pass `adaptive_lr_scale=1`") == is_told
-
-
 def lengths_of(make_optimizer, steps, kind=LocalSGD, **options):
     """Return the results of :func:`first_step` for several steps of rank 0."""
 

@@ -37,7 +37,7 @@ GOSSIP = """
     from datetime import timedelta
     import torch
     from torch.distributed import TCPStore
-    from lightning_gossip.exchange.plain import Gossip
+    from lightning_gossip import Gossip
 
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     have_exchanged = threading.Barrier(2)
