@@ -107,4 +107,5 @@ INTENDED = [
     Change("The analysis of scripts for load", lambda s: s["load_balancing"], "-warning: With `load_balancing=True`"),
     Change("continue after an emergency checkpoint, from the values", lambda s: s["interruption"], ".exchanges"),
     Change("gets the mean over the ranks back", lambda s: s["ema"] and not s.is_loop, ".weights"),
+    Change("no longer drift apart within a replica", lambda s: s["replica_size"] and s["unfreezes"], RESULTS),
 ]
