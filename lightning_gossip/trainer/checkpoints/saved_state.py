@@ -13,18 +13,19 @@ CURRENT_STATE = "current_model_state"
 """Key under which Lightning's ``WeightAveraging`` saves the model's state if ``state_dict`` contains its average."""
 
 
-def shapes_of(module: nn.Module) -> dict[str, list[int]]:
-    """Return the shapes of the parameters by name, which a checkpoint records because hooks may leave some out."""
-    return {name: list(p.shape) for name, p in module.named_parameters() if not is_lazy(p)}
+def shapes_of(module: nn.Module) -> dict[str, list[int] | None]:
+    """Return the parameters' shapes, or None for frozen ones. A checkpoint records them, as hooks may drop tensors."""
+    return {name: list(p.shape) if p.requires_grad else None for name, p in module.named_parameters() if not is_lazy(p)}
 
 
 def other_model(entry: Mapping[str, Any], module: Any) -> str:
     """Return why the exchange's state in a checkpoint does not fit a module that loads it anyway; else nothing."""
     if not module.strict_loading and (saved := entry.get("shapes")):
-        present = shapes_of(module) | {name: saved.get(name) for name, p in module.named_parameters() if is_lazy(p)}
-        for name in [*saved, *(name for name, p in module.named_parameters() if p.requires_grad)]:
-            if saved.get(name) != present.get(name):
-                return f"the model's `{name}` was added, removed or resized since"
+        present = {name: saved.get(name) if is_lazy(p) else list(p.shape) for name, p in module.named_parameters()}
+        changed = [name for name, shape in saved.items() if shape not in (None, present.get(name))]
+        added = [name for name, shape in shapes_of(module).items() if shape is not None and name not in saved]
+        for name in changed + added:
+            return f"the model's `{name}` was added, removed or resized since"
     return ""
 
 

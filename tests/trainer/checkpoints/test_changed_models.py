@@ -1,5 +1,7 @@
 """With `strict_loading = False`, a model resumes from the checkpoint of one with other layers, as under DDP."""
 
+import copy
+
 import pytest
 import torch
 from helpers.forked_fit import Linear, Recorder, fit, regression
@@ -165,4 +167,16 @@ class SavesOnlyItsLayer(Layers):
 def test_a_module_that_saves_only_some_of_its_layers_resumes_its_replicas(tmp_path, train, name):
     train(name, SavesOnlyItsLayer(head=2, frozen=True))
     train(name, SavesOnlyItsLayer(head=2, frozen=True), tmp_path / "epoch=0.ckpt")
+    assert not (tmp_path / "warned").exists()
+
+
+class MakesATeacher(Layers):
+    def on_fit_start(self):
+        self.teacher = copy.deepcopy(self.layer).requires_grad_(False)
+
+
+@pytest.mark.long
+def test_a_frozen_layer_that_is_created_after_the_loading_leaves_the_replicas_in_use(tmp_path, train):
+    train("diloco", MakesATeacher())
+    train("diloco", MakesATeacher(), tmp_path / "epoch=0.ckpt")
     assert not (tmp_path / "warned").exists()
