@@ -1,14 +1,14 @@
 """The process groups of a replica, and modules that call ``fully_shard``: their start, and what does not work."""
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from traceback import walk_tb
 from typing import Any
 
 import torch
 
-from lightning_gossip.coordination.collectives import gathered_plain
+from lightning_gossip.coordination.collectives import gathered_plain, over
 from lightning_gossip.membership.replica_group import create_group
 from lightning_gossip.membership.replica_size import ReplicaGroup, ranks_per_replica
 from lightning_gossip.replica.late_gradients import LateGradients
@@ -73,9 +73,11 @@ class SeveralRanks(SingleRank):
         if strategy.running.ranks is None or sharded_layers(strategy.module):
             super().wrap()
             return
-        strategy.configure_ddp()
-        wrapper: Any = strategy.model
-        late = LateGradients(wrapper)
+        is_joining = strategy.running.membership.joining
+        with _equally_frozen(strategy.module, strategy.running.ranks) if is_joining else nullcontext():
+            strategy.configure_ddp()
+            wrapper: Any = strategy.model
+            late = LateGradients(wrapper)
         hooks.before_backward(strategy, strategy.running.closing, partial(late.before_backward, wrapper))
 
     def _check_shards(self) -> None:
@@ -90,6 +92,26 @@ class SeveralRanks(SingleRank):
             ranks = strategy.running.ranks
             if ranks is not None:
                 ranks.group.set_timeout(strategy.options.timeout)  # FSDP would wait half an hour for a rank that hangs
+
+
+@contextmanager
+def _equally_frozen(module: torch.nn.Module, ranks: ReplicaGroup) -> Iterator[None]:
+    """Freeze what only some ranks of a rejoining replica train, and unfreeze it on all afterwards; a collective.
+
+    A process that has outlived the loss of its replica may have unfrozen parameters that a restarted one has not.
+    """
+    parameters = dict(module.named_parameters())
+    with over(ranks.host_group):
+        trained = gathered_plain([name for name, p in parameters.items() if p.requires_grad])
+    of_some = set().union(*trained) - set(parameters).intersection(*trained)
+    unequal = [p for name, p in parameters.items() if name in of_some]
+    for p in unequal:
+        p.requires_grad_(False)
+    try:
+        yield
+    finally:
+        for p in unequal:
+            p.requires_grad_(True)
 
 
 def _refusal(strategy: RunStrategy) -> str:
