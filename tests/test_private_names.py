@@ -30,10 +30,11 @@ LIGHTNING: dict[str, str] = {
     "fabric.utilities.imports": "_IS_INTERACTIVE",
     "fabric.utilities.optimizer": "_optimizers_to_device",
     "fabric.utilities.types": "_PATH _Stateful",
+    "pytorch.callbacks.finetuning": "_internal_optimizer_metadata",
     "pytorch.callbacks.model_checkpoint": """
         _every_n_train_steps _last_checkpoint_saved _last_global_step_saved _last_time_checked _monitor_candidates
         _find_last_checkpoints _save_last_checkpoint _save_topk_checkpoint _should_save_on_exception
-        _should_save_on_train_epoch_end _should_skip_saving_checkpoint _train_time_interval
+        _train_time_interval
     """,
     "pytorch.callbacks.timer": "_check_time_remaining _duration _interval _verbose",
     "pytorch.callbacks.weight_averaging": "_average_model _swap_models",
@@ -43,7 +44,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_model_eval _on_evaluation_epoch_end _on_evaluation_model_train
-        _evaluation_step _has_run _on_evaluation_epoch_start _on_evaluation_start
+        _evaluation_step _has_run _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time

@@ -5,14 +5,20 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from lightning_gossip.formats import NUMBERED, format_of
+from lightning_gossip.host.plain_data import unpack
 from lightning_gossip.host.records import folded
 
 Entry = dict[str, Any]
 
+HOOK_VALUES = "hook_results"
+"""Key of the argument of :func:`hook_numbers` in the state of Lightning's epoch loop."""
+
 _CHECKPOINT = -1  # as the file of a reference
+_NUMBERS = (int, float, type(None), np.bool_, np.integer, np.float16, np.float32)
 _IN_BOTH = ("epoch", "global_step", "optimizer_states", "lr_schedulers", "callbacks", "loops", "state")
 
 
@@ -102,6 +108,30 @@ def position_without_record(
     """
     advanced = {"steps": steps_at(done), "logged": logged_at(done), "batches": done}
     return {name: count - advanced[name] for name, count in counters.items()} | {"done": done}
+
+
+def stored_number(value: Any) -> tuple[Any, str]:
+    """Return a number as ``weights_only`` can load it, and its NumPy dtype; empty for one of Python's."""
+    return (value.item(), value.dtype.name) if isinstance(value, np.generic) else (value, "")
+
+
+def hook_numbers(record: Mapping[str, Any] | None) -> Any:
+    """Return today's record of ``on_train_epoch_start`` for that of 0.14, which had its attributes' current values.
+
+    A number beside a tensor or a container may be the count of that sum, and is left out with it.
+    """
+    if record is None:
+        return None
+    values = {}
+    for path, key, _, index in record["attributes"]:
+        name = (f"module.{key}", path) if path == "requires_grad" else (path, key)
+        value = record["values"][index]
+        is_small = isinstance(value, torch.Tensor) and len(value) < 4096  # as a packed NumPy scalar is
+        values[name] = unpack(value.cpu().numpy().data)[1] if is_small else value
+    mixed = {path for (path, _), value in values.items() if not isinstance(value, (*_NUMBERS, str))}
+    kept = {name: value for name, value in values.items() if isinstance(value, _NUMBERS) and name[0] not in mixed}
+    numbers = [(*name, *stored_number(value)) for name, value in kept.items()]
+    return {"numbers": numbers, "lacking": [*record["lacking"], *(name for name in values if name not in kept)]}
 
 
 def first_rank(recorded: int | None) -> int:

@@ -98,7 +98,7 @@ class FitStages:
         run = followed_by(run, validated)
         self._decisions.settle_logged_values()
         self._context.is_validated = True
-        with self._timing(VALIDATIONS), self._epoch_start.around_validation():
+        with self._timing(VALIDATIONS):
             self._complete_exchanges()
             try:
                 return self._passes.run(run)
@@ -120,7 +120,7 @@ class FitStages:
     def end_training(self, call_hooks: Callable[[], None]) -> None:
         """End the exchange before the ``on_train_end`` hooks, which may replace the weights."""
         self._decisions.stop.end_training()
-        self._epoch_start.end_training()
+        self._epoch_start.window.end_training()
         self._decisions.end_training()
         self._finish()
         call_hooks()

@@ -3,7 +3,9 @@
 import json
 import shutil
 
+import numpy as np
 import pytest
+import write_hook_results
 from helpers.awkward_sizes import batches_of, train
 from write_awkward_sizes import SCRIPTS, STORED
 
@@ -30,3 +32,12 @@ def test_so_does_it_after_a_second_resume(tmp_path):
     first = train(tmp_path / "first", SCRIPTS["balanced"](), ckpt_path=path, save_every=8, max_epochs=1)
     second = train(tmp_path / "second", SCRIPTS["balanced"](), ckpt_path=tmp_path / "first/step=8.ckpt")
     assert sorted(batches_of(first, 0, until=8) + batches_of(second, 0)) == left
+
+
+def test_the_numbers_that_0_14_has_recorded_are_restored_but_no_count_without_its_sum(tmp_path):
+    shutil.unpack_archive(STORED / "hook_results_0.14.0.zip", tmp_path)
+    ranks = write_hook_results.train(tmp_path, ckpt_path=tmp_path / "step=8.ckpt")
+    for rank, weight in zip(ranks, (1.0, 1.5), strict=True):
+        assert rank["seen"] == [(weight, pytest.approx(np.cos(1)), False)] * 4
+        assert type(rank["seen"][0][1]) is np.float32
+        assert rank["accuracy"] == 1

@@ -237,9 +237,10 @@ def test_downpour_pulls_although_the_script_edits_before_each_pull_arrives(tmp_p
         def on_train_start(self):
             self.trainer.strategy.exchange.edits.find = lambda names: {"layer.bias"}
 
-        def on_train_epoch_end(self):
+        def on_train_batch_end(self, *_):
+            self.trainer.strategy.exchange.discard()  # waits until the pull has arrived
             recorded(self)["pulls"] = self.trainer.strategy.exchange.stats.pulls
 
     strategy = strategy_of("downpour, every step")
     ranks = fit(tmp_path, Edited(), strategy, max_epochs=2, limit_val_batches=0)
-    assert all(rank["pulls"] > 2 for rank in ranks)
+    assert all(rank["pulls"] >= 11 for rank in ranks), "one in each step after the first"

@@ -108,4 +108,14 @@ INTENDED = [
     Change("continue after an emergency checkpoint, from the values", lambda s: s["interruption"], ".exchanges"),
     Change("gets the mean over the ranks back", lambda s: s["ema"] and not s.is_loop, ".weights"),
     Change("no longer drift apart within a replica", lambda s: s["replica_size"] and s["unfreezes"], RESULTS),
+    Change(
+        "records only the numbers",
+        lambda s: s["interruption"] and not s.is_loop,
+        r".warning: `on_train_epoch_start` does not run again",
+    ),
+    Change(
+        "records only the numbers",
+        lambda s: s["interruption"] and s["hooks_need"] == "losses",
+        rf"{RESUME}|.warning: (An earlier run has failed|No batch was left)",
+    ),
 ]

@@ -174,6 +174,7 @@ class Classifier(pl.LightningModule):
 
     def on_train_start(self):
         self.note("started")
+        self.losses = []
         self.unfreeze()
 
     def on_train_epoch_start(self):

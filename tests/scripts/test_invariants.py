@@ -147,6 +147,7 @@ def check_resume(script, whole, stopped, resumed):
         pytest.fail(f"the script has ended before its interruption: {stopped.errors}")
     is_rounded = script["precision"] == "64-true"  # Lightning loads the weights before it converts them, as in DDP
     expected = ["has a newer checkpoint", "only loads the checkpoint", *["was changed between two steps"] * is_rounded]
+    expected.append("lacks what it has set in `module.losses`. ")
     if any("last-emergency" in file for file in stopped.files):  # it has no replica files
         expected.append("All ranks get one rank's values")
     check_training(script, resumed, expected)

@@ -45,7 +45,8 @@ class Copies(Callback):
 
     def on_train_epoch_end(self, trainer: pl.Trainer, pl_module: Any) -> None:
         trainer.save_checkpoint(Path(trainer.default_root_dir) / f"{trainer.current_epoch}.ckpt")
-        pl_module.note("saved")
+        with trainer.strategy.running.consensus.swap.aside():
+            pl_module.note("saved")
 
 
 def train(folder: Path, scheme: str, *callbacks: Callback, epochs: int = 3, steps: int = STEPS, **options: Any) -> Any:

@@ -8,7 +8,6 @@ from typing import Any
 from torch import Tensor
 
 from lightning_gossip.exchange.run import Run
-from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.data.resumed_epoch import KEY, OrderRecorder, SavedOrder
 from lightning_gossip.trainer.epochs.context import EpochContext
 from lightning_gossip.trainer.epochs.decisions import EpochDecisions, runs_ahead
@@ -61,23 +60,16 @@ class BatchDistribution:
         self.loading = loaders.TrainingDataSetup(
             trainer, run.closing, self.is_stale, self._before_iterator, self._after_loading
         )
-        self._window: EpochWindow | None = None
         self.epoch_start = EpochStart(trainer, run, self._order.iterate_again)
-        self.loading.requesting = self.epoch_start.requesting_loaders
 
-    def begin_fit(self, window: EpochWindow | None) -> EpochDecisions:
-        """Wrap Lightning's epoch loop, once the optimizers and the exchange exist.
-
-        Args:
-            window: shows the consensus model to the hooks between two epochs; None if they see the replica.
-        """
-        self._window = window
+    def begin_fit(self, window: EpochWindow) -> EpochDecisions:
+        """Wrap Lightning's epoch loop, once the optimizers and the exchange exist."""
+        self.loading.requesting = window.requesting_loaders
         self.epoch_start.begin_fit(window, has_own_state="rng" in (self._entry() or {}))
         context = EpochContext(self._trainer, self._run, self._options.epoch_ends == "first")
         context.begin_data = self._order.begin_epoch
         context.data_state = lambda: {KEY: self._order.state()} | self.epoch_start.loop_state()
-        if window is not None:
-            window.is_at_epoch_end = lambda: context.mode.is_at_epoch_end()
+        window.is_at_epoch_end = lambda: context.mode.is_at_epoch_end()
         self._continue_epoch()
         self.decisions = self._install(context)
         self.decisions.stop.is_balanced = lambda: self.is_balanced
@@ -130,6 +122,7 @@ class BatchDistribution:
 
     def _after_loading(self) -> None:
         self._order.after_iterator()
+        self.epoch_start.after_iterator()
         self._follow_loaders(is_new=False)
         self._is_first_loader = True
         if self.decisions is not None:
@@ -144,9 +137,7 @@ class BatchDistribution:
     def _end_epoch(self, decisions: EpochDecisions, call_hooks: Callable[[], None]) -> None:
         self._skips_batches = False
         self._membership.stop_pace()
-        if self._window is not None:
-            self._window.before_end_hooks()
-        with changed(self.epoch_start, has_ended=True):
+        with self.epoch_start.window.ending_epoch():
             interruptions.despite_sigterm(call_hooks)
         decisions.stop.after_epoch()
         decisions.between_epochs()

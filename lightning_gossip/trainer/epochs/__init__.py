@@ -4,7 +4,7 @@ If all ranks have the same number of batches, a few modules are enough. ``decisi
 ``context`` and ``schedule_state`` hold what lasts for the ``fit``. ``intervals`` triggers actions by time.
 ``should_stop`` and ``stopping`` end all ranks at one step, if the script or a signal asks for that.
 ``window`` shows the consensus model to the hooks between two epochs, and ``start`` runs those that start one.
-``hook_results`` records what they set, for a resume, with ``script_attributes``, ``marks`` and ``stored_values``.
+``hook_results`` records the numbers that they set among the ``script_attributes``, for a resume.
 ``loaded_state`` serves a rank that joins.
 
 Otherwise, one of the ``modes`` adapts the loop, and ``progress`` tells the ``lr_schedules`` how far the run is.

@@ -1,8 +1,6 @@
 """The attributes of a script's objects, under paths that are the same in every process that runs the script."""
 
-import operator
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator
 from multiprocessing.sharedctypes import Synchronized
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -14,35 +12,44 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from lightning_gossip.trainer.internals import epoch_hooks, loaders
 from lightning_gossip.trainer.internals.names import Strategy, pl
 
-ITERATED = ("stream", "sampler", "batch_sampler")
-"""Paths begin with these if their objects may change while a loader is iterated."""
-
-DATA = (*ITERATED, "dataset", "collate_fn", "datamodule")
+DATA = ("stream", "sampler", "batch_sampler", "dataset", "collate_fn", "datamodule")
 """Paths begin with these if their objects may decide what a loader yields."""
+
+ABSENT = object()
+"""Stands for the value of an attribute that does not exist."""
 
 _DEPTH = 4
 """Number of objects and containers that are followed from a layer, a callback, a dataset or a sampler."""
 
-_LARGEST = 1000
-"""A container with more entries is data, and is not followed."""
+_ROOM = 50_000
+"""Entries that are read below the data, the callbacks, the module and its layers, each. Objects share their owner's."""
 
-_OF_LIGHTNING = frozenset(vars(pl.LightningModule())) - {"training", "_automatic_optimization"}
+_OF_SCRIPT = {"training", "_automatic_optimization", "_modules", "_forward_hooks", "_forward_pre_hooks"}
+_OF_LIGHTNING = {*vars(pl.LightningModule()), "_internal_optimizer_metadata"} - _OF_SCRIPT
 _OF_TRAINER = ("accumulate_grad_batches", "gradient_clip_val", "gradient_clip_algorithm", "check_val_every_n_epoch")
-_TABLES = ("_modules", "_forward_hooks", "_forward_pre_hooks")
 _OPAQUE = (type, ModuleType, FunctionType, MethodType, Tensor, Optimizer, DataLoader, pl.Trainer, Strategy)
 
 
 class Namespace(NamedTuple):
-    """The attributes of an object, or the entries of a dict.
+    """A dict or an object, with a copy of the entries or attributes that count."""
 
-    Attributes:
-        owner: the ``id`` of that object or dict.
-        assign: sets the value of a key.
-    """
+    owner: Any
+    values: dict[Any, Any]
 
-    owner: int
-    values: Mapping[Any, Any]
-    assign: Callable[[Any, Any], None]
+
+def read(owner: Any, key: Any) -> Any:
+    """Return the current value in a namespace's ``owner``."""
+    return owner.get(key, ABSENT) if isinstance(owner, dict) else getattr(owner, key)
+
+
+def assign(owner: Any, key: Any, value: Any) -> None:
+    """Set a value in a namespace's ``owner``, or delete it."""
+    if not isinstance(owner, dict):
+        setattr(owner, key, value)
+    elif value is ABSENT:
+        del owner[key]
+    else:
+        owner[key] = value
 
 
 def namespaces(trainer: pl.Trainer) -> dict[str, Namespace]:
@@ -50,22 +57,15 @@ def namespaces(trainer: pl.Trainer) -> dict[str, Namespace]:
     module = trainer.lightning_module
     layers = dict(module.named_modules(prefix="module"))
     walk = _Walk(skipped={id(each) for each in (*layers.values(), *epoch_hooks.weight_averagers(trainer))})
-    for path, owner in (*_data_of(trainer), *_callbacks_of(trainer)):
-        walk.visit(path, owner, _DEPTH)
+    walk.follow("", dict(_data_of(trainer)), _DEPTH, _ROOM)
+    walk.follow("", dict(_callbacks_of(trainer)), _DEPTH, _ROOM)
     for path, layer in layers.items():
-        walk.add_layer(path, layer)
-    parameters = dict(module.named_parameters())
-    flags = {name: parameter.requires_grad for name, parameter in parameters.items()}
-    settings = {name: getattr(trainer, name) for name in _OF_TRAINER}
-    return walk.found | {
-        "requires_grad": Namespace(id(module), flags, partial(_set_requires_grad, parameters)),
-        "trainer": Namespace(id(trainer), settings, partial(setattr, trainer)),
-    }
-
-
-def _set_requires_grad(parameters: Mapping[str, Tensor], name: str, value: bool) -> None:
-    if name in parameters:
-        parameters[name].requires_grad_(value)
+        walk.add(path, vars(layer), _DEPTH, _ROOM if layer is module else _ROOM // len(layers))
+        buffers = {name: layer._buffers[name] for name in layer._non_persistent_buffers_set}
+        walk.found[f"{path}._buffers"] = Namespace(layer._buffers, buffers)
+    for path, parameter in module.named_parameters(prefix="module"):
+        walk.found[path] = Namespace(parameter, {"requires_grad": parameter.requires_grad})
+    return walk.found | {"trainer": Namespace(trainer, {name: getattr(trainer, name) for name in _OF_TRAINER})}
 
 
 def _data_of(trainer: pl.Trainer) -> Iterator[tuple[str, object]]:
@@ -89,47 +89,36 @@ def _callbacks_of(trainer: pl.Trainer) -> Iterator[tuple[str, object]]:
 
 
 class _Walk:
-    """Collects each namespace once, under the first path that leads to it."""
+    """Collects each namespace once, under the first path that leads to it. One that exceeds its room is data."""
 
     def __init__(self, skipped: set[int]) -> None:
         self.found: dict[str, Namespace] = {}
         self._seen = skipped
 
-    def visit(self, path: str, value: object, depth: int) -> None:
-        if id(value) in self._seen or isinstance(value, _OPAQUE):
+    def add(self, path: str, entries: dict[Any, Any], depth: int, room: int) -> None:
+        items = dict(entries).items()  # another thread may add one
+        values = {key: value for key, value in items if type(key) in (str, int) and key not in _OF_LIGHTNING}
+        self.found[path] = Namespace(entries, values)
+        self.follow(f"{path}.", values, depth - 1, room - len(values))
+
+    def follow(self, prefix: str, values: dict[Any, Any], depth: int, room: int) -> None:
+        owners = {key: value for key, value in values.items() if self._is_followed(value)}
+        for key, owner in owners.items():
+            is_root = isinstance(owner, (nn.Module, Dataset, Sampler))
+            self._visit(f"{prefix}{key}", owner, _DEPTH if is_root else depth, room // len(owners))
+
+    def _is_followed(self, value: object) -> bool:
+        has_entries = isinstance(value, (dict, list, tuple)) or isinstance(getattr(value, "__dict__", None), dict)
+        return has_entries and id(value) not in self._seen and not isinstance(value, _OPAQUE)
+
+    def _visit(self, path: str, value: Any, depth: int, room: int) -> None:
+        entries = value if isinstance(value, (dict, list, tuple)) else getattr(value, "__dict__", ())
+        if depth == 0 or len(entries) > room or id(value) in self._seen:
             return
-        if isinstance(value, (nn.Module, Dataset, Sampler)):
-            depth = _DEPTH
-        if depth == 0 or (isinstance(value, (dict, list, tuple)) and len(value) > _LARGEST):
-            return
+        self._seen.add(id(value))
         if isinstance(value, Synchronized):  # as scripts share a number with persistent workers
-            self.found[path] = Namespace(id(value), {"value": value.value}, partial(setattr, value))
-            return
-        if isinstance(value, (list, tuple)):
-            self._follow(path, dict(enumerate(value)), depth)
-            return
-        entries = value if isinstance(value, dict) else getattr(value, "__dict__", None)
-        if isinstance(entries, dict):
-            self._seen.add(id(value))
-            self._add(path, entries, dict(entries))
-            self._follow(path, self.found[path].values, depth)
-
-    def add_layer(self, path: str, layer: nn.Module) -> None:
-        """Add a layer of the module, without the tensors that a checkpoint has."""
-        attributes = vars(layer)
-        own = {name: value for name, value in attributes.items() if name not in _OF_LIGHTNING}
-        self._add(path, attributes, own)
-        self._follow(path, own, _DEPTH)
-        for name in _TABLES:
-            self._add(f"{path}.{name}", attributes[name], dict(attributes[name].items()))
-        buffers = {name: layer._buffers[name] for name in layer._non_persistent_buffers_set}
-        register = partial(layer.register_buffer, persistent=False)
-        self.found[f"{path}._buffers"] = Namespace(id(layer), buffers, register)
-
-    def _add(self, path: str, entries: dict[Any, Any], values: Mapping[Any, Any]) -> None:
-        named = {key: value for key, value in values.items() if type(key) in (str, int)}
-        self.found[path] = Namespace(id(entries), named, partial(operator.setitem, entries))
-
-    def _follow(self, path: str, values: Mapping[Any, Any], depth: int) -> None:
-        for key, value in values.items():
-            self.visit(f"{path}.{key}", value, depth - 1)
+            self.found[path] = Namespace(value, {"value": value.value})
+        elif isinstance(entries, dict):
+            self.add(path, entries, depth, room)
+        else:
+            self.follow(f"{path}.", dict(enumerate(entries)), depth - 1, room - len(entries))

@@ -2,26 +2,29 @@
 
 **These hooks see the consensus model** (:mod:`.window`), so that all ranks derive the same labels or samples from it.
 
-**A resumed epoch does not run the hook again**, as in Lightning. It gets what the hook has set from the checkpoint
+**A resumed epoch does not run the hook again**, as in Lightning. It borrows the numbers that the hook has set
 (:mod:`.hook_results`). **A rank that joins runs the hook**, because its donor's results may be those of another rank.
 """
 
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from lightning_gossip.exchange.run import Run
+from lightning_gossip.formats.checkpoints import HOOK_VALUES, hook_numbers
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.epochs.hook_results import HookResults, SavedResults
 from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
-from lightning_gossip.trainer.epochs.window import EpochWindow
+from lightning_gossip.trainer.epochs.script_attributes import DATA
+from lightning_gossip.trainer.epochs.window import EpochWindow, Phase
 from lightning_gossip.trainer.internals import epoch_hooks, hooks, interruptions, methods
 from lightning_gossip.trainer.internals.names import pl
 
 log = logging.getLogger(__name__)
 
-_KEY = "hook_results"
+_KEY = "hook_numbers"
 """Key of the :class:`SavedResults` in the state of Lightning's epoch loop."""
 
 
@@ -33,65 +36,46 @@ class EpochStart:
 
     Attributes:
         is_catching_up: whether this rank runs the hook of an epoch that it joins.
-        has_ended: whether the hooks that end the epoch are running. Their checkpoints need no results.
+        window: shows the consensus model to the hooks; :meth:`begin_fit` sets it.
     """
+
+    window: EpochWindow
 
     def __init__(self, trainer: pl.Trainer, run: Run, iterate_again: Callable[[], None]) -> None:
         self.is_catching_up = False
-        self.has_ended = False
         self._trainer = trainer
         self._run = run
         self._membership = run.membership
         self._iterate_again = iterate_again
-        self._window: EpochWindow | None = None
         self._results = HookResults(trainer)
         self._saved: SavedResults | None = None  # from loading a checkpoint until the first epoch begins
         self._has_own_state = False
-        self._replicas_differ = False
 
-    def begin_fit(self, window: EpochWindow | None, has_own_state: bool) -> None:
-        """Wrap Lightning's method.
-
-        Args:
-            window: shows the consensus model to the hooks; None if they see the replica.
-            has_own_state: whether each rank continues from its own replica.
-        """
-        self._window = window
-        self._has_own_state = self._replicas_differ = has_own_state
-        self._saved = interruptions.loaded_entry(self._trainer, _KEY)
+    def begin_fit(self, window: EpochWindow, has_own_state: bool) -> None:
+        """Wrap Lightning's method; ``has_own_state``: whether each rank continues from its own replica."""
+        self.window = window
+        self._has_own_state = has_own_state
+        if has_own_state:
+            window.resume()
+        loaded = partial(interruptions.loaded_entry, self._trainer)
+        self._saved = loaded(_KEY) or hook_numbers(loaded(HOOK_VALUES))
         methods.wrap_epoch_start(self._trainer, self._run.closing, self._start)
 
     def loop_state(self) -> dict[str, Any]:
         """Return the entries that a checkpoint needs to continue this epoch."""
-        if self.has_ended or not epoch_hooks.has_hook(self._trainer):
+        if self.window.phase is Phase.ENDING or not epoch_hooks.has_hook(self._trainer):
             return {}
         return {_KEY: self._saved or self._results.state_dict()}
 
-    def requesting_loaders(self) -> AbstractContextManager[None]:
-        """Return the context in which Lightning requests the training loaders."""
-        window = self._window_if_needed()
-        return window.around_request() if window is not None and window.readers.in_reload else nullcontext()
-
-    def around_validation(self) -> AbstractContextManager[None]:
-        """Return the context of each validation."""
-        return self._results.around_validation()
-
     def before_iterator(self) -> None:
-        """Give the data of a resumed epoch the hook's results, before workers copy it."""
+        """Lend the data of a resumed epoch the hook's numbers, before workers copy it."""
         if self._saved is not None and epoch_hooks.has_batches_left(self._trainer) and not self._membership.joining:
-            self._results.restore_data(self._saved)
+            self._results.lend(self._saved, DATA)
 
-    def end_training(self) -> None:
-        """Close the window, because no further epoch starts; a collective."""
-        if self._window is not None:
-            self._window.end_training()
-
-    def _window_if_needed(self) -> EpochWindow | None:
-        return self._window if self._replicas_differ and not self._membership.joining else None
-
-    def _close_window(self) -> None:
-        if self._window is not None:
-            self._window.close()
+    def after_iterator(self) -> None:
+        """Let ``on_train_start`` find the script's own values, so that those which it sets outlast the loan."""
+        if self._saved is not None and hooks.script_has(self._trainer, "on_train_start"):
+            self._results.take_back()
 
     def _start(self, start: Callable[[], None]) -> None:
         epoch_hooks.start_next_epoch_as_usual(self._trainer)
@@ -99,25 +83,23 @@ class EpochStart:
             self._begin_epoch(start)
         else:
             start()
-            self._close_window()  # a hook may run a loop of its own, as the learning-rate finder does
+            self.window.close()  # a hook may run a loop of its own, as the learning-rate finder does
             if self._membership.joining:
                 self._catch_up()
             else:
                 self.resume()
-        self._replicas_differ = True
+        self.window.begin_batches()
 
     def _begin_epoch(self, start: Callable[[], None]) -> None:
         self._saved = None
-        window = self._window_if_needed()
         with self._membership.starting_epoch():
-            if window is not None and window.readers.at_start:
-                window.before_start_hooks()
+            self.window.before_start_hooks()
             with self._results.recording():
                 start()
-            self._close_window()
+            self.window.close()
         if epoch_hooks.has_early_iterator(self._trainer) and self._results.concern_data():
             self._iterate_again()
-        if not self._replicas_differ and not self._membership.joining:
+        if self.window.phase is Phase.FIRST and not self._membership.joining:
             self._run.exchange.after_first_hooks()
 
     def resume(self) -> None:
@@ -132,9 +114,11 @@ class EpochStart:
             if hooks.script_has(trainer, epoch_hooks.HOOK):
                 self._warn("The checkpoint has no record of the attributes that it has set.")
             return
-        if lacking := self._results.restore(saved):
-            self._warn(f"The checkpoint lacks what it has set in {_listed(lacking)}. Set that in `on_train_start` too.")
-        if not self._has_own_state and (names := self._results.names()):
+        self._results.lend(saved)
+        if lacking := self._results.names(of_numbers=False):
+            advice = "Keep that in a buffer, or set it in `on_train_start` too."
+            self._warn(f"The checkpoint lacks what it has set in {_listed(lacking)}. {advice}")
+        if not self._has_own_state and (names := self._results.names(of_numbers=True)):
             self._warn(f"All ranks get one rank's values of what it has set: {_listed(names)}.")
 
     def _warn(self, consequence: str) -> None:
@@ -149,8 +133,8 @@ class EpochStart:
             self._membership.starting_epoch(),
             changed(self, is_catching_up=True),
             keeping_loaded_state(trainer) if epoch_hooks.has_hook(trainer) else nullcontext(),
-            nullcontext() if saved is None else self._results.keeping_restored(saved),
             self._results.recording(),
+            nullcontext() if saved is None else self._results.keeping_restored(saved),
         ):
             epoch_hooks.call_hook(trainer, self._try_hook)
         epoch_hooks.end_restart(trainer)

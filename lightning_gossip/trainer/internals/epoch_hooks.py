@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from lightning_gossip.trainer.internals import hooks, loaders
 from lightning_gossip.trainer.internals.counters import callbacks_of
-from lightning_gossip.trainer.internals.names import ModelCheckpoint, call, is_overridden, pl
-from lightning_gossip.trainer.internals.patches import after, around, assign, before
+from lightning_gossip.trainer.internals.names import call, is_overridden, pl
+from lightning_gossip.trainer.internals.patches import around, assign, before
 
 HOOK = "on_train_epoch_start"
 
@@ -15,9 +15,9 @@ HOOK = "on_train_epoch_start"
 class Readers(NamedTuple):
     """Whether a script may use the weights in ``on_train_epoch_end``, in the hook, and in ``train_dataloader``."""
 
-    at_end: bool
-    at_start: bool
-    in_reload: bool
+    at_end: bool = False
+    at_start: bool = False
+    in_reload: bool = False
 
 
 def callbacks(trainer: pl.Trainer) -> list[pl.Callback]:
@@ -36,18 +36,6 @@ def reading_hooks(trainer: pl.Trainer) -> Readers:
     prunes = bool(callbacks_of(trainer, pl.callbacks.ModelPruning))
     at_end = prunes or hooks.script_has(trainer, "on_train_epoch_end")
     return Readers(at_end, hooks.script_has(trainer, HOOK), reloads_by_hook(trainer))
-
-
-def saves_at_end(trainer: pl.Trainer) -> bool:
-    """Whether a ``ModelCheckpoint`` is due at the end of this epoch. Its monitored value may still prevent the save."""
-    return any(
-        saver.save_top_k != 0
-        and saver.every_n_epochs
-        and (trainer.current_epoch + 1) % saver.every_n_epochs == 0
-        and saver._should_save_on_train_epoch_end(trainer)
-        and not saver._should_skip_saving_checkpoint(trainer)
-        for saver in callbacks_of(trainer, ModelCheckpoint)
-    )
 
 
 def reloads_by_hook(trainer: pl.Trainer) -> bool:
@@ -84,7 +72,7 @@ def has_early_iterator(trainer: pl.Trainer) -> bool:
     return trainer.current_epoch > 0 and trainer.fit_loop.is_resuming
 
 
-def before_hooks(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], None]) -> None:
+def before_hooks(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], object]) -> None:
     """Call ``function`` before the first hook, after Lightning has loaded the data and set the samplers' epoch."""
     first, *_ = *callbacks(trainer), trainer.lightning_module
     before(closing, first, HOOK, function)
@@ -118,8 +106,3 @@ def weight_averagers(trainer: pl.Trainer) -> list[pl.Callback]:
 def end_restart(trainer: pl.Trainer) -> None:
     """Let a joined epoch end as that of the other ranks does. ``ReduceLROnPlateau`` would miss its end."""
     assign(trainer.fit_loop, _restarting=False)
-
-
-def after_validation_start(trainer: pl.Trainer, closing: ExitStack, function: Callable[[], None]) -> None:
-    """Call ``function`` after the hooks that precede the batches of a validation."""
-    after(closing, trainer.fit_loop.epoch_loop.val_loop, "_on_evaluation_epoch_start", function)

@@ -57,7 +57,9 @@ def test_a_failing_save_ends_the_run_and_leaves_the_last_checkpoint_intact(tmp_p
 class CatchesFailedSave(Linear):
     """Runs out of memory while the consensus model is copied for a checkpoint, and trains on."""
 
-    def on_train_epoch_end(self) -> None:
+    def on_train_batch_end(self, *_: Any) -> None:
+        if not self.trainer.is_last_batch:
+            return
         replica = self.layer.weight.detach().clone()
 
         def fail_for_consensus(*_: Any) -> None:

@@ -219,7 +219,7 @@ class Anneals(Tuned):
         self.register_buffer("epochs", torch.tensor(0))
 
     def on_train_epoch_start(self):
-        self.noise = torch.rand(()) + self.all_gather(torch.tensor(self.global_rank)).sum()
+        self.noise = float(torch.rand(()) + self.all_gather(torch.tensor(self.global_rank)).sum())
         self.temperature *= 0.9
         self.epochs += 1
         self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.5

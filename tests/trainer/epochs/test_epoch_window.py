@@ -135,15 +135,25 @@ def test_hooks_that_only_read_change_no_bit_and_send_nothing_more(tmp_path, name
     assert reading["sent"] == without["sent"] >= 3
 
 
-@pytest.mark.cases("options1-both")
-@pytest.mark.parametrize(("options", "end"), [({}, "nothing"), ({"evaluate": "replica"}, "both")])
-def test_the_hook_sees_the_replica_if_nothing_builds_the_consensus_model_or_on_request(tmp_path, options, end):
+@pytest.mark.cases("local sgd, delay")
+@pytest.mark.parametrize("name", ["ddp", "elastic, delay", "local sgd, delay", "downpour"])
+def test_the_hook_exports_the_consensus_model_without_a_validation_or_a_checkpoint(tmp_path, name):
+    class Plain(Linear):
+        def on_train_epoch_end(self):
+            recorded(self).setdefault("ended", []).append(deepcopy(self.state_dict()))
+
+    first, second = train(tmp_path, Plain, name, "nothing")
+    torch.testing.assert_close(first["ended"], second["ended"], rtol=0, atol=0)
+    torch.testing.assert_close(first["ended"][-1], first["state"])
+
+
+def test_the_hook_sees_the_replica_on_request(tmp_path):
     class Trained(Exports):
         def on_train_batch_end(self, outputs, batch, batch_idx):
             if self.trainer.is_last_batch:
                 self.note("trained")
 
-    for rank in train(tmp_path, Trained, "elastic, delay", end, options):
+    for rank in train(tmp_path, Trained, "elastic, delay", "both", {"evaluate": "replica"}):
         torch.testing.assert_close(rank["ended"], rank["trained"], rtol=0, atol=0)
 
 

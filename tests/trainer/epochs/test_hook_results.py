@@ -1,9 +1,10 @@
-"""A resumed epoch gets what ``on_train_epoch_start`` has set, and does not run that hook again."""
+"""A resumed epoch borrows the numbers that ``on_train_epoch_start`` has set, and does not run that hook again."""
 
 import logging
 import multiprocessing
+import shutil
 import warnings
-from collections import Counter, defaultdict, deque
+from pathlib import Path
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
@@ -11,16 +12,13 @@ import numpy as np
 import pytest
 import torch
 from helpers.forked_fit import Linear, fit, recorded, regression
-from helpers.on_device import Accelerator, on_device
 from helpers.schemes import strategy_of
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler, Subset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
-
-from lightning_gossip.trainer.epochs import hook_results
 
 pytestmark = pytest.mark.forks
 
@@ -197,7 +195,7 @@ class Anneals(Sees):
         self.weight = 0.0
 
     def on_train_epoch_start(self):
-        self.weight += 0.25 + self.global_rank
+        self.weight = (1 + self.current_epoch) * (0.25 + self.global_rank)
 
     def look(self, batch):
         return self.weight
@@ -221,75 +219,216 @@ def test_lightning_warns_of_the_loader_only_if_it_starts_again(tmp_path, name):
 
 
 class Sets(Sees):
-    """Sets each kind of attribute, some of them only in the first epoch."""
+    """Sets each kind of number in each kind of place. Some keep the value of the first epoch."""
 
     def __init__(self):
         super().__init__()
         self.save_hyperparameters({"rate": 0.5})
-        self.body = nn.Sequential(nn.Linear(1, 1), nn.Dropout(0)).eval()
-        self.register_buffer("gain", torch.ones(2), persistent=False)
+        self.body = nn.Sequential(nn.Linear(1, 1), nn.Dropout(0))
         self.config = SimpleNamespace(loss={"margin": 0}, terms=[SimpleNamespace(weight=0)])
-        self.seen, self.counts, self.shared = set(), np.zeros(2), multiprocessing.get_context("fork").Value("i", 0)
+        self.limit = 3
+
+    def setup(self, stage):
+        self.shared = multiprocessing.get_context("fork").Value("i", 0)  # else both ranks' hooks would set one value
 
     def on_train_epoch_start(self):
         epoch = self.current_epoch
-        if epoch == 0:
-            self.body[0].weight.requires_grad_(False)
-            self.body[1].train()
-        self.hparams.rate /= 2
+        self.body[0].weight.requires_grad_(False)
+        self.body[1].eval()
         self.body[1].p = epoch / 10
-        self.gain.data.mul_(2)
-        self.register_buffer("mask", torch.full((2,), epoch, device=self.device), persistent=False)
-        self.config.loss["margin"] += 1
-        self.config.terms[0].weight += 1
-        self.seen.add(epoch)
-        self.counts[0] += 1
+        self.hparams.rate = 0.25**epoch
+        self.config.loss["margin"] = self.config.terms[0].weight = epoch + 1
         self.shared.value = 1000 + epoch
-        self.order, self.losses = np.arange(3) * epoch, []
-        self.alias = self.losses
-        self.by_class, self.recent, self.votes = defaultdict(list), deque(maxlen=2), Counter()
-        self.pair = torch.ones(1), torch.ones(1, device=self.device)
+        self.limit, self.best = None, float("nan")
+        self.cosine, self.half_epoch, self.count, self.is_late = np.cos(epoch), np.half(epoch), np.int8(1), np.True_
         self.trainer.gradient_clip_val = 1.0 + epoch
 
-    def on_validation_start(self):
-        self.rate, self.hparams.rate = self.hparams.rate, None
-
-    def on_validation_end(self):
-        self.hparams.rate = self.rate
-
     def look(self, batch):
-        self.losses.append(self.layer.bias.sum() * 0)
-        self.by_class[len(self.losses)].append(1)
-        self.recent.append(len(self.alias))
-        self.votes["a"] += 1
-        others = repr((self.by_class, self.recent, self.votes, self.seen, self.counts, self.config, self.shared.value))
         layers = self.body[0].weight.requires_grad, self.body[1].training, self.body[1].p
-        tensors = self.gain.tolist(), self.mask.tolist(), self.order.tolist(), len(self.losses)
-        devices = [tensor.device.type for tensor in (*self.pair, self.gain, self.mask)]
-        return layers, tensors, devices, self.hparams.rate, others, self.trainer.gradient_clip_val
+        numbers = self.limit, self.best, self.cosine, self.half_epoch, self.count, self.is_late, self.shared.value
+        return repr((layers, numbers, self.hparams.rate, self.config, self.trainer.gradient_clip_val))
 
 
 @pytest.mark.cases("in a validation")
 @pytest.mark.parametrize("when", ["after a batch", "in a validation"])
-def test_each_kind_of_attribute_is_restored(tmp_path, when, warnings_of_ranks):
+def test_each_kind_of_number_is_restored(tmp_path, when, warnings_of_ranks):
     flags = {"val": DataLoader(regression(8), 4), "limit_val_batches": 1, "val_check_interval": 4}
     reads = callbacks.LambdaCallback(on_train_epoch_start=lambda trainer, module: None)
     runs = Runs(tmp_path, Sets, extra=lambda: [reads], **flags)
     whole = runs.whole() if when == "after a batch" else runs.whole(save_on_train_epoch_end=False)
+    torch.load(tmp_path / "step=10.ckpt", weights_only=True)
     assert runs.resumed(10)[1]["seen"] == whole[1]["seen"][10:]
     assert warnings_of_ranks() == []
 
 
-@pytest.mark.device
-@pytest.mark.long
-def test_tensors_return_to_the_host_or_to_the_ranks_device(tmp_path):
-    def train():
-        runs = Runs(tmp_path, Sets, accelerator=Accelerator())
-        return runs.whole()[1]["seen"], runs.resumed(8)[1]["seen"]
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_a_sum_is_not_restored_without_its_count(tmp_path, name):
+    class Counts(Sees):
+        def __init__(self):
+            super().__init__()
+            self.on_train_epoch_start()
 
-    whole, resumed = on_device(train)
-    assert resumed == whole[8:]
-    assert len(set(resumed[0][1][2])) == 2
+        def on_train_epoch_start(self):
+            self.correct, self.seen = torch.zeros(()), 0
+
+        def look(self, batch):
+            self.correct += 4
+            self.seen += 4
+            return float(self.correct / self.seen)
+
+    runs = Runs(tmp_path, Counts, name, max_epochs=2)
+    runs.whole()
+    for step in (4, 10):
+        assert {accuracy for _, accuracy in runs.resumed(step)[0]["seen"]} == {1}
+
+
+@pytest.mark.long
+@WITH_DDP
+def test_a_number_that_has_changed_since_an_earlier_epochs_hook_is_not_restored(tmp_path, name):
+    class CountsEpochs(Sees):
+        total, count = torch.zeros(()), 0
+
+        def on_train_epoch_start(self):
+            if self.current_epoch == 0:
+                self.total, self.count = torch.zeros(()), 0
+
+        def on_train_epoch_end(self):
+            self.total, self.count = self.total + 1, self.count + 1
+
+        def look(self, batch):
+            return int(self.total - self.count)
+
+    runs = Runs(tmp_path, CountsEpochs, name)
+    runs.whole()
+    assert set(runs.resumed(8)[0]["seen"]) == {(1, 0), (2, 0)}
+
+
+@pytest.mark.cases("elastic-flag")
+@pytest.mark.parametrize("initial", ["flag", "no attribute"])
+@WITH_DDP
+def test_a_restored_flag_does_not_hide_its_switch_from_the_next_hook(tmp_path, name, initial):
+    class Switches(Sees):
+        def __init__(self):
+            super().__init__()
+            self.loss = nn.functional.mse_loss
+            if initial == "flag":
+                self.switched = False
+
+        def on_train_epoch_start(self):
+            if self.current_epoch >= 1 and not getattr(self, "switched", False):
+                self.switched, self.loss = True, nn.functional.l1_loss
+
+        def look(self, batch):
+            return self.loss.__name__
+
+    runs = Runs(tmp_path, Switches, name)
+    runs.whole()
+    assert set(runs.resumed(8)[0]["seen"]) == {(1, "mse_loss"), (2, "l1_loss")}
+
+
+class Files(Dataset):
+    """Reads copies in the scratch folder of one job."""
+
+    def __init__(self, scratch):
+        scratch.mkdir()
+        self.token, self.epoch = f"token of {scratch.name}", 0
+        self.paths = [str(scratch / str(index)) for index in range(48)]
+        self.records = [{"text": f"private text {index}", "length": index} for index in range(48)]
+        for path in self.paths:
+            Path(path).touch()
+
+    def __len__(self):
+        return 48
+
+    def __getitem__(self, index):
+        return f"{Path(self.paths[index]).read_text()}{self.token}"
+
+
+class Shuffles(Sees):
+    def on_train_epoch_start(self):
+        data = self.trainer.train_dataloader.dataset
+        data.token, data.epoch = f"{data.token}, renewed", self.current_epoch
+        data.paths = data.paths[::-1]
+        data.records.reverse()
+
+    def look(self, batch):
+        return batch[0]
+
+
+def jobs(folder, name):
+    names = iter(["first", "second"])
+    return Runs(folder, Shuffles, name, lambda: DataLoader(Files(folder / next(names)), 4))
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_a_resumed_job_reads_its_own_files_with_its_own_token(tmp_path, name):
+    runs = jobs(tmp_path, name)
+    runs.whole()
+    shutil.rmtree(tmp_path / "first")
+    assert runs.resumed(8)[0]["seen"][0] == (1, "token of second")
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_a_checkpoint_has_none_of_the_scripts_data(tmp_path, name):
+    jobs(tmp_path, name).whole()
+    for file in [tmp_path / "step=2.ckpt", *tmp_path.glob("step=2.ckpt.replicas/*/*.pt")]:
+        for private in (b"token of", b"private text", b"length", b"/first/"):
+            assert private not in file.read_bytes()
+
+
+class Records(Dataset):
+    epoch = 0
+
+    def __init__(self, records):
+        self.records = records
+
+    def __len__(self):
+        return len(self.records)
+
+    def __getitem__(self, index):
+        return self.epoch
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_the_record_reads_no_samples_but_finds_the_numbers_of_each_dataset(tmp_path, name):
+    class Record(dict):
+        def items(self):
+            pytest.fail("a sample was read")
+
+        __iter__ = keys = items
+
+    class SetsEpochs(Sees):
+        def on_train_epoch_start(self):
+            for each in self.trainer.train_dataloader.dataset.datasets:
+                each.epoch = self.current_epoch
+
+    def data():
+        parts = [Records([Record(text="", label=0) for _ in range(300)]) for _ in range(300)]
+        return DataLoader(ConcatDataset(parts), 4, shuffle=True)
+
+    runs = Runs(tmp_path, SetsEpochs, name, data, limit_train_batches=6, max_epochs=2)
+    runs.whole(every_n_train_steps=8)
+    assert runs.resumed(8)[0]["seen"] == [(1, [int(name != "ddp")] * 4)] * 4
+
+
+@pytest.mark.cases("elastic")
+@WITH_DDP
+def test_a_number_that_on_train_start_sets_too_outlasts_the_resumed_epoch(tmp_path, name):
+    class Hardens(Sees):
+        def on_train_start(self):
+            self.trainer.train_dataloader.dataset.epoch = int(self.current_epoch >= 1)
+
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                self.trainer.train_dataloader.dataset.epoch = 1
+
+    runs = Runs(tmp_path, Hardens, name, lambda: DataLoader(Records(range(48)), 4))
+    runs.whole()
+    assert runs.resumed(8)[0]["seen"][-1] == (2, [1] * 4)
 
 
 class Epochs(Dataset):
@@ -343,31 +482,6 @@ def test_references_to_what_is_trained_stay_those_of_on_train_start(tmp_path, wa
     assert "in `module.leaf`, `module.trained`, `module.view`. " in warnings_of_ranks()[0]
 
 
-class Pool(Sampler):
-    def __init__(self):
-        self.left = list(range(24))
-
-    def __len__(self):
-        return 24
-
-    def __iter__(self):
-        while self.left:
-            yield self.left.pop()
-
-
-@pytest.mark.long
-def test_a_sampler_that_the_hook_refills_yields_the_rest_once(tmp_path):
-    class Refills(Sees):
-        def on_train_epoch_start(self):
-            self.trainer.train_dataloader.sampler.left = list(range(self.current_epoch, self.current_epoch + 24))
-
-    runs = Runs(tmp_path, Refills, data=lambda: DataLoader(range(48), 4, sampler=Pool()), use_distributed_sampler=False)
-    assert_continues(runs, 8)
-    saves = callbacks.ModelCheckpoint(tmp_path / "again", "{step}", every_n_train_steps=1, save_top_k=-1)
-    once = runs.train(saves, enable_checkpointing=True, ckpt_path=tmp_path / "step=8.ckpt")
-    assert runs.train(ckpt_path=tmp_path / "again" / "step=10.ckpt")[1]["seen"] == once[1]["seen"][2:]
-
-
 @pytest.mark.faults
 def test_an_emergency_checkpoint_has_the_results(tmp_path, warnings_of_ranks):
     class Fails(pl.Callback):
@@ -394,21 +508,26 @@ def test_another_number_of_ranks_gets_rank_0s_results(tmp_path, warnings_of_rank
     assert len(warnings_of_ranks()) == 1
 
 
-def test_one_warning_names_what_is_no_plain_data_or_too_large(tmp_path, monkeypatch, warnings_of_ranks):
-    class Large(Anneals):
+def test_one_warning_names_what_else_the_hook_has_set_also_after_a_second_resume(tmp_path, warnings_of_ranks):
+    class Others(Anneals):
+        def on_train_start(self):
+            self.batches = 0
+
         def on_train_epoch_start(self):
             super().on_train_epoch_start()
-            self.transform, self.activation, self.trained = lambda x: x, nn.Tanh(), [self.layer.bias]
-            self.labels = torch.zeros(100_000)
-            self.view = self.labels[:2]
+            self.transform, self.activation, self.labels, self.batches = lambda x: x, nn.Tanh(), torch.zeros(3), 0
 
-    monkeypatch.setattr(hook_results, "LARGEST", 100_000)
-    assert_continues(Runs(tmp_path, Large), 8)
-    [warning] = warnings_of_ranks()
-    assert "in `module._modules.activation`, `module.labels`, `module.trained`, `module.transform`. " in warning
-    saved = torch.load(tmp_path / "step=8.ckpt", weights_only=True)["loops"]["fit_loop"]["epoch_loop.state_dict"]
-    [view] = (index for _, key, _, index in saved["hook_results"]["attributes"] if key == "view")
-    assert len(saved["hook_results"]["values"][view]) < 4000, "a view is saved without its storage"
+        def on_train_batch_start(self, batch, batch_idx):
+            self.batches += 1
+
+    runs = Runs(tmp_path, Others, max_epochs=2)
+    whole = runs.whole()
+    saves = callbacks.ModelCheckpoint(tmp_path / "again", "{step}", every_n_train_steps=10)
+    runs.train(saves, enable_checkpointing=True, ckpt_path=tmp_path / "step=8.ckpt")
+    assert runs.train(ckpt_path=tmp_path / "again" / "step=10.ckpt")[1]["seen"] == whole[1]["seen"][10:]
+    first, second = warnings_of_ranks()
+    assert first == second
+    assert "in `module._modules.activation`, `module.batches`, `module.labels`, `module.transform`. Keep" in first
 
 
 @pytest.mark.long
@@ -422,4 +541,4 @@ def test_a_checkpoint_without_a_record_resumes_as_in_lightning(tmp_path, warning
 @pytest.mark.long
 def test_the_checkpoint_of_an_epochs_end_has_no_results(tmp_path):
     Runs(tmp_path, Anneals).whole(every_n_epochs=1)
-    assert "hook_results" not in torch.load(tmp_path / "step=6.ckpt")["loops"]["fit_loop"]["epoch_loop.state_dict"]
+    assert "hook_numbers" not in torch.load(tmp_path / "step=6.ckpt")["loops"]["fit_loop"]["epoch_loop.state_dict"]

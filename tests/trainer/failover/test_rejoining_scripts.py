@@ -1,5 +1,6 @@
 """A restarted rank runs the whole script again, with its hooks, its metrics and its earlier calls of the Trainer."""
 
+import numpy as np
 import pytest
 import torch
 from helpers.schemes import strategy_of
@@ -103,6 +104,33 @@ def test_the_epoch_start_hook_takes_effect_once_on_a_rank_that_rejoins(tmp_path)
     outcome = run_preempted(tmp_path, script, RETURNS)
     states = {tuple(event["state"]) for event in outcome.events("state", restarted=True)}
     assert states == {(1, 0.2, 2, 0.05 / 4), (2, 0.3, 3, 0.05 / 8)}, outcome.errors
+
+
+class Halves(Classifier):
+    """Saves the number that its hook advances."""
+
+    gain = np.float32(1)
+
+    def on_train_epoch_start(self):
+        super().on_train_epoch_start()
+        self.gain = self.gain / 2
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["gain"] = float(self.gain)
+
+    def on_load_checkpoint(self, checkpoint):
+        self.gain = np.float32(checkpoint["gain"])
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.trainer.profiler.record("state", state=(self.current_epoch, float(self.gain)))
+
+
+def test_the_hook_does_not_advance_a_number_that_the_script_has_restored_from_its_donor(tmp_path):
+    def script(node):
+        Script(load_balancing=False).trainer(node).fit(Halves(), Script().loader(), held_out())
+
+    outcome = run_preempted(tmp_path, script, RETURNS)
+    assert {tuple(event["state"]) for event in outcome.events("state", restarted=True)} == {(1, 1 / 4), (2, 1 / 8)}
 
 
 class Stagnant(Classifier):

@@ -49,7 +49,8 @@ class Own(Recorder):
     """Records this rank's replica before the end of training, when all ranks get the consensus model."""
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        self.seen["replica"] = {name: value.clone() for name, value in pl_module.state_dict().items()}
+        with trainer.strategy.running.consensus.swap.aside():
+            self.seen["replica"] = {name: value.clone() for name, value in pl_module.state_dict().items()}
         teachers = [callback for callback in trainer.callbacks if isinstance(callback, Teacher)]
         self.seen["teacher"] = teachers[0].models["teacher"].weight.detach() - self.seen["before"]
 
