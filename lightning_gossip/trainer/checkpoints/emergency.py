@@ -16,16 +16,10 @@ from lightning_gossip.host.attributes import changed
 from lightning_gossip.host.shutdown import announcing_save
 from lightning_gossip.replica.salvage import Salvage
 from lightning_gossip.replica.sharding import sharded_layers
-from lightning_gossip.trainer.checkpoints.directory import NodeDirectory, saving_callback
+from lightning_gossip.trainer.checkpoints.directory import NodeDirectory
 from lightning_gossip.trainer.checkpoints.files import PluginDisk
 from lightning_gossip.trainer.epochs.stopping import CommonStop
-from lightning_gossip.trainer.internals import interruptions, loaders
-from lightning_gossip.trainer.internals.missed_validation import (
-    find_missed,
-    is_out_of_patience,
-    loaded_loop_state,
-    make_up,
-)
+from lightning_gossip.trainer.internals import interruptions, loaders, missed_validation
 from lightning_gossip.trainer.internals.names import SIGTERMException, _SubprocessScriptLauncher, get_filesystem, pl
 from lightning_gossip.trainer.internals.swapped_weights import SwappedWeights
 from lightning_gossip.trainer.launch.blocked_ranks import terminated
@@ -33,14 +27,14 @@ from lightning_gossip.trainer.run_strategy import RunStrategy
 
 log = logging.getLogger(__name__)
 
-_MISSED, _STOPS, _NAME = "missed", "stops", "name"
+_MISSED, _STOPS, _CONTINUES, _NAME = "missed", "stops", "continues", "name"
 
 _SIGNAL = "after_signal"
 """Key, in the state of Lightning's epoch loop, that marks the checkpoint of a common step after a signal."""
 
 
 class EmergencySaver:
-    """Connects Lightning to :meth:`Run.abort`, which saves if the Trainer has a ``ModelCheckpoint``.
+    """Connects Lightning to :meth:`Run.abort`, which saves if the Trainer has a ``Checkpoint`` callback.
 
     Callbacks may restore weights in ``on_exception``, so the replica is saved after these hooks. They may also be slow
     or fail, so the other ranks are notified before them.
@@ -67,7 +61,7 @@ class EmergencySaver:
         if trainer.checkpoint_callbacks and not sharded_layers(strategy.module):
             self._swapped = SwappedWeights(trainer, strategy.running.closing)
         after_signal = interruptions.loaded_entry(trainer, _SIGNAL)
-        if (callback := saving_callback(trainer)) is not None:
+        if (callback := self._directory.saver(trainer)) is not None:
             self._files = EmergencyCheckpoints(
                 directory=partial(self._directory.path, trainer, callback),
                 how_to_resume="trainer.fit(..., ckpt_path={!r})".format,
@@ -82,9 +76,11 @@ class EmergencySaver:
             interruptions.begin_with_batch(trainer, strategy.running.closing)
         if after_signal or EMERGENCY in entry:
             interruptions.step_plateaus_in_resumed_epoch(trainer, strategy.running.closing)
-            trainer.should_stop |= (after_signal or entry).get(_STOPS, False)
-            complete = partial(make_up, trainer, entry.get(_MISSED), loaded_loop_state(trainer), self._start_epoch)
-            self._make_up = partial(self._unless_failed, complete, path)
+            end = after_signal or entry
+            trainer.should_stop |= end.get(_STOPS, False)
+            loop_state = missed_validation.loaded_loop_state(trainer)
+            complete = partial(missed_validation.make_up, trainer, entry.get(_MISSED), loop_state, self._start_epoch)
+            self._make_up = partial(self._complete, complete, path, end.get(_CONTINUES, False))
 
     def _start_epoch(self) -> None:
         if self._strategy.batches is not None:
@@ -114,15 +110,21 @@ class EmergencySaver:
         if self._make_up is not None:
             self._make_up()
 
-    def _unless_failed(self, complete: Callable[[], None], path: str) -> None:
-        """Call ``complete``, unless it has failed before for the checkpoint at ``path``; a collective.
+    def _complete(self, complete: Callable[[], None], path: str, had_batches_left: bool) -> None:
+        """Call ``complete`` if the run at ``path`` had ended, and this ``fit`` does not just load it; a collective.
 
         Hooks that need an earlier training hook would fail in every resume. An empty file marks the attempt in advance,
         because a rank that fails may be unable to write anything.
         """
         files = get_filesystem(path)
         mark = f"{path}.unfinished"
-        if any(self._strategy.gather(bool(files.exists(mark)))):
+        trainer = self._strategy.module.trainer
+        has_batches = bool(trainer.limit_train_batches and trainer.num_training_batches)
+        own = not had_batches_left, has_batches, bool(files.exists(mark))
+        has_ended, has_data, is_marked = map(any, zip(*self._strategy.gather(own), strict=True))
+        if not (has_ended and has_data):
+            return
+        if is_marked:
             log.warning(
                 "An earlier run has failed to complete the training in %s, so this one only loads the checkpoint,"
                 " without the last validation and `on_train_end`. To try again, delete %s.",
@@ -168,7 +170,7 @@ class EmergencySaver:
         strategy, run, trainer = self._strategy, self._strategy.running, self._strategy.module.trainer
         run.failure.shield()
         run.closing.enter_context(announcing_save())
-        files, callback = self._files, saving_callback(trainer)
+        files, callback = self._files, self._directory.saver(trainer)
         if files is not None and not (run.replica.sharded or run.damaged_tensors()):
             with changed(run, serves=True):
                 lacks = run.exchange.has_server_optimizer
@@ -176,7 +178,7 @@ class EmergencySaver:
                 salvage = Salvage(run_id=run.id, doubt=run.failure.doubt(), totals=totals, lacks_server_state=lacks)
                 self._save(files, salvage, provisional=True)
         name = "" if callback is None else stop_name(run.id, callback.FILE_EXTENSION)
-        with interruptions.between_batches(trainer, {_SIGNAL: {_NAME: name, _STOPS: self._has_stopped_early()}}):
+        with interruptions.between_batches(trainer, {_SIGNAL: {_NAME: name} | self._end(loaders.epoch_of(trainer))}):
             interruptions.save_as_on_exception(trainer, KeyboardInterrupt() if signal == "SIGINT" else terminated())
             interruptions.skip_saves_on_exception(trainer, run.closing)
             if files is None or callback is None:
@@ -193,10 +195,13 @@ class EmergencySaver:
             how = files.how_to_resume(path)
             log.warning("Saved a checkpoint at step %d after %s. Resume with `%s`.", trainer.global_step, signal, how)
 
-    def _has_stopped_early(self) -> bool:
+    def _end(self, epochs: int) -> dict[str, Any]:
+        """Return whether the run has stopped early, and whether it would go on after so many complete ``epochs``."""
+        trainer = self._strategy.module.trainer
         batches = self._strategy.batches
         is_validated = batches is not None and batches.context is not None and batches.context.is_validated
-        return is_validated and is_out_of_patience(self._strategy.module.trainer)
+        stops = is_validated and missed_validation.is_out_of_patience(trainer)
+        return {_STOPS: stops, _CONTINUES: not stops and missed_validation.has_batches_left(trainer, epochs)}
 
     def before_hooks(self, error: BaseException) -> None:
         """Notify the other ranks, and prepare the module for ``on_exception`` hooks that save it."""
@@ -250,11 +255,9 @@ class EmergencySaver:
         progress = trainer.fit_loop.epoch_loop.batch_progress
         with changed(progress, is_last_batch=progress.is_last_batch and not loaders.is_in_step(trainer)):
             position = {} if strategy.batches is None else strategy.batches.state(alone=True)
-        if strategy.batches is not None:
-            context = strategy.batches.context
-            if context is not None:
-                position[_MISSED] = find_missed(trainer, context.is_validated)
-                position[_STOPS] = self._has_stopped_early()
+        position |= self._end(checkpoint["loops"]["fit_loop"]["epoch_progress"]["current"]["processed"])
+        if strategy.batches is not None and (context := strategy.batches.context) is not None:
+            position[_MISSED] = missed_validation.find_missed(trainer, context.is_validated)
 
         def write(path: str, entry: dict[str, Any]) -> None:
             PluginDisk(strategy.checkpoint_io).write(checkpoint | {KEY: self._entry() | position | entry}, path)

@@ -27,6 +27,11 @@ def before_training(trainer: pl.Trainer, closing: ExitStack, function: Callable[
     before(closing, trainer.fit_loop, "run", function)
 
 
+def after_setup(callback: pl.Callback, closing: ExitStack, function: Callable[[], None]) -> None:
+    """Call ``function`` after the callback's ``setup`` hook."""
+    after(closing, callback, "setup", function)
+
+
 def wrap_fit(
     trainer: pl.Trainer, closing: ExitStack, *, validate: Wrapper, save: Callable[..., Any], end: Wrapper
 ) -> None:

@@ -14,7 +14,7 @@ import torch
 
 from lightning_gossip.host.attributes import changed
 from lightning_gossip.trainer.internals import counters, loaders, results
-from lightning_gossip.trainer.internals.names import ModelCheckpoint, pl
+from lightning_gossip.trainer.internals.names import ModelCheckpoint, Timer, pl
 from lightning_gossip.trainer.internals.patches import patch
 
 
@@ -50,6 +50,12 @@ def is_out_of_patience(trainer: pl.Trainer) -> bool:
     """
     stoppers = counters.callbacks_of(trainer, pl.callbacks.EarlyStopping)
     return any(stopper.wait_count >= max(stopper.patience, 1) for stopper in stoppers)
+
+
+def has_batches_left(trainer: pl.Trainer, epochs: int) -> bool:
+    """Whether the run would train on after so many ``epochs``, by its limits of steps, epochs and time."""
+    is_late = any((timer.time_remaining() or 0) < 0 for timer in counters.callbacks_of(trainer, Timer))
+    return not (is_late or 0 <= trainer.max_steps <= trainer.global_step or 0 <= (trainer.max_epochs or 0) <= epochs)
 
 
 def loaded_loop_state(trainer: pl.Trainer) -> dict[str, Any]:

@@ -8,13 +8,25 @@ from pathlib import Path
 import lightning.pytorch as pl
 import pytest
 import torch
-from helpers.failing_fits import STEPS, Normalized, at, common_stops, emergencies, fitting, preempt, spike
-from helpers.forked_fit import regression
+from helpers.failing_fits import (
+    STEPS,
+    Normalized,
+    at,
+    common_stops,
+    emergencies,
+    fitting,
+    preempt,
+    preempt_at_once,
+    spike,
+)
+from helpers.forked_fit import fit, recorded, regression
 from helpers.own_nodes import logs_of, run_nodes
 from helpers.schemes import strategy_of
 from helpers.waiting import LIMIT, until
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import Checkpoint, EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
+from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader
 
 from lightning_gossip.checkpointing.disk import KEY
@@ -125,3 +137,85 @@ def test_sigterm_lets_the_last_hook_of_validate_finish(tmp_path, monkeypatch):
     run_nodes(tmp_path, "a", body)
     assert (tmp_path / "a/exported").exists(), logs_of(tmp_path, 0)
     assert "SIGTERMException" in logs_of(tmp_path, 0).splitlines()[-1]
+
+
+class Initializes(Normalized):
+    """Initializes its weights when training starts, as the models of some libraries do."""
+
+    def on_train_start(self):
+        recorded(self)["has_started"] = True
+        self.layer[1].reset_parameters()
+
+
+@pytest.mark.cases("elastic-12-no data", "elastic-2-fewer steps")
+@pytest.mark.parametrize(("step", "how"), [(2, "no data"), (12, "no data"), (12, "no batches"), (2, "fewer steps")])
+@pytest.mark.parametrize("name", ["ddp", "elastic", "downpour"])
+def test_a_fit_that_only_loads_the_checkpoint_of_a_signal_calls_no_training_hook(tmp_path, name, step, how):
+    run_nodes(tmp_path, "aa", fitting(at(step, preempt, ranks=BOTH), scheme="elastic" if name == "ddp" else name))
+    [path] = common_stops(tmp_path)
+    flags = {
+        "no data": {"train": DataLoader(regression(0), 4)},
+        "no batches": {"limit_train_batches": 0},
+        "fewer steps": {"max_steps": 1},
+    }
+    strategy = DDPStrategy(start_method="fork") if name == "ddp" else strategy_of(name)
+    for rank in fit(tmp_path, Initializes(), strategy, ckpt_path=path, max_epochs=2, **flags[how]):
+        assert "has_started" not in rank
+        torch.testing.assert_close(rank["state"], torch.load(path)["state_dict"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", [{"max_steps": 4}, {"max_time": {"seconds": 0.001}}], ids=["steps", "time"])
+@pytest.mark.parametrize("fault", [preempt, preempt_at_once])
+def test_a_run_that_has_reached_another_limit_than_its_epochs_is_completed(tmp_path, limit, fault):
+    step = limit.get("max_steps", 1)
+    assert run_nodes(tmp_path, "aa", fitting(at(step, fault, ranks=BOTH), **limit)) == [None, None]
+    [path] = common_stops(tmp_path) + emergencies(tmp_path)
+    resumed = run_nodes(tmp_path, "aa", fitting(path=path, **limit))
+    assert [(rank["first"], rank["last"]) for rank in resumed] == [(step, step)] * 2
+
+
+class Several(Checkpoint):
+    """Passes its hooks on to a callback for each metric."""
+
+    def __init__(self):
+        self.savers = [ModelCheckpoint(monitor="val_loss")]
+
+    def setup(self, trainer, pl_module, stage):
+        for saver in self.savers:
+            saver.setup(trainer, pl_module, stage)
+
+    def on_validation_end(self, trainer, pl_module):
+        for saver in self.savers:
+            saver.on_validation_end(trainer, pl_module)
+
+
+@pytest.mark.cases("ab-None")
+@pytest.mark.parametrize(("disks", "dirpath"), [("aa", None), ("ab", None), ("ab", "own")])
+def test_any_checkpoint_callback_is_enough_for_a_signal_to_save(tmp_path, disks, dirpath):
+    def script(*faults, path=None):
+        def body(rank):
+            pl.seed_everything(0, verbose=False)
+            several, model, nodes = Several(), Normalized(), len(set(disks.lower()))
+            if dirpath:
+                several.dirpath = dirpath
+            trainer = pl.Trainer(
+                accelerator="cpu",
+                devices=2 // nodes,
+                num_nodes=nodes,
+                strategy=strategy_of("elastic", start_method="popen"),
+                max_epochs=2,
+                logger=CSVLogger(Path.cwd()),
+                callbacks=[several, *faults],
+            )
+            trainer.fit(model, DataLoader(regression(), 4), DataLoader(regression(8), 4), ckpt_path=path)
+            return model.state_dict()
+
+        return body
+
+    unbroken = run_nodes(tmp_path, disks.upper(), script())
+    assert run_nodes(tmp_path, disks, script(at(2, preempt, ranks=BOTH))) == [None, None]
+    [path] = common_stops(tmp_path)
+    folder = dirpath or "lightning_logs/version_0/checkpoints"
+    assert [file.parent for file in (path, *emergencies(tmp_path))] == [tmp_path / d / folder for d in sorted({*disks})]
+    torch.testing.assert_close(run_nodes(tmp_path, disks, script(path=path)), unbroken, rtol=0, atol=0)
