@@ -25,6 +25,7 @@ from typing import Any
 from benchmarks.defaults.simulated import HIGH_RATES, PROBLEMS
 from benchmarks.from_scratch import curves
 from benchmarks.from_scratch import ratios as scratch_ratios
+from benchmarks.nodes import step_times
 from benchmarks.round_cost.__main__ import round_ms
 from benchmarks.shared import rows
 from benchmarks.shared.quartiles import without_slowest
@@ -103,6 +104,24 @@ def middle(file: str, column: str, pick: Any = median, **where: Any) -> float:
 def round_cost(model: str, setup: str, pick: Any = median) -> float:
     """Return the CPU time of a round of gossip in ms, by default the median over the blocks."""
     return pick([round_ms(block) for block in _rows("round_cost", {"model": model, "setup": setup})])
+
+
+def leaving(setup: str, layout: str, column: str = "step") -> float:
+    """Return the model sizes that leave the busiest node, by default in a step."""
+    return value("nodes_traffic", column, package="current", setup=setup, layout=layout)
+
+
+def on_link(setup: str, figure: str, pick: Any = median, package: str = "current") -> float:
+    """Return a figure of two nodes on a limited link: ``"step_ms"``, ``"speedup"`` over DDP, or a round's ``"ms"``."""
+    found = _rows("nodes_steps", {"package": package})
+    if figure == "step_ms":
+        return pick(step_times.step_ms(found, setup).values())
+    return pick({"speedup": step_times.speedups, "ms": step_times.added_ms}[figure](found, setup))
+
+
+def on_node(setup: str, pick: Any = median, package: str = "current") -> float:
+    """Return the milliseconds that a round adds on one node."""
+    return middle("nodes_round", "round_ms", pick, package=package, setup=setup)
 
 
 def scaling(column: str, nodes: int = 64, suite: str = "times", pick: Any = median, **where: Any) -> float:
@@ -303,6 +322,7 @@ FUNCTIONS = {
         thesis, thesis_gb, published, curve_mean, at_98, narrow, behind, published_behind, alexnet,
         timed, timed_speedup, timed_rate, of_limit,
         round_cost, real_loss, outer, outer_to_ddp, by_class, by_default, to_ddp, of_all_tasks, scaled,
+        leaving, on_link, on_node,
     )
 }  # fmt: skip
 
