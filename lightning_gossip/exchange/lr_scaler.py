@@ -25,7 +25,7 @@ from lightning_gossip.replica.comparison import ignored_names
 from lightning_gossip.replica.sharding import local, whole
 from lightning_gossip.replica.updates import Arguments, around_closure, parameter_ids
 from lightning_gossip.rules import adaptive_lr
-from lightning_gossip.rules.optimizer_kinds import Kind, has_torchs_step, kind_of
+from lightning_gossip.rules.optimizer_kinds import Kind, groups_of_held, has_torchs_step, kind_of
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +121,11 @@ class _ScaledOptimizer:
         self._updating[self] = optimizer
         scale = self._scaler.scale(self._may_rise)
         if scale != 1 and not (self._entries or self._sets_own_rate or self._is_scaled_outside):
+            # until its first update has shown it, a wrapper must not see the factor in the groups that it shows
+            shown = () if self._has_updated else groups_of_held(optimizer)
             for group, powers in zip(optimizer.param_groups, self.powers, strict=True):
+                if id(group) in shown:
+                    continue
                 for key, value in adaptive_lr.scaled_settings(group, scale, powers).items():
                     self._entries.append(_Scaled(group, key, group[key], value))
                     group[key] = value
@@ -137,7 +141,8 @@ class _ScaledOptimizer:
         shared = [index for index, group in groups if not updated.isdisjoint(map(id, group["params"]))]
         for index in shared:
             self.powers[index] = {}
-        return bool(shared and self._entries)
+        scaled = {id(entry.group) for entry in self._entries}
+        return any(id(wrapper.param_groups[index]) in scaled for index in shared)
 
     def _give_up(self, entry: _Scaled) -> None:
         """Take the factor out of a value that the script has changed during the update, and stop scaling.

@@ -106,6 +106,14 @@ def has_torchs_step(optimizer: Optimizer) -> bool:
     return bool(type(optimizer).step.__module__.startswith("torch.optim."))
 
 
+def groups_of_held(optimizer: Optimizer) -> set[int]:
+    """Return the ids of the groups of the optimizers in this one's attributes, to which its ``step`` may delegate."""
+    if has_torchs_step(optimizer):
+        return set()
+    held = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
+    return {id(group) for each in held for group in each.param_groups}
+
+
 def class_names(optimizer: Optimizer) -> set[str]:
     """Return the names of an optimizer's class and of its parents."""
     return {kind.__name__ for kind in _classes(optimizer)}

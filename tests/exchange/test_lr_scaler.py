@@ -555,6 +555,42 @@ class Splits(optim.Optimizer):
             inner.step()
 
 
+class HasAuxiliaryAdam(optim.Optimizer):
+    """Updates the weight itself, and leaves the bias to an Adam whose group it shows, as some versions of Muon do."""
+
+    def __init__(self, parameters, lr, hold):
+        weight, bias = parameters
+        adam = optim.Adam([bias], lr)
+        super().__init__([{"params": [weight], "lr": lr, "ns_steps": 5}, adam.param_groups[0]], {})
+        self.held = hold(adam)
+        self.step_adam = lambda: adam.step()
+
+    def step(self):
+        self.step_adam()
+
+
+@pytest.mark.parametrize("hold", [lambda adam: adam, lambda adam: None], ids=["in an attribute", "out of sight"])
+def test_an_inner_optimizer_gets_the_factor_beside_a_group_that_its_wrapper_updates(hold):
+    assert lengths_of(partial(HasAuxiliaryAdam, hold=hold), 3) == pytest.approx([2, 2, 2])
+
+
+class NotesItsRate(optim.Optimizer):
+    """A schedule within ``step``, which starts from the rate that it finds in its first one."""
+
+    def __init__(self, parameters, lr):
+        self.inner = optim.Adam(parameters, lr)
+        super().__init__(self.inner.param_groups, self.inner.defaults)
+
+    def step(self):
+        self.param_groups[0]["lr"] = vars(self).setdefault("base", self.param_groups[0]["lr"])
+        self.inner.step()
+
+
+@pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
+def test_a_wrapper_does_not_see_the_factor_in_its_first_step(options):
+    assert lengths_of(NotesItsRate, 3, **options) == pytest.approx([2, 2, 2])
+
+
 class Observes(optim.Optimizer):
     """Has no learning rate, as an optimizer that keeps an average of the weights."""
 
