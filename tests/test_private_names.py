@@ -44,7 +44,7 @@ LIGHTNING: dict[str, str] = {
     "pytorch.loggers.wandb": "_wandb_init",
     "pytorch.loops.evaluation_loop": """
         _data_fetcher _max_batches _on_evaluation_model_eval _on_evaluation_epoch_end _on_evaluation_model_train
-        _evaluation_step _has_run _on_evaluation_start
+        _evaluation_step _has_run _module_mode _on_evaluation_start
     """,
     "pytorch.loops.fit_loop": """
         _can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _last_val_time

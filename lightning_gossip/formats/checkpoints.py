@@ -118,7 +118,8 @@ def stored_number(value: Any) -> tuple[Any, str]:
 def hook_numbers(record: Mapping[str, Any] | None) -> Any:
     """Return today's record of ``on_train_epoch_start`` for that of 0.14, which had its attributes' current values.
 
-    A number beside a tensor or a container may be the count of that sum, and is left out with it.
+    A number beside a tensor or a container may be the count of that sum, and is left out with it. The module and
+    its data may depend on each other's values too.
     """
     if record is None:
         return None
@@ -131,7 +132,9 @@ def hook_numbers(record: Mapping[str, Any] | None) -> Any:
     mixed = {path for (path, _), value in values.items() if not isinstance(value, (*_NUMBERS, str))}
     kept = {name: value for name, value in values.items() if isinstance(value, _NUMBERS) and name[0] not in mixed}
     numbers = [(*name, *stored_number(value)) for name, value in kept.items()]
-    return {"numbers": numbers, "lacking": [*record["lacking"], *(name for name in values if name not in kept)]}
+    lacking = [*record["lacking"], *(name for name in values if name not in kept)]
+    is_partial = any(path.startswith(("module", "data", "stream")) for path in mixed)
+    return {"numbers": numbers, "lacking": lacking, "is_partial": is_partial}
 
 
 def first_rank(recorded: int | None) -> int:

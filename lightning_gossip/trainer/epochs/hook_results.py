@@ -2,6 +2,9 @@
 
 A number that training has changed since is state, which the script saves itself, as under DDP. The next hook finds the
 script's own values again, so that a restored flag cannot hide a change that was not restored.
+
+A number may belong to a tensor or an object that the hook has set too, as a sum belongs to its weights. A part would
+then be worse than none, so such a record lends nothing. Strings do not count, and neither does a reset to empty.
 """
 
 from collections.abc import Iterator
@@ -9,6 +12,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, TypedDict
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from lightning_gossip.formats.checkpoints import stored_number
 from lightning_gossip.trainer.epochs.script_attributes import ABSENT, DATA, assign, namespaces, read
@@ -22,10 +27,15 @@ _Name = tuple[str, str | int]
 
 
 class SavedResults(TypedDict):
-    """The path, key, value and NumPy dtype (or "") of each number, and the other attributes that the hook has set."""
+    """The path, key, value and NumPy dtype (or "") of each number, and the other attributes that the hook has set.
+
+    Attributes:
+        is_partial: whether the numbers may depend on one of those others.
+    """
 
     numbers: list[tuple[str, str | int, Any, str]]
     lacking: list[_Name]
+    is_partial: bool
 
 
 class HookResults:
@@ -34,18 +44,12 @@ class HookResults:
     def __init__(self, trainer: pl.Trainer) -> None:
         self._trainer = trainer
         self._as_left: dict[_Name, Any] = {}  # ABSENT for what is no number
+        self._is_partial = False
         self._loans: dict[tuple[int, str | int], tuple[Any, Any, Any]] = {}  # the owner, its own and the lent value
 
     def concern_data(self) -> bool:
         """Whether an attribute of the training data was set."""
         return any(path.startswith(DATA) for path, _ in self._as_left)
-
-    def _marks(self) -> dict[tuple[str, int], dict[Any, Any]]:
-        """Return what recognizes each value. It keeps no object alive, which the hook may replace by a large one."""
-        return {
-            (path, id(owner)): {key: value if type(value) in _NUMBERS else (id(value),) for key, value in own.items()}
-            for path, (owner, own) in namespaces(self._trainer).items()
-        }
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -55,20 +59,26 @@ class HookResults:
         before: dict[tuple[str, int], dict[Any, Any]] = {}
         with ExitStack() as patches:
             if epoch_hooks.has_hook(self._trainer):  # the learning-rate finder calls the hook within the hook
-                epoch_hooks.before_hooks(self._trainer, patches, lambda: before or before.update(self._marks()))
+                epoch_hooks.before_hooks(self._trainer, patches, lambda: before or before.update(_marks(self._trainer)))
             yield
-            after = self._marks() if before else {}  # with the patch, which is an attribute too
-        for path, owner in filter(before.__contains__, after):  # of the others, the owner was set
-            for key, mark in after[path, owner].items():
-                if not _is(before[path, owner].get(key, ABSENT), mark):
-                    self._as_left[path, key] = mark if type(mark) in _NUMBERS else ABSENT
+            found = namespaces(self._trainer) if before else {}  # with the patch, which is an attribute too
+        for path, (owner, values) in found.items():
+            if (marks := before.get((path, id(owner)))) is None:  # the owner itself was set
+                continue
+            for key, value in values.items():
+                if not _is(marks.get(key, ABSENT), _mark(value)):
+                    self._as_left[path, key] = value if type(value) in _NUMBERS else ABSENT
+                    self._is_partial |= _has_content(value, marks.get(key, ABSENT))
 
     def state_dict(self) -> SavedResults:
         """Return the record for a checkpoint."""
         found = namespaces(self._trainer) if self._as_left else {}
-        saved = SavedResults(numbers=[], lacking=[])
+        modes = epoch_hooks.modes_for_training(self._trainer).items()
+        in_training = {(f"module.{name}".rstrip("."), "training"): mode for name, mode in modes}
+        saved = SavedResults(numbers=[], lacking=[], is_partial=self._is_partial)
         for (path, key), value in self._as_left.items():
-            if value is ABSENT or path not in found or not _is(read(found[path].owner, key), value):
+            now = read(found[path].owner, key) if path in found else ABSENT
+            if value is ABSENT or not _is(in_training.get((path, str(key)), now), value):
                 saved["lacking"].append((path, key))
             else:
                 saved["numbers"].append((path, key, *stored_number(value)))
@@ -108,6 +118,33 @@ class HookResults:
         yield
         for owner, key, value in restored:
             assign(owner, key, value)
+
+
+def without_numbers(saved: SavedResults) -> SavedResults:
+    """Return a record that lends nothing, and counts the numbers among what is lacking."""
+    names = [number[:2] for number in saved["numbers"]]
+    return SavedResults(numbers=[], lacking=[*saved["lacking"], *names], is_partial=True)
+
+
+def _marks(trainer: pl.Trainer) -> dict[tuple[str, int], dict[Any, Any]]:
+    """Return what recognizes each value. It keeps no object alive, which the hook may replace by a large one."""
+    found = namespaces(trainer).items()
+    return {(path, id(owner)): {key: _mark(value) for key, value in own.items()} for path, (owner, own) in found}
+
+
+def _mark(value: Any) -> Any:
+    return value if type(value) in _NUMBERS else (id(value), type(value))
+
+
+def _has_content(value: Any, earlier: Any) -> bool:
+    """Whether a number may depend on a ``value`` of the hook, which has replaced one with the mark ``earlier``."""
+    if type(value) in _NUMBERS or isinstance(value, str):
+        return False
+    if earlier is not ABSENT and not (isinstance(earlier, tuple) and earlier[1] is type(value)):
+        return True
+    if type(value) is Tensor and value.layout == torch.strided and not value.is_meta:
+        return bool(value.any())
+    return not isinstance(value, list | dict | set) or len(value) > 0
 
 
 def _is(value: Any, number: Any) -> bool:

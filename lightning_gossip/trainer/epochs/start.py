@@ -15,7 +15,7 @@ from typing import Any
 from lightning_gossip.exchange.run import Run
 from lightning_gossip.formats.checkpoints import HOOK_VALUES, hook_numbers
 from lightning_gossip.host.attributes import changed
-from lightning_gossip.trainer.epochs.hook_results import HookResults, SavedResults
+from lightning_gossip.trainer.epochs.hook_results import HookResults, SavedResults, without_numbers
 from lightning_gossip.trainer.epochs.loaded_state import keeping_loaded_state
 from lightning_gossip.trainer.epochs.script_attributes import DATA
 from lightning_gossip.trainer.epochs.window import EpochWindow, Phase
@@ -59,6 +59,11 @@ class EpochStart:
             window.resume()
         loaded = partial(interruptions.loaded_entry, self._trainer)
         self._saved = loaded(_KEY) or hook_numbers(loaded(HOOK_VALUES))
+        if hooks.is_resuming(self._trainer) and not self._membership.joining:
+            # all ranks or none, because a number may decide which parameters train, or which collectives are called
+            is_partial = self._saved is not None and self._saved["is_partial"]
+            if any(self._membership.collect(is_partial, "the record of the epoch's start")) and self._saved:
+                self._saved = without_numbers(self._saved)
         methods.wrap_epoch_start(self._trainer, self._run.closing, self._start)
 
     def loop_state(self) -> dict[str, Any]:

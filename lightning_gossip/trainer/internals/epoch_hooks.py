@@ -43,6 +43,11 @@ def reloads_by_hook(trainer: pl.Trainer) -> bool:
     return vars(trainer)["reload_dataloaders_every_n_epochs"] > 0 and trainer.fit_loop._data_source.is_module()
 
 
+def modes_for_training(trainer: pl.Trainer) -> dict[str, bool]:
+    """Within a validation, return the flags ``training`` that Lightning gives back to the layers after it, by name."""
+    return dict(trainer.fit_loop.epoch_loop.val_loop._module_mode.mode) if trainer.validating else {}
+
+
 def start_next_epoch_as_usual(trainer: pl.Trainer) -> None:
     """After a checkpoint of an epoch's last batch, Lightning goes on to the next epoch, and would skip its hook too."""
     epochs: Any = trainer.fit_loop.epoch_progress.total

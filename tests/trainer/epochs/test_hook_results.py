@@ -327,6 +327,71 @@ def test_a_restored_flag_does_not_hide_its_switch_from_the_next_hook(tmp_path, n
     assert set(runs.resumed(8)[0]["seen"]) == {(1, "mse_loss"), (2, "l1_loss")}
 
 
+class Weighs(Sees):
+    """Sets weights and their sum; with ``only_on``, that rank alone sets the weights."""
+
+    only_on = None
+
+    def __init__(self):
+        super().__init__()
+        self.weights, self.total = torch.ones(4), 4.0
+
+    def on_train_epoch_start(self):
+        self.total = 4.0 * 10**self.current_epoch
+        if self.only_on in (None, self.global_rank):
+            self.weights = torch.full((4,), self.total / 4)
+
+    def look(self, batch):
+        return float(self.weights.sum()), self.total
+
+
+class WeighsOnRank1(Weighs):
+    only_on = 1
+
+
+class Caches(Weighs):
+    def setup(self, stage):
+        self.cache = None
+
+    def on_train_epoch_start(self):
+        self.total, self.cache = 8.0, {}
+
+
+@pytest.mark.cases("elastic-Weighs")
+@pytest.mark.parametrize("module", [Weighs, WeighsOnRank1, Caches])
+@WITH_DDP
+def test_no_rank_gets_a_number_without_a_value_that_it_may_belong_to(tmp_path, name, module, warnings_of_ranks):
+    runs = Runs(tmp_path, module, name)
+    runs.whole()
+    assert [rank["seen"][0] for rank in runs.resumed(8)] == [(1, (4, 4))] * 2
+    assert name == "ddp" or "`module.total`" in warnings_of_ranks()[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("trains_again", [False, True])
+def test_the_modes_of_a_validation_are_not_taken_for_the_hooks(tmp_path, trains_again):
+    class Modes(Sees):
+        def __init__(self):
+            super().__init__()
+            self.layer.train(trains_again)
+
+        def on_train_epoch_start(self):
+            if self.current_epoch == 0:
+                self.layer.train(not trains_again)
+
+        def on_train_batch_start(self, batch, batch_idx):
+            if trains_again and self.global_step == 2:
+                self.layer.train()
+
+        def look(self, batch):
+            return self.layer.training
+
+    flags = {"val": DataLoader(regression(8), 4), "limit_val_batches": 1, "val_check_interval": 4, "max_epochs": 1}
+    runs = Runs(tmp_path, Modes, **flags)
+    runs.whole(save_on_train_epoch_end=False)
+    assert runs.resumed(4)[0]["seen"] == [(0, True)] * 2
+
+
 class Files(Dataset):
     """Reads copies in the scratch folder of one job."""
 
@@ -515,7 +580,7 @@ def test_one_warning_names_what_else_the_hook_has_set_also_after_a_second_resume
 
         def on_train_epoch_start(self):
             super().on_train_epoch_start()
-            self.transform, self.activation, self.labels, self.batches = lambda x: x, nn.Tanh(), torch.zeros(3), 0
+            self.transform, self.outputs, self.labels, self.batches = "crop", [], torch.zeros(3), 0
 
         def on_train_batch_start(self, batch, batch_idx):
             self.batches += 1
@@ -527,7 +592,7 @@ def test_one_warning_names_what_else_the_hook_has_set_also_after_a_second_resume
     assert runs.train(ckpt_path=tmp_path / "again" / "step=10.ckpt")[1]["seen"] == whole[1]["seen"][10:]
     first, second = warnings_of_ranks()
     assert first == second
-    assert "in `module._modules.activation`, `module.batches`, `module.labels`, `module.transform`. Keep" in first
+    assert "in `module.batches`, `module.labels`, `module.outputs`, `module.transform`. Keep" in first
 
 
 @pytest.mark.long
