@@ -65,6 +65,7 @@ class LateGradients:
         self._late: list[Tensor] = []  # they stay if they are frozen again, because a gradient may be left
         self._equal: set[Tensor] = set()  # those that have got the first rank's values
         self._on_parameters: RemovableHandle | None = None
+        self._queued_in = -1  # the id of a backward pass
 
     def before_backward(self, wrapper: DistributedDataParallel, output: Any) -> None:
         """Let the backward pass from ``output`` end with the averaging, unless it is within ``no_sync``."""
@@ -84,8 +85,15 @@ class LateGradients:
             self._on_parameters = self._hook([p for p in parameters.values() if not is_lazy(p)])
 
     def _hook(self, tensors: Sequence[Tensor]) -> RemovableHandle:
-        queue = Variable._execution_engine.queue_callback
-        return register_multi_grad_hook(tensors, lambda _: queue(self._average), mode="any")
+        return register_multi_grad_hook(tensors, self._queue, mode="any")
+
+    def _queue(self, _: Tensor) -> None:
+        """Let this backward pass end with one averaging, however many forward passes it covers on this rank."""
+        if (backward := torch._C._current_graph_task_id()) != self._queued_in:
+            self._queued_in = backward
+            queue = Variable._execution_engine.queue_callback
+            # after DDP's own callback, which is queued later: until then, it may be reducing a gradient in place
+            queue(lambda: queue(self._average))
 
     @torch.no_grad()
     def _average(self) -> None:

@@ -4,6 +4,7 @@ DDP itself lets these parameters drift apart, so the control is a replica of one
 """
 
 import math
+import time
 
 import lightning.pytorch as pl
 import pytest
@@ -247,6 +248,53 @@ def test_a_loop_equals_one_rank_with_the_joined_batches(tmp_path, front_end):
         found = run_processes(tmp_path, 4, plain)
     for rank, result in enumerate(found):
         torch.testing.assert_close(result, expected[rank // 2], rtol=0, atol=1e-12)
+
+
+@pytest.mark.long
+def test_ranks_may_make_different_numbers_of_forward_passes_for_one_backward_pass(tmp_path):
+    def body(rank):
+        module = InStep()
+        replicas = LocalSGD(module, period=100, replica_size=2)
+        wrapper = DistributedDataParallel(module, process_group=replicas.replica_group)
+        return loop(module, lambda x: sum(wrapper(x) for _ in range(1 + rank % 2)), replicas, 4)
+
+    first, second, *_ = run_processes(tmp_path, 4, body)
+    assert not torch.equal(first["backbone.weight"], InStep().backbone.weight)
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_gradient_that_ddp_reduces_in_place_is_left_to_it(tmp_path):
+    """The backbone is frozen only after it was wrapped, and DDP's reduction takes its time."""
+
+    def slow_mean(group, bucket):
+        def finish(reduced):
+            time.sleep(0.05)
+            return bucket.buffer().copy_(reduced.value()[0] / 2)
+
+        own = bucket.buffer().clone()
+        bucket.buffer().fill_(math.nan)
+        return dist.all_reduce(own, group=group, async_op=True).get_future().then(finish)
+
+    def body(rank):
+        module = InStep().requires_grad_(True)
+        replicas = LocalSGD(module, period=100, replica_size=2)
+        options = {"find_unused_parameters": True, "gradient_as_bucket_view": True}
+        wrapper = DistributedDataParallel(module, process_group=replicas.replica_group, **options)
+        wrapper.register_comm_hook(replicas.replica_group, slow_mean)
+        module.backbone.requires_grad_(False)
+        all_reduce, seen = dist.all_reduce, []
+
+        def noting(tensor, *args, **kwargs):
+            seen.append(bool(tensor.isfinite().all()))
+            return all_reduce(tensor, *args, **kwargs)
+
+        dist.all_reduce = noting
+        return loop(module, wrapper, replicas, 4), all(seen)
+
+    first, second, *_ = run_processes(tmp_path, 4, body)
+    assert first[1], "a gradient was read while DDP was reducing it"
+    torch.testing.assert_close(first[0], second[0], rtol=0, atol=0)
 
 
 class Parts(nn.Module):
