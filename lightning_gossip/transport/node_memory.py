@@ -42,6 +42,11 @@ class NodeMemory:
         self._own: dict[Address, int] = {}  # where each buffer begins in this process
         self._mapped: dict[Address, Tensor | None] = {}  # None if it is out of reach
 
+    @property
+    def has_buffers(self) -> bool:
+        """Whether a result of :meth:`buffer` is in use."""
+        return bool(self._own)
+
     def buffer(self, nbytes: int, device: torch.device) -> Tensor | None:
         """Return memory (1-D, uint8) that others can read, pinned if ``device`` is a GPU.
 

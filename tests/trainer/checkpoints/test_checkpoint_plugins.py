@@ -12,6 +12,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import TorchCheckpointIO
 
 from lightning_gossip import ElasticGossipStrategy, LocalSGDStrategy
+from lightning_gossip.transport import node_memory
 
 pytestmark = pytest.mark.forks
 
@@ -40,9 +41,12 @@ class ForkingIO(TorchCheckpointIO):
             os.waitpid(child, 0)
 
 
-def test_later_exchanges_do_not_change_a_checkpoint_that_a_forked_child_writes(tmp_path):
+@pytest.mark.cases("ElasticGossipStrategy")
+@pytest.mark.parametrize("kind", [ElasticGossipStrategy, LocalSGDStrategy])
+def test_later_exchanges_do_not_change_a_checkpoint_that_a_forked_child_writes(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(node_memory, "LEAST_BYTES", 1)
     checkpoint = ModelCheckpoint(dirpath=tmp_path, filename="{epoch}", save_top_k=-1)
-    strategy = ElasticGossipStrategy(period=1, start_method="fork", checkpoint_io=ForkingIO())
+    strategy = kind(period=1, start_method="fork", checkpoint_io=ForkingIO())
     fit(tmp_path, Linear(), strategy, max_epochs=2, callbacks=[checkpoint], enable_checkpointing=True)
     at_once, late = (torch.load(tmp_path / name)["state_dict"] for name in ("epoch=0.ckpt", "epoch=0.ckpt.late"))
     torch.testing.assert_close(late, at_once, rtol=0, atol=0)
