@@ -60,10 +60,13 @@ class Loop(Setup):
         return replace(plan, steps=_MEASURED * self._period, warm_up=_WARM_UP * self._period)
 
     def train(self, model: Model, data: Iterable[Batch], block: Block) -> None:
+        # It has no gradients. Until an optimizer's first update, each exchange would also hash the weights.
+        optimizer = torch.optim.SGD(model.parameters())
         with SETUPS[self.name](model) as replicas:
             for step in range(block.plan.total):
                 with replicas.step():
                     if step % self._period == 0:
+                        optimizer.step()
                         self._changes.make(model)
                 block.tick()
 
