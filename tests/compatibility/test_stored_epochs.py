@@ -34,8 +34,9 @@ def test_so_does_it_after_a_second_resume(tmp_path):
     assert sorted(batches_of(first, 0, until=8) + batches_of(second, 0)) == left
 
 
-def test_the_numbers_that_0_14_has_recorded_are_restored_but_no_count_without_its_sum(tmp_path):
-    shutil.unpack_archive(STORED / "hook_results_0.14.0.zip", tmp_path)
+@pytest.mark.parametrize("version", ["0.14.0", "0.15.0"])
+def test_the_recorded_numbers_of_a_hook_are_restored_but_no_count_without_its_sum(version, tmp_path):
+    shutil.unpack_archive(STORED / f"hook_results_{version}.zip", tmp_path)
     ranks = write_hook_results.train(tmp_path, ckpt_path=tmp_path / "step=8.ckpt")
     for rank, weight in zip(ranks, (1.0, 1.5), strict=True):
         assert rank["seen"] == [(weight, pytest.approx(np.cos(1)), False)] * 4

@@ -42,7 +42,7 @@ REPEATABLE = [run for run in RUNS if run not in BY_CLOCK]
 KEY = "lightning_gossip"
 VAL_LOSS = -8.0741043
 """The final validation loss of the example `gossip`, equal in all releases."""
-TOTAL_BYTES = {"0.13.0": 2169, "0.14.0": 1887}
+TOTAL_BYTES = {"0.13.0": 2169, "0.14.0": 1887, "0.15.0": 1887}
 """The mean of its ranks' last `gossip/total_bytes_sent`, in the releases that log it."""
 
 
@@ -158,7 +158,9 @@ def test_a_save_in_mid_epoch_resumes_with_the_rows_that_it_has_left(scheme, on_d
 
 @pytest.mark.forks
 @pytest.mark.cases("gossip-6b72598", "local_sgd-83a04ab", "diloco-6b72598")
-@pytest.mark.parametrize("version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f", "0.12.0", "0.13.0", "0.14.0"])
+@pytest.mark.parametrize(
+    "version", ["6b72598", "83a04ab", "fc192f1", "b0994f0f", "0.12.0", "0.13.0", "0.14.0", "0.15.0"]
+)
 @pytest.mark.parametrize("kind", write_loops.LOOPS)
 def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)
@@ -168,7 +170,7 @@ def test_a_plain_loop_resumes_from_a_stored_checkpoint(kind: str, version: str, 
 
 @pytest.mark.forks
 @pytest.mark.cases("outer_int4-b0994f0f")
-@pytest.mark.parametrize("version", ["b0994f0f", "0.12.0", "0.13.0", "0.14.0"])
+@pytest.mark.parametrize("version", ["b0994f0f", "0.12.0", "0.13.0", "0.14.0", "0.15.0"])
 @pytest.mark.parametrize("kind", write_loops.ROUNDED)
 def test_an_outer_step_in_flight_with_rounded_snapshots_resumes(kind: str, version: str, tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / f"loops_{version}.zip", tmp_path)

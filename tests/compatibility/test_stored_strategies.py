@@ -36,6 +36,7 @@ DEFAULTS = {
     },
 }
 DEFAULTS["0.14.0"] = DEFAULTS["0.13.0"]
+DEFAULTS["0.15.0"] = DEFAULTS["0.13.0"] | {"peers": "hierarchical"}
 CLASSES = [getattr(lightning_gossip, name) for name in STRATEGIES.values()]
 
 
@@ -62,7 +63,7 @@ def test_stored_strategies_have_their_arguments_and_the_defaults_of_their_time(v
             sends_during_step = has(strategy, period="auto") or strategy.hyperparameters.get("asynchronous", False)
             assert has(strategy, overlap=defaults["overlap"] or sends_during_step)
         assert pickle.loads(pickle.dumps(strategy)).hyperparameters == strategy.hyperparameters
-        assert strategy.hyperparameters.get("peers") != "hierarchical"
+        assert "peers" in defaults or strategy.hyperparameters.get("peers") != "hierarchical"
         if isinstance(strategy, DiLoCoStrategy):
             assert has(strategy, **defaults["outer"])
     for strategy in everything.get("connected", ()):
@@ -136,7 +137,7 @@ def test_a_pickle_of_a_later_release_is_refused(make, tmp_path, as_process):
 # -- LightningCLI ---------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["b0994f0f", "0.12.0", "0.13.0", "0.14.0"])
+@pytest.fixture(params=["b0994f0f", "0.12.0", "0.13.0", "0.14.0", "0.15.0"])
 def configs(request, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", sys.argv[:1])
     shutil.unpack_archive(STORED / f"configs_{request.param}.zip", tmp_path)

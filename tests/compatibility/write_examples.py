@@ -18,8 +18,8 @@ bits on every processor. If ranks run at different speeds, this holds for the me
 | ``0.10.0`` | that release, and f797355 |
 | ``<version>+<commit>`` | that commit |
 
-``0.4.0``, ``0.5.0``, ``0.6.0``, ``0.11.0``, ``0.12.0`` and ``0.13.0`` are also the formats of fc192f1, d54d805,
-a7c8162, b0994f0f, 6cb311fb and 991e4e7b.
+``0.4.0``, ``0.5.0``, ``0.6.0`` and ``0.11.0`` to ``0.14.0`` are also the formats of fc192f1, d54d805, a7c8162,
+b0994f0f, 6cb311fb, 991e4e7b and a44aa153.
 """
 
 import json

@@ -52,6 +52,10 @@ class Layers(forked_fit.Linear):
     def on_train_epoch_end(self):
         if self.current_epoch == 0:
             self.trainer.save_checkpoint(Path(self.trainer.default_root_dir, "saved.ckpt"))
+
+    def on_train_batch_start(self, batch, batch_idx):
+        """Record what was saved. At the end of an epoch, the module holds the consensus model instead."""
+        if (self.current_epoch, batch_idx) == (1, 0) and self.trainer.ckpt_path is None:
             forked_fit.recorded(self)["saved"] = training_state(self.trainer)
             self.trainer.strategy.barrier()
 
