@@ -110,8 +110,10 @@ def groups_of_held(optimizer: Optimizer) -> set[int]:
     """Return the ids of the groups of the optimizers in this one's attributes, to which its ``step`` may delegate."""
     if has_torchs_step(optimizer):
         return set()
-    held = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
-    return {id(group) for each in held for group in each.param_groups}
+    held: list[Any] = []
+    for value in vars(optimizer).values():
+        held += value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+    return {id(group) for each in held if isinstance(each, Optimizer) for group in each.param_groups}
 
 
 def class_names(optimizer: Optimizer) -> set[str]:

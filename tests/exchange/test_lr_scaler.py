@@ -586,9 +586,19 @@ class NotesItsRate(optim.Optimizer):
         self.inner.step()
 
 
+class HoldsAList(NotesItsRate):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr)
+        self.optimizers = [vars(self).pop("inner")]
+
+    def __getattr__(self, name):
+        return self.optimizers[0] if name == "inner" else object.__getattribute__(self, name)
+
+
+@pytest.mark.parametrize("wrapper", [NotesItsRate, HoldsAList])
 @pytest.mark.parametrize("options", [{}, {"adaptive_lr_scale": 2}], ids=str)
-def test_a_wrapper_does_not_see_the_factor_in_its_first_step(options):
-    assert lengths_of(NotesItsRate, 3, **options) == pytest.approx([2, 2, 2])
+def test_a_wrapper_does_not_see_the_factor_in_its_first_step(options, wrapper):
+    assert lengths_of(wrapper, 3, **options) == pytest.approx([2, 2, 2])
 
 
 class Observes(optim.Optimizer):
