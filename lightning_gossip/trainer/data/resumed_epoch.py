@@ -41,13 +41,18 @@ class SavedOrder(TypedDict, total=False):
 
 
 class OrderRecorder:
-    """Records the order of each epoch of one rank's ``fit``, and repeats that of a resumed one."""
+    """Records the order of each epoch of one rank's ``fit``, and repeats that of a resumed one.
+
+    Attributes:
+        exhausted_at: the batches of the resumed epoch's checkpoint, if this rank's shard had ended by then; else 0.
+    """
 
     def __init__(self, trainer: pl.Trainer, closing: ExitStack) -> None:
         self._trainer = trainer
         self._drawn = SavedOrder()  # of the current epoch
         self._saved: SavedOrder | None = None  # from loading a checkpoint until its first epoch begins
         self._is_own = False
+        self.exhausted_at = 0
         self._current: RandomStates | None = None  # with which the resumed epoch trains on
         self._in_epoch = closing.enter_context(ExitStack())
         self.positions = LoaderPositions(trainer)
@@ -82,9 +87,11 @@ class OrderRecorder:
         if self._is_own and "created" in saved and not all_have_state:
             self._drawn = SavedOrder(created=saved["created"], begun=saved["begun"])
             self._restore(saved["created"])
-        # an epoch without a length may be endless, and would have to be loaded
-        if trained < loaders.epoch_length(self._trainer) < math.inf:
+        length = loaders.epoch_length(self._trainer)
+        if trained < length < math.inf:  # an epoch without a length may be endless, and would have to be loaded
             self.positions.resume(trained, saved.get("passes", []) if self._is_own else [])
+        elif self._is_own and 0 < length <= trained:
+            self.exhausted_at = trained
 
     def after_iterator(self) -> None:
         """Called once Lightning has set up its data."""
@@ -101,6 +108,7 @@ class OrderRecorder:
         """Called after the hooks that start an epoch, before Lightning may iterate the loaders again."""
         if self._saved is None:
             self._in_epoch.close()
+            self.exhausted_at = 0
         self._saved = None
         if loaders.iterates_again(self._trainer):
             self._drawn = SavedOrder(created=self._capture(), begun=None)

@@ -131,6 +131,8 @@ class BatchDistribution:
     def _start_iteration(self, start: Callable[[Any], None], fetcher: Any) -> None:
         start(fetcher)
         self._order.before_first_batch()
+        if self._order.exhausted_at and self.context is not None and not self.context.mode.has_equal_steps:
+            interruptions.end_resumed_shard(self._trainer, self._order.exhausted_at)
         if self._skips_batches:
             self._membership.barrier("the first batch after the checkpoint")  # unlike an exchange, it has no timeout
 

@@ -130,6 +130,15 @@ def begin_with_batch(trainer: pl.Trainer, closing: ExitStack) -> None:
     after(closing, loop, "reset", begin)
 
 
+def end_resumed_shard(trainer: pl.Trainer, batches: int) -> None:
+    """Let a rank wait for the others, which have trained ``batches``. Lightning would begin its shard again."""
+    loop = trainer.fit_loop.epoch_loop
+    assign(loop, restarting=False)
+    loop.batch_progress.current.reset()
+    loop.batch_progress.current.increment_by(batches)
+    loop.batch_progress.is_last_batch = True
+
+
 def hide_warning_of_loaders(closing: ExitStack) -> None:
     """Keep Lightning from warning that the loaders of a resumed epoch start again. The script's own filters stay."""
     warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")

@@ -208,3 +208,34 @@ def test_loading_the_trained_batches_may_take_longer_than_the_timeout(tmp_path, 
     whole = run(0)
     resumed = run(9, tmp_path / "step=5.ckpt", timeout=timedelta(seconds=4))  # not a hang guard
     assert [rank["batches"] for rank in resumed] == [rank["batches"][5:] for rank in whole]
+
+
+class Scheduled(Records):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        each_step = {"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.9), "interval": "step"}
+        return [optimizer], [each_step, torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)]
+
+    def validation_step(self, batch, batch_idx):
+        recorded(self).setdefault("validated", []).append(self.global_step)
+
+
+@pytest.mark.cases("elastic-after a batch-0")
+@pytest.mark.parametrize("short_rank", [0, 1])
+@pytest.mark.parametrize("when", ["after a batch", "in a validation", "accumulating"])
+@pytest.mark.parametrize("name", ["elastic", "local sgd"])
+def test_a_shard_that_has_ended_before_the_checkpoint_is_not_trained_again(tmp_path, name, when, short_rank):
+    module = Scheduled(lambda: shuffled(8 if get_rank() == short_rank else 16))
+    options = {"use_distributed_sampler": False, "val": DataLoader(range(2)), "num_sanity_val_steps": 0}
+    options |= {"max_epochs": 2, "accumulate_grad_batches": 2 if when == "accumulating" else 1}
+    if when == "in a validation":
+        saver = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, save_on_train_epoch_end=False)
+        options |= {"val_check_interval": 2, "callbacks": [saver]}
+    whole = train(tmp_path, module, None, strategy_of(name), **options)
+    for batches in (4, 6):
+        step = batches // options["accumulate_grad_batches"]
+        resumed = train(tmp_path, module, tmp_path / f"step={step}.ckpt", strategy_of(name), **options)
+        for rank, expected in zip(resumed, whole, strict=True):
+            assert rank["batches"] == [batch for batch in expected["batches"] if batch[:2] >= (0, batches)]
+            assert [at for at in rank["validated"] if at > step] == [at for at in expected["validated"] if at > step]
+            torch.testing.assert_close(rank["state"], expected["state"], rtol=0, atol=0)
