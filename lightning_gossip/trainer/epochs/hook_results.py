@@ -7,6 +7,7 @@ A number may belong to a tensor or an object that the hook has set too, as a sum
 then be worse than none, so such a record lends nothing. Strings do not count, and neither does a reset to empty.
 """
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypedDict
@@ -133,7 +134,16 @@ def _marks(trainer: pl.Trainer) -> dict[tuple[str, int], dict[Any, Any]]:
 
 
 def _mark(value: Any) -> Any:
-    return value if type(value) in _NUMBERS else (id(value), type(value))
+    return value if type(value) in _NUMBERS else (id(value), type(value), _size(value))
+
+
+def _size(value: Any) -> int:
+    """Return the size, which shows a change in place, or a new value at the address of the one that it has replaced."""
+    if type(value) in (list, tuple, set, deque):
+        return len(value)
+    if type(value) is np.ndarray:
+        return value.size
+    return value.numel() if type(value) is Tensor else 0
 
 
 def _has_content(value: Any, earlier: Any) -> bool:
@@ -144,7 +154,9 @@ def _has_content(value: Any, earlier: Any) -> bool:
         return True
     if type(value) is Tensor and value.layout == torch.strided and not value.is_meta:
         return bool(value.any())
-    return not isinstance(value, list | dict | set) or len(value) > 0
+    if type(value) is np.ndarray and value.dtype.kind in "biuf":
+        return bool(value.any())
+    return not isinstance(value, list | dict | set | deque) or len(value) > 0
 
 
 def _is(value: Any, number: Any) -> bool:

@@ -82,7 +82,7 @@ def _data_of(trainer: pl.Trainer) -> Iterator[tuple[str, object]]:
 def _callbacks_of(trainer: pl.Trainer) -> Iterator[tuple[str, object]]:
     names: list[str] = []
     for callback in vars(trainer)["callbacks"]:
-        if callback is not trainer.progress_bar_callback:
+        if callback is not trainer.progress_bar_callback and not epoch_hooks.only_logs(callback):
             name = type(callback).__name__
             yield f"{name}[{names.count(name)}]", callback
             names.append(name)

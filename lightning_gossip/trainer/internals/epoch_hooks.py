@@ -25,10 +25,14 @@ def callbacks(trainer: pl.Trainer) -> list[pl.Callback]:
     return [each for each in hooks.callbacks_with(trainer, HOOK) if each is not trainer.progress_bar_callback]
 
 
+def only_logs(callback: pl.Callback) -> bool:
+    """Whether training depends on nothing that this callback's hook sets."""
+    return type(callback) is pl.callbacks.LearningRateMonitor
+
+
 def has_hook(trainer: pl.Trainer) -> bool:
-    """Whether the module or one of the :func:`callbacks` has the hook. That of ``LearningRateMonitor`` only logs."""
-    of_callbacks = any(type(each) is not pl.callbacks.LearningRateMonitor for each in callbacks(trainer))
-    return of_callbacks or is_overridden(HOOK, trainer.lightning_module)
+    """Whether the module has the hook, or one of the :func:`callbacks` that does more than to log."""
+    return not all(map(only_logs, callbacks(trainer))) or is_overridden(HOOK, trainer.lightning_module)
 
 
 def reading_hooks(trainer: pl.Trainer) -> Readers:

@@ -4,6 +4,7 @@ import logging
 import multiprocessing
 import shutil
 import warnings
+from collections import deque
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -357,14 +358,52 @@ class Caches(Weighs):
         self.total, self.cache = 8.0, {}
 
 
-@pytest.mark.cases("elastic-Weighs")
-@pytest.mark.parametrize("module", [Weighs, WeighsOnRank1, Caches])
+class Extends(Weighs):
+    def __init__(self):
+        super().__init__()
+        self.weights = [1.0] * 4
+
+    def on_train_epoch_start(self):
+        self.weights += [1.0] * 4
+        self.total = float(len(self.weights))
+
+    def look(self, batch):
+        return sum(self.weights), self.total
+
+
+class SetsTwice(Extends):
+    """The second list may get the address of the one before the hook."""
+
+    def on_train_epoch_start(self):
+        self.weights = [1.0] * 20
+        self.weights = self.weights[: 8 + self.current_epoch]
+        self.total = float(len(self.weights))
+
+
+@pytest.mark.cases("elastic-Weighs", "elastic-Extends")
+@pytest.mark.parametrize("module", [Weighs, WeighsOnRank1, Caches, Extends, SetsTwice])
 @WITH_DDP
 def test_no_rank_gets_a_number_without_a_value_that_it_may_belong_to(tmp_path, name, module, warnings_of_ranks):
     runs = Runs(tmp_path, module, name)
     runs.whole()
     assert [rank["seen"][0] for rank in runs.resumed(8)] == [(1, (4, 4))] * 2
     assert name == "ddp" or "`module.total`" in warnings_of_ranks()[0]
+
+
+@pytest.mark.long
+def test_neither_a_monitor_nor_a_reset_keeps_the_numbers_from_being_restored(tmp_path):
+    class Resets(Anneals):
+        def __init__(self):
+            super().__init__()
+            self.confusion, self.recent, self.outputs = np.ones((2, 2)), deque([1]), [1]
+
+        def on_train_epoch_start(self):
+            super().on_train_epoch_start()
+            self.confusion, self.recent = np.zeros((2, 2)), deque()
+            self.outputs.clear()
+
+    monitor = callbacks.LearningRateMonitor
+    assert_continues(Runs(tmp_path, Resets, extra=lambda: [monitor("epoch")], logger=CSVLogger(tmp_path)), 8)
 
 
 @pytest.mark.long
