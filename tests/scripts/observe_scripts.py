@@ -12,11 +12,14 @@ import tempfile
 from pathlib import Path
 
 from helpers import quick_imports  # noqa: F401 - before Lightning
+from helpers.ports import free_port
+from lightning.fabric.plugins.environments import lightning as lightning_environment
 from lightning.fabric.utilities import registry
 from script_options import Script
 from script_runner import resume, run
 
 import lightning_gossip
+from lightning_gossip.trainer.launch import launchers
 
 
 def normalized(text):
@@ -53,7 +56,8 @@ def observations(script, folder):
 
 def main():
     assert Path(lightning_gossip.__file__).parents[1] == Path(sys.argv[1]), lightning_gossip.__file__
-    # for speed; `conftest.py` explains these
+    # `conftest.py` explains these
+    lightning_environment.find_free_network_port = launchers.find_free_network_port = free_port
     os.environ.setdefault("RES_OPTIONS", "attempts:0")
     importlib.metadata.entry_points = registry.entry_points = functools.cache(importlib.metadata.entry_points)
     importlib.metadata.entry_points(group="torch.distributed.backends")
